@@ -182,6 +182,9 @@ class Oracle:
         base, chain = quorum.base, self.lineage
         if chain.has(base) and base.step == chain.last_step:
             lost_steps = 0
+            if quorum.reload:
+                # The old chain is given up although no step is lost yet: a replaced member may still end one in it.
+                self.lineage = chain.until(base)
         elif chain.follows(base) and base.quorum_id == (before.id if before is not None else 0):
             lost_steps = 0
             chain.extend(base)  # the first quorum, or a step that is rolled forward
