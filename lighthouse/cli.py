@@ -94,6 +94,12 @@ def _serve_parser() -> argparse.ArgumentParser:
     _add(
         parser, "store", None, f"SQLite file for the last quorum, or `{MEMORY}` (default: by port, XDG state)"
     )
+    parser.add_argument(
+        "--insecure",
+        action="store_true",
+        default=os.environ.get(f"{PREFIX}INSECURE") == "1",
+        help="listen beyond loopback without token or TLS: whoever reaches the port can take over the run",
+    )
     _add(parser, "log_level", "INFO", "DEBUG, INFO, WARNING or ERROR (default: INFO)")
     return parser
 
@@ -135,7 +141,7 @@ def _serve(arguments: Sequence[str]) -> int:
     storage = _open_store(options.store, port)
     events = EventLog.from_environment("lighthouse", "lighthouse")
     try:
-        asyncio.run(_run(config, storage, events, options.bind, options.quorum_tick_ms, security))
+        asyncio.run(_run(config, storage, events, options, security))
     finally:
         events.close()
         storage.close()
@@ -151,10 +157,10 @@ def _open_store(store: str | None, port: int) -> Storage:
 
 
 async def _run(
-    config: CoreConfig, storage: Storage, events: EventLog, bind: str, tick_ms: int, security: Security
+    config: CoreConfig, storage: Storage, events: EventLog, options: argparse.Namespace, security: Security
 ) -> None:
-    daemon = LighthouseDaemon(config, storage, events, tick_ms, security)
-    server = await daemon.start(bind)
+    daemon = LighthouseDaemon(config, storage, events, options.quorum_tick_ms, security)
+    server = await daemon.start(options.bind, insecure=options.insecure)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, daemon.stop)
@@ -181,7 +187,7 @@ def _status(arguments: Sequence[str]) -> int:
     parser.add_argument("--job_id", "--job-id", dest="job_id", default=None, help="one job only")
     parser.add_argument("--story", action="store_true", help="also the last decisions")
     options = parser.parse_args(arguments)
-    reply = fetch_status(options.address, options.job_id, security=Security.resolve())
+    reply = fetch_status(options.address, options.job_id, security=Security.resolve(), wait=False)
     print(describe(reply))
     if options.story:
         print("\n".join(line for job in reply.jobs for line in job.story))

@@ -7,6 +7,7 @@ import itertools
 import logging
 import queue
 import random
+import socket
 import threading
 import time
 from collections import deque
@@ -15,10 +16,20 @@ from collections.abc import Callable
 import grpc
 
 from lighthouse import wire
+from lighthouse.forks import drop_in_children
 from lighthouse.messages import Beat, Down, Hello, Process, Progress, Up
 from lighthouse.pb import lighthouse_pb2 as pb
-from lighthouse.rpc import REPORT_EXIT, SESSION, STATUS, call_metadata, open_channel, target_of
-from lighthouse.security import Security
+from lighthouse.rpc import (
+    REPORT_EXIT,
+    SESSION,
+    STATUS,
+    Login,
+    Unproved,
+    open_channel,
+    parse_address,
+    target_of,
+)
+from lighthouse.security import HANDSHAKE_DEADLINE_S, Security
 from lighthouse.timeouts import Timeouts
 from lighthouse.tls_probe import tls_mismatch
 
@@ -55,8 +66,7 @@ class _Stream:
         self._ended = asyncio.Event()
         self._to_send: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._channel = open_channel(target, security)
-        method = self._channel.stream_stream(SESSION)
-        self._call = method(iter(self._to_send.get, None), metadata=call_metadata(security))
+        self._security = security
         self._reader = threading.Thread(target=self._read_all, name=name, daemon=True)
         self._reader.start()
 
@@ -73,18 +83,22 @@ class _Stream:
 
     async def close(self) -> None:
         """End the stream and its thread."""
-        self._call.cancel()
         self._to_send.put(None)
+        self._channel.close()  # It cancels whichever call is under way.
         await self._ended.wait()
         self._reader.join()
-        self._channel.close()
 
     def _read_all(self) -> None:
         try:
-            for data in self._call:
+            login = Login(self._channel, self._security, HANDSHAKE_DEADLINE_S)
+            call = self._channel.stream_stream(SESSION)(
+                iter(self._to_send.get, None), metadata=login.metadata
+            )
+            for data in call:
+                login.check(call)
                 self._loop.call_soon_threadsafe(self._received.put_nowait, data)
-            error: Exception = ConnectionError(self._call.details() or "the Lighthouse ended the stream")
-        except grpc.RpcError as failure:
+            error: Exception = ConnectionError(call.details() or "the Lighthouse ended the stream")
+        except (grpc.RpcError, Unproved, ValueError) as failure:  # The last one: the channel was closed.
             error = failure
         self._loop.call_soon_threadsafe(self._received.put_nowait, error)
         self._loop.call_soon_threadsafe(self._ended.set)
@@ -130,6 +144,7 @@ class LighthouseClient:
         heard this process (rule M8). The answer itself may have lain in a socket for as long as this process was paused."""
         self._unanswered: deque[float] = deque()
         self._target = target_of(address)
+        drop_in_children(parse_address(address)[1])
         self._job_id = job_id
         self._process = process
         self._greet = greet
@@ -181,7 +196,7 @@ class LighthouseClient:
             try:
                 await self._one_session()
             except (grpc.RpcError, TimeoutError, wire.WireError, OSError) as error:
-                if isinstance(error, grpc.RpcError) and not self._was_connected:
+                if isinstance(error, grpc.RpcError | Unproved) and not self._was_connected:
                     sentence = await asyncio.to_thread(_refusal, self.address, error, self._security)
                     if sentence:
                         raise LighthouseRefused(sentence) from error
@@ -308,29 +323,46 @@ def _call(
 ) -> bytes:
     with open_channel(target_of(address), security) as channel:
         try:
-            return channel.unary_unary(method)(
-                request, timeout=timeout_s, wait_for_ready=wait, metadata=call_metadata(security)
+            login = Login(channel, security, timeout_s, wait)
+            reply, call = channel.unary_unary(method).with_call(
+                request, timeout=timeout_s, wait_for_ready=wait, metadata=login.metadata
             )
-        except grpc.RpcError as error:
+            login.check(call)
+            return reply
+        except (grpc.RpcError, Unproved) as error:
             if isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.INVALID_ARGUMENT:
                 raise ValueError(error.details()) from error
             sentence = _refusal(address, error, security)
             if sentence:
                 raise LighthouseRefused(sentence) from error
             raise LighthouseUnreachable(
-                f"the Lighthouse at {address} did not answer within {timeout_s:g} s: {_why(error)}"
+                f"the Lighthouse at {address} did not answer: {_diagnosis(address, timeout_s) or _why(error)}"
             ) from error
 
 
-def _refusal(address: str, error: grpc.RpcError, security: Security) -> str | None:
+def _refusal(address: str, error: Exception, security: Security) -> str | None:
     """The sentence, if an error comes from token or TLS. May ask the Lighthouse's port, and block for that."""
     code = error.code() if isinstance(error, grpc.Call) else None
     reason = None
-    if code is grpc.StatusCode.UNAUTHENTICATED:
+    if code is grpc.StatusCode.UNAUTHENTICATED or isinstance(error, Unproved):
         reason = _why(error)
     elif code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
         reason = tls_mismatch(address, security)
     return None if reason is None else f"the Lighthouse at {address} cannot be used: {reason}"
+
+
+def _diagnosis(address: str, timeout_s: float) -> str | None:
+    """Why there is no connection; gRPC says "Deadline Exceeded" for every cause."""
+    host, port = parse_address(address)
+    try:
+        socket.create_connection((host, port), min(1.0, timeout_s)).close()
+    except socket.gaierror:
+        return f"the name {host!r} is not known"
+    except ConnectionRefusedError:
+        return f"nothing listens on port {port}"
+    except OSError as error:
+        return f"its host cannot be reached ({error})"
+    return None
 
 
 def _why(error: Exception) -> str:

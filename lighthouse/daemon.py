@@ -41,6 +41,7 @@ from lighthouse.rpc import (
 from lighthouse.security import TOKEN_VARIABLE, Security
 from lighthouse.status import job_status
 from lighthouse.storage import Storage, StorageError
+from lighthouse.strangers import descriptor_limit
 from lighthouse.torchft.core import TorchftCore
 from lighthouse.torchft.service import SERVICE as TORCHFT_SERVICE
 from lighthouse.torchft.service import TorchftJob, TorchftService
@@ -52,6 +53,7 @@ logger = logging.getLogger(__name__)
 DEFAULT_TICK_MS = 100
 OWNER_CHECK_MS = 1_000
 """How often the store is asked whether it is still ours: far below any outage limit."""
+RESERVED_DESCRIPTORS = 64
 OPENING_DEADLINE_S = 5.0
 DRAIN_DEADLINE_S = 1.0
 STOP_GRACE_S = 0.5
@@ -104,21 +106,34 @@ class LighthouseDaemon:
         self._wake_at_ms = 0
         self._stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    async def start(self, bind: str) -> grpc.aio.Server:
-        """Listen on ``bind`` ("host:port", port 0 chooses one); raises ValueError, BindError."""
+    async def start(self, bind: str, *, insecure: bool = False) -> grpc.aio.Server:
+        """Listen on ``bind`` ("host:port", port 0 chooses one).
+
+        Raises:
+            ValueError: it is no address, or one beyond loopback without token or TLS, unless ``insecure`` allows that.
+            BindError: it cannot be listened on.
+        """
         host, port = parse_address(bind)
         security = self._security
-        guards = [TokenGuard(security)] if security.token else []
-        server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=guards)
+        if not (security.guarded or is_loopback(host) or insecure):
+            raise ValueError(
+                f"whoever reaches {bind} could take over the run: give all its processes the same {TOKEN_VARIABLE}"
+                " (openssl rand -hex 32), bind to 127.0.0.1, or say --insecure in a network that you trust"
+            )
+        guard = TokenGuard(security)
+        # The store and the logs need descriptors, too, however many call.
+        most = ("grpc.max_allowed_incoming_connections", max(8, descriptor_limit() - RESERVED_DESCRIPTORS))
+        server = grpc.aio.server(options=[*SERVER_OPTIONS, most])
         handlers = {
-            "Session": grpc.stream_stream_rpc_method_handler(self._session),
-            "Status": grpc.unary_unary_rpc_method_handler(self._status),
-            "ReportExit": grpc.unary_unary_rpc_method_handler(self._report_exit),
+            "Challenge": grpc.unary_unary_rpc_method_handler(guard.challenge),
+            "Session": grpc.stream_stream_rpc_method_handler(guard.protect(self._session)),
+            "Status": grpc.unary_unary_rpc_method_handler(guard.protect(self._status)),
+            "ReportExit": grpc.unary_unary_rpc_method_handler(guard.protect(self._report_exit)),
         }
         hold_ms = 2 * self._config.timeouts.heartbeat_interval_ms
         torchft = TorchftService(self._torchft_job, self._handle_torchft, hold_ms, self._stopping)
         own = grpc.method_handlers_generic_handler(SERVICE, handlers)
-        server.add_generic_rpc_handlers((own, torchft.handlers()))
+        server.add_generic_rpc_handlers((own, torchft.handlers(guard)))
         aio_health: Any = health.aio  # pyright: ignore[reportAttributeAccessIssue]
         health_servicer = aio_health.HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(health_servicer, server)

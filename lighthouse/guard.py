@@ -9,53 +9,50 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from lighthouse.challenge import Challenger
+from lighthouse.pb import lighthouse_pb2 as pb
+from lighthouse.rpc import SERVICE
 from lighthouse.security import WRONG_TOKEN, Security
+from lighthouse.strangers import Refusals
 
 logger = logging.getLogger(__name__)
 
-_HEALTH = "/grpc.health.v1.Health/"
-_TORCHFT = "/torchft."
 TORCHFT_HAS_NO_TOKEN = (
     "this Lighthouse wants a token, and torchft's managers can send none: give them a Lighthouse of their own without one, "
     "in a network that nobody else reaches, or train with torchft_plus"
 )
-_MAX_TOLD = 256
 
 Context = grpc.aio.ServicerContext[Any, Any]
+Handler = Callable[[Any, Context], Awaitable[Any]]
 
 
-class TokenGuard(grpc.aio.ServerInterceptor):
-    """Ends calls without the token as UNAUTHENTICATED, with one sentence.
+class TokenGuard:
+    """Ends calls that do not prove the token as UNAUTHENTICATED, with one sentence. Without a token all get in.
 
-    The health service answers everybody: what asks it (an orchestrator's probe) can send no token, and learns nothing.
+    The health service stands outside: what asks it (an orchestrator's probe) has no token, and learns nothing.
     """
 
     def __init__(self, security: Security) -> None:
-        self._security = security
-        self._told: set[tuple[str, str]] = set()
+        self._open = not security.token
+        self._challenger = Challenger(security.token, SERVICE)
+        self._refusals = Refusals(logger, "a caller")
 
-    async def intercept_service(
-        self,
-        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[grpc.RpcMethodHandler[Any, Any] | None]],
-        handler_call_details: grpc.HandlerCallDetails,
-    ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Let it through, or answer in its place."""
-        details: Any = handler_call_details
-        metadata = dict(details.invocation_metadata or ())
-        if details.method.startswith(_HEALTH) or self._security.authorizes(metadata.get("authorization")):
-            return await continuation(handler_call_details)
-        theirs = details.method.startswith(_TORCHFT)
-        return grpc.unary_unary_rpc_method_handler(self._refuse_torchft if theirs else self._refuse_caller)
+    async def challenge(self, _request: bytes, _context: Context) -> bytes:
+        """The handler of ``Challenge``."""
+        return pb.ChallengeReply(challenge=self._challenger.challenge()).SerializeToString()
 
-    async def _refuse_caller(self, _request: object, context: Context) -> None:
-        await self._refuse(context, WRONG_TOKEN)
+    def protect(self, handler: Handler, refusal: str = WRONG_TOKEN) -> Handler:
+        """``handler`` for those only who have the run's token; others are told ``refusal``."""
 
-    async def _refuse_torchft(self, _request: object, context: Context) -> None:
-        await self._refuse(context, TORCHFT_HAS_NO_TOKEN)
+        async def guarded(request: Any, context: Context) -> Any:
+            metadata: Any = context.invocation_metadata() or ()
+            response = str(dict(metadata).get("authorization", ""))
+            if response or not self._open:
+                proof = self._challenger.verify(response)
+                if proof is None:
+                    self._refusals.add(refusal, context.peer())
+                    return await context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal)
+                await context.send_initial_metadata((("proof", proof),))
+            return await handler(request, context)
 
-    async def _refuse(self, context: Context, reason: str) -> None:
-        caller = (context.peer().rpartition(":")[0], reason)
-        if caller not in self._told and len(self._told) < _MAX_TOLD:
-            self._told.add(caller)
-            logger.warning("callers from %s are refused: %s", *caller)
-        await context.abort(grpc.StatusCode.UNAUTHENTICATED, reason)
+        return guarded

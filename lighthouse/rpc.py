@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import ipaddress
+from typing import Any
 
 import grpc
 
-from lighthouse.security import HANDSHAKE_DEADLINE_S, Security, Tls
-from lighthouse.wire import MAX_MESSAGE_BYTES
+from lighthouse.challenge import Response, respond
+from lighthouse.pb import lighthouse_pb2 as pb
+from lighthouse.security import HANDSHAKE_DEADLINE_S, WRONG_TOKEN, Security, Tls
+from lighthouse.wire import MAX_MESSAGE_BYTES, DecodeError
 
 SERVICE = "torchft_plus.v1.Lighthouse"
 SESSION = f"/{SERVICE}/Session"
 STATUS = f"/{SERVICE}/Status"
 REPORT_EXIT = f"/{SERVICE}/ReportExit"
+CHALLENGE = f"/{SERVICE}/Challenge"
 DEFAULT_PORT = 29510
 
 _SIZES = [
@@ -59,9 +63,46 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
     )
 
 
-def call_metadata(security: Security) -> tuple[tuple[str, str], ...] | None:
-    """What goes with every call."""
-    return (("authorization", security.authorization),) if security.token else None
+class Unproved(ConnectionError):
+    """Whoever answers at the Lighthouse's address has not the run's token."""
+
+
+class Login:
+    """The client's side of the handshake for one call; without a token it does nothing.
+
+    Args:
+        channel: to the Lighthouse.
+        security: of this process.
+        timeout_s: for the challenge.
+        wait: also for a Lighthouse that is not there yet.
+
+    Raises:
+        grpc.RpcError: no challenge came.
+        Unproved: what came is none.
+    """
+
+    def __init__(
+        self, channel: grpc.Channel, security: Security, timeout_s: float, wait: bool = False
+    ) -> None:
+        self._response: Response | None = None
+        self.metadata: tuple[tuple[str, str], ...] = ()
+        """To go with the call."""
+        if security.token:
+            reply = channel.unary_unary(CHALLENGE)(b"", timeout=timeout_s, wait_for_ready=wait)
+            try:
+                self._response = respond(
+                    security.token, SERVICE, pb.ChallengeReply.FromString(reply).challenge
+                )
+            except DecodeError as error:
+                raise Unproved(WRONG_TOKEN) from error
+            self.metadata = (("authorization", self._response.text),)
+
+    def check(self, call: Any) -> None:
+        """Before anything is believed that ``call`` has brought. Raises Unproved."""
+        if self._response is not None:
+            if not self._response.is_proved_by(dict(call.initial_metadata() or ()).get("proof", "")):
+                raise Unproved(WRONG_TOKEN)
+            self._response = None
 
 
 def is_loopback(host: str) -> bool:

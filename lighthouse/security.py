@@ -2,7 +2,7 @@
 
 One :class:`Security` per process, read from the environment (and, in ``torchft_plus``, from the run file's ``[security]``):
 
-- *token*: a shared secret. It keeps out other runs, old processes and port scanners. Without TLS it can be read on the wire.
+- *token*: a shared secret. It keeps out other runs, old processes and port scanners, and is never sent (``challenge``).
 - *TLS*: mutual. Whoever calls and whoever is called shows a certificate of the run's authority (CA). Addresses of a run
   change with every restart, so no certificate can name them: the called one must carry the fixed name ``tls_name`` instead.
 """
@@ -33,7 +33,6 @@ HANDSHAKE_DEADLINE_S = 5.0
 """A caller that says nothing, or never ends its handshake, is cut off after this."""
 
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/=-]{16,512}")
-_SCHEME = "Bearer "
 
 WRONG_TOKEN = (
     "the token is missing or wrong: give every process of the run the same "
@@ -120,20 +119,11 @@ class Security:
         """Not everybody who reaches a port of this process is served."""
         return bool(self.token) or self.tls is not None
 
-    @property
-    def authorization(self) -> str:
-        """The value of an ``authorization`` header; empty without a token."""
-        return _SCHEME + self.token if self.token else ""
-
-    def accepts(self, token: str) -> bool:
-        """True if ``token`` is the run's, or none is asked for. Takes as long for every wrong one."""
-        return not self.token or hmac.compare_digest(token.encode(), self.token.encode())
-
-    def authorizes(self, header: str | None) -> bool:
-        """``accepts`` for the value of an ``authorization`` header."""
-        header = header or ""
-        scheme, token = header[: len(_SCHEME)], header[len(_SCHEME) :]
-        return self.accepts(token if scheme.lower() == _SCHEME.lower() else "")
+    def accepts_bearer(self, header: str) -> bool:
+        """True if an ``Authorization`` header holds the token itself, as tools like curl send it. Only under TLS."""
+        scheme, _, token = header.partition(" ")
+        right = hmac.compare_digest(token.encode(), self.token.encode())
+        return right and scheme.lower() == "bearer" and self.tls is not None
 
     def describe(self) -> str:
         """Which of the two are on, for logs."""

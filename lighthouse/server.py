@@ -33,6 +33,7 @@ class LighthouseServer:
         store: SQLite file; None: in memory.
         events: the event log; None: the one of ``TORCHFT_PLUS_EVENTS``.
         security: token and TLS; None: those of the environment.
+        insecure: listen beyond loopback without token or TLS. Without any of the three, "[::]:0" means loopback.
 
     Raises:
         ValueError, BindError, StorageError: with one sentence.
@@ -52,6 +53,7 @@ class LighthouseServer:
         store: Path | None = None,
         events: EventLog | None = None,
         security: Security | None = None,
+        insecure: bool = False,
     ) -> None:
         timeouts = Timeouts(timeout_ms, heartbeat_override_ms=heartbeat_timeout_ms)
         given = {"join_timeout_ms": join_timeout_ms, "restart_timeout_ms": restart_timeout_ms}
@@ -59,8 +61,9 @@ class LighthouseServer:
             CoreConfig(min_replicas, expected_replicas, timeouts=timeouts),
             **{name: value for name, value in given.items() if value is not None},
         )
-        self._bind = bind
         self._security = Security.resolve() if security is None else security
+        self._insecure = insecure
+        self._bind = "127.0.0.1:0" if bind == "[::]:0" and not (insecure or self._security.guarded) else bind
         self._ready: concurrent.futures.Future[tuple[LighthouseDaemon, asyncio.AbstractEventLoop]]
         self._ready = concurrent.futures.Future()
         arguments = (config, store, events, quorum_tick_ms or DEFAULT_TICK_MS)
@@ -103,6 +106,6 @@ class LighthouseServer:
 
     async def _serve(self, config: CoreConfig, storage: Storage, events: EventLog, tick_ms: int) -> None:
         daemon = LighthouseDaemon(config, storage, events, tick_ms, self._security)
-        server = await daemon.start(self._bind)
+        server = await daemon.start(self._bind, insecure=self._insecure)
         self._ready.set_result((daemon, asyncio.get_running_loop()))
         await daemon.serve(server)

@@ -12,7 +12,7 @@ import grpc
 
 import lighthouse.server
 from lighthouse.pb import torchft_pb2 as pb
-from lighthouse.rpc import call_metadata, open_channel, target_of
+from lighthouse.rpc import Login, open_channel, target_of
 from lighthouse.security import Security
 from torchft_plus.compat.absent import absent
 
@@ -107,7 +107,7 @@ class LighthouseClient:
     def __init__(self, addr: str, connect_timeout: timedelta) -> None:
         self._addr = addr
         security = Security.resolve()
-        self._metadata = call_metadata(security)
+        self._security = security
         self._channel = open_channel(target_of(addr), security)
         try:
             grpc.channel_ready_future(self._channel).result(connect_timeout.total_seconds())
@@ -167,7 +167,12 @@ class LighthouseClient:
     def _call(self, method: str, request: Any, timeout: timedelta) -> bytes:
         call = self._channel.unary_unary(f"/torchft.LighthouseService/{method}")
         try:
-            return call(request.SerializeToString(), timeout=timeout.total_seconds(), metadata=self._metadata)
+            login = Login(self._channel, self._security, timeout.total_seconds())
+            reply, ended = call.with_call(
+                request.SerializeToString(), timeout.total_seconds(), login.metadata
+            )
+            login.check(ended)
+            return reply
         except grpc.RpcError as error:
             status: Any = error
             if status.code() is grpc.StatusCode.DEADLINE_EXCEEDED:

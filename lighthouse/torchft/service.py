@@ -14,6 +14,7 @@ import grpc.aio
 from lighthouse import wire
 from lighthouse.core.words import Effect
 from lighthouse.events import EventLog
+from lighthouse.guard import TORCHFT_HAS_NO_TOKEN, TokenGuard
 from lighthouse.job import Job
 from lighthouse.storage import Storage
 from lighthouse.torchft.core import TorchftCore
@@ -109,11 +110,13 @@ class TorchftService:
         self._stopping = stopping
         self._numbers = itertools.count(1)
 
-    def handlers(self) -> grpc.GenericRpcHandler:
+    def handlers(self, guard: TokenGuard) -> grpc.GenericRpcHandler:
         """To be added to the server."""
         methods = {
-            "Quorum": grpc.unary_unary_rpc_method_handler(self._quorum),
-            "Heartbeat": grpc.unary_unary_rpc_method_handler(self._heartbeat),
+            "Quorum": grpc.unary_unary_rpc_method_handler(guard.protect(self._quorum, TORCHFT_HAS_NO_TOKEN)),
+            "Heartbeat": grpc.unary_unary_rpc_method_handler(
+                guard.protect(self._heartbeat, TORCHFT_HAS_NO_TOKEN)
+            ),
         }
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 

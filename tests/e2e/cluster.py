@@ -107,6 +107,8 @@ class Cluster:
             "--bind", f"{'0.0.0.0' if self.network else '127.0.0.1'}:{self.port}", "--min_replicas", str(self._min_replicas),
             "--timeout_ms", str(self.timeout_ms), "--store", str(self.folder / "lighthouse.sqlite"),
         ]  # fmt: skip
+        if self.network:
+            command.append("--insecure")
         if self._expected is not None:
             command += ["--expected_replicas", str(self._expected)]
         heard = len(self.lighthouse_events("listening"))

@@ -77,8 +77,8 @@ def test_a_wrong_token_is_final_and_told_on_both_sides(token: str, caplog: pytes
         assert MEND in str(error)
         assert time.monotonic() - started < 4, "nobody waited for a deadline"
         assert fetch_status(server.address(), security=Security(TOKEN)).jobs == []
-    told = [record.getMessage() for record in caplog.records if "are refused" in record.getMessage()]
-    assert len(told) == 1, "once for each host"
+    told = [record.getMessage() for record in caplog.records if "was refused" in record.getMessage()]
+    assert len(told) == 1, "the tenth would be the next"
     assert MEND in told[0]
     assert not any(
         TOKEN in record.getMessage() or OTHER_TOKEN in record.getMessage() for record in caplog.records
@@ -264,5 +264,5 @@ def test_the_daemon_and_its_tools_take_settings_from_the_environment(tmp_path: P
 def test_an_open_lighthouse_warns_once_unless_it_is_local(caplog: pytest.LogCaptureFixture) -> None:
     for bind, warnings in ((LOOPBACK, 0), ("0.0.0.0:0", 1)):
         caplog.clear()
-        with LighthouseServer(bind, security=Security()):
+        with LighthouseServer(bind, security=Security(), insecure=True):
             assert sum("whoever reaches" in record.getMessage() for record in caplog.records) == warnings

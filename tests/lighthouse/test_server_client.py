@@ -186,7 +186,7 @@ def test_ipv6_and_both(members: list[FakeMember]) -> None:
     with LighthouseServer("[::1]:0", expected_replicas=2) as server:
         assert server.address().startswith("http://[::1]:")
         start(members, server.address(), "ab")
-    with LighthouseServer("[::]:0", expected_replicas=2, min_replicas=2) as server:
+    with LighthouseServer("[::]:0", insecure=True, expected_replicas=2, min_replicas=2) as server:
         _, port = parse_address(server.address())
         members.append(FakeMember(f"[::1]:{port}", "c"))
         start(members, f"127.0.0.1:{port}", "d")
@@ -262,7 +262,7 @@ def test_a_bad_message_ends_its_stream_with_a_sentence(messages: list[bytes], se
 
 def test_nobody_there_is_said_in_time() -> None:
     started = time.monotonic()
-    with pytest.raises(LighthouseUnreachable, match=r"127\.0\.0\.1:1 did not answer within 0\.3 s"):
+    with pytest.raises(LighthouseUnreachable, match=r"127\.0\.0\.1:1 did not answer: nothing listens"):
         fetch_status("127.0.0.1:1", timeout_s=0.3)
     assert time.monotonic() - started < 10
 

@@ -16,7 +16,6 @@ class Group:
         self.lost: list[tuple[int, str]] = []
         self.words: dict[int, list[pb.Word]] = {rank: [] for rank in range(1, world_size)}
         self.leader_lost: list[tuple[int, str]] = []
-        self.refused: list[tuple[int, str]] = []
         self.security = security
         self.changed = asyncio.Event()
         self.world_size, self.limit_ms = world_size, limit_ms
@@ -41,7 +40,6 @@ class Group:
             self.limit_ms,
             lambda word: (self.words[rank].append(word), self.changed.set()),
             lambda reason: (self.leader_lost.append((rank, reason)), self.changed.set()),
-            lambda reason: (self.refused.append((rank, reason)), self.changed.set()),
             self.security,
         )
         await link.connect(self.address, 5_000)

@@ -16,7 +16,7 @@ from test_manager_mesh import Leader, connected, quorum_of, run
 
 from lighthouse.security import HANDSHAKE_DEADLINE_S, Security
 from torchft_plus.manager.mesh import MeshError
-from torchft_plus.manager.transport import MAX_HELLO_BYTES, PeerRefused, split_address
+from torchft_plus.manager.transport import MAX_HANDSHAKE_BYTES, PeerRefused, split_address
 from torchft_plus.pb import peer_pb2 as pb
 
 Cases = list[tuple[str, Security, Security, str]]
@@ -68,7 +68,6 @@ def test_a_mesh_with_token_and_tls(count: int, folder: Path) -> None:
             mesh.send(pb.PeerFrame(vote=pb.PeerVote(quorum_id=7, step=1)))
         for member in members:
             await member.until(lambda member=member: len(member.frames) == count - 1)
-        assert all(not frame.hello.token for member in members for _, frame in member.frames)
         meshes[0].close()
         await members[1].until(lambda: bool(members[1].lost))
         assert members[1].lost[0][0] == 0, "a broken connection is news"
@@ -91,12 +90,7 @@ def test_every_mismatch_of_leaders_is_told_to_both(cases: Cases, caplog: pytest.
         assert "TORCHFT_PLUS_" in str(caught.value)
         assert time.monotonic() - started < HANDSHAKE_DEADLINE_S, "nobody waited for a deadline"
         await asyncio.wait([answering], timeout=0.2)
-        if (
-            not answering.cancel()
-        ):  # a wrong token is known to be that of this member; a failed handshake is nobody's
-            error = answering.exception()
-            assert isinstance(error, MeshError)
-            assert error.refused
+        assert answering.cancel(), "whoever has not proved himself decides nothing: the leader waits on"
 
     for name, called, caller, words in cases:
         caplog.clear()
@@ -122,7 +116,7 @@ def test_a_called_leader_without_the_token_is_refused_by_the_caller() -> None:
         with pytest.raises(MeshError, match="TORCHFT_PLUS_TOKEN_FILE") as caught:
             await members[1].mesh(quorum).connect(members[1].service, members[1].hello(7), 5_000)
         assert caught.value.refused
-        await answering
+        answering.cancel()
 
     run(test)
 
@@ -154,7 +148,7 @@ def test_a_stranger_cannot_make_a_leader_keep_much() -> None:
         member = Leader("r0", Security(TOKEN))
         await member.listen()
         reader, writer = await asyncio.open_connection(*split_address(member.address))
-        writer.write(struct.pack(">I", MAX_HELLO_BYTES + 1))
+        writer.write(struct.pack(">I", MAX_HANDSHAKE_BYTES + 1))
         assert await reader.read() == b""
         writer.close()
 
@@ -171,8 +165,7 @@ async def link_as(group: Group, security: Security) -> str:
         await group.link(1, "r0")
     except PeerRefused as error:
         return str(error)
-    await group.until(lambda: bool(group.refused or group.leader_lost))
-    return group.refused[0][1] if group.refused else ""
+    return ""
 
 
 def test_a_group_with_token_and_tls(folder: Path) -> None:
@@ -196,3 +189,28 @@ def test_every_mismatch_of_a_rank_is_told_to_it(cases: Cases) -> None:
 
     for _, called, caller, words in cases:
         run(lambda: one(called, caller, words))  # noqa: B023
+
+
+def test_a_false_leader_learns_nothing_and_cannot_pass_a_rank_on_to_the_real_one() -> None:
+    async def test() -> None:
+        group, seen = Group(2, security=Security(TOKEN)), bytearray()
+        await group.open([])
+        real = split_address(group.address)
+
+        async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+            while data := await source.read(4096):
+                seen.extend(data)
+                target.write(data)
+            target.close()
+
+        async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            from_leader, to_leader = await asyncio.open_connection(*real)
+            await asyncio.gather(copy(reader, to_leader), copy(from_leader, writer))
+
+        async with await asyncio.start_server(relay, "127.0.0.1") as false:
+            group.address = f"127.0.0.1:{false.sockets[0].getsockname()[1]}"
+            assert "token is missing or wrong" in await link_as(group, Security(TOKEN))
+        assert seen and TOKEN.encode() not in seen
+        assert await group.hub.wait_complete(50) == [1]
+
+    run(test)

@@ -23,7 +23,7 @@ from lighthouse.client import LighthouseClient, LighthouseRefused, LighthouseUnr
 from lighthouse.events import EventLog
 from lighthouse.messages import Down, Form, Head, Process, Progress, Quorum, Retired, Revoke, Up
 from lighthouse.rpc import is_loopback
-from lighthouse.security import TOKEN_VARIABLE
+from lighthouse.security import HANDSHAKE_DEADLINE_S, TOKEN_VARIABLE
 from torchft_plus.manager.desk import Desk
 from torchft_plus.manager.effects import ConnectMesh, Effect, Emit, SendPeers, SendUp, Tell, TellEach
 from torchft_plus.manager.group_link import LeaderHub, RankLink
@@ -35,6 +35,8 @@ from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
+RENDEZVOUS_MS = 100
+"""So often the leader writes its address into the group's store, and a rank that has not reached it looks there."""
 EXIT_GROUP_LOST = 75
 """Exit status of a rank whose group lost another rank: a temporary failure, a restart mends it (sysexits' EX_TEMPFAIL)."""
 EXIT_REFUSED = 2
@@ -178,7 +180,6 @@ class RankAgent(Agent):
             timeouts.heartbeat_timeout_ms,
             self._deliver,
             self._lost,
-            self._refused,
             settings.security,
         )
 
@@ -193,20 +194,29 @@ class RankAgent(Agent):
         self._link.send(frame)
 
     async def _open(self) -> None:
-        loop = asyncio.get_running_loop()
-        key = f"{self._settings.store_prefix}/leader"
-        address = (await loop.run_in_executor(None, self._store.get, key)).decode()
-        try:
-            await self._link.connect(address, self._settings.timeouts.timeout_ms)
-        except PeerRefused as error:
-            self._refused(str(error))
+        """Find the leader. The store may still name the one of the group's last life, or whom a stranger wrote there."""
+        loop, timeout_ms = asyncio.get_running_loop(), self._settings.timeouts.timeout_ms
+        end_s, refused_s = loop.time() + timeout_ms / 1000, None
+        while True:
+            stored = await loop.run_in_executor(None, self._store.get, self._settings.leader_key)
+            address = stored[:256].decode(errors="replace")
+            try:
+                await self._link.connect(address, round(1000 * HANDSHAKE_DEADLINE_S))
+                return
+            except PeerRefused as error:
+                refused_s = refused_s or loop.time()
+                if loop.time() >= min(end_s, refused_s + HANDSHAKE_DEADLINE_S):
+                    self.refused(f"the leader (rank 0) cannot be talked to: {error}")
+            except (OSError, ValueError, OverflowError) as error:
+                if loop.time() >= end_s:
+                    raise TimeoutError(
+                        f"no leader (rank 0) answered at {address} within {timeout_ms} ms: {error!r}"
+                    ) from error
+            await asyncio.sleep(RENDEZVOUS_MS / 1000)
 
     async def _shut(self) -> None:
         self._closing = True
         self._link.close()
-
-    def _refused(self, reason: str) -> None:
-        self.refused(f"the leader (rank 0) cannot be talked to: {reason}")
 
     def _lost(self, reason: str) -> None:
         if not self._closing:
@@ -301,14 +311,15 @@ class LeaderAgent(Agent):
         settings = self._settings
         self._address = await self._service.listen(settings.bind_host)
         self._tell_address()
-        if self._store is not None:
-            address = await self._hub.listen(settings.bind_host)
-            self._store.set(f"{settings.store_prefix}/leader", address)
-        missing = await self._hub.wait_complete(settings.timeouts.timeout_ms)
-        if missing:
-            raise TimeoutError(
-                f"group ranks {missing} did not connect within {settings.timeouts.timeout_ms} ms"
-            )
+        if self._store is None:
+            return
+        address, timeout_ms = await self._hub.listen(settings.bind_host), settings.timeouts.timeout_ms
+        missing: list[int] = []
+        for _ in range(timeout_ms // RENDEZVOUS_MS):
+            self._store.set(settings.leader_key, address)  # Anybody who reaches the store can overwrite it.
+            if not (missing := await self._hub.wait_complete(RENDEZVOUS_MS)):
+                return
+        raise TimeoutError(f"group ranks {missing} did not connect within {timeout_ms} ms")
 
     def _tell_address(self) -> None:
         security = self._settings.security

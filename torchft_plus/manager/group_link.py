@@ -7,25 +7,16 @@ its group (rule M7).
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable
 from typing import cast
 
 from google.protobuf.message import Message
 
-from lighthouse.security import HANDSHAKE_DEADLINE_S, WRONG_TOKEN, Security
-from torchft_plus.manager.transport import (
-    MAX_FRAME_BYTES,
-    MAX_HELLO_BYTES,
-    FrameConnection,
-    connect,
-    join_address,
-    listen,
-)
+from lighthouse.security import Security
+from torchft_plus.manager.handshake import FrameServer, connect
+from torchft_plus.manager.transport import FrameConnection
 from torchft_plus.pb import peer_pb2 as pb
-
-logger = logging.getLogger(__name__)
 
 
 class _Watch:
@@ -82,7 +73,7 @@ class LeaderHub:
         self._silence_limit_ms = silence_limit_ms
         self._on_report = on_report
         self._on_lost = on_lost
-        self._server: asyncio.Server | None = None
+        self._server: FrameServer | None = None
         self._ranks: dict[int, FrameConnection] = {}
         self._by_connection: dict[FrameConnection, int] = {}
         self._watches: dict[int, _Watch] = {}
@@ -93,8 +84,8 @@ class LeaderHub:
 
     async def listen(self, host: str) -> str:
         """Listen on any free port of ``host``; returns the address."""
-        self._server = await listen(self._connection, host, self._security)
-        return join_address(host, self._server.sockets[0].getsockname()[1])
+        self._server = FrameServer(self._connection, host, self._security)
+        return self._server.address
 
     async def wait_complete(self, timeout_ms: int) -> list[int]:
         """Wait until every rank has connected; returns the group ranks that did not come in time."""
@@ -119,14 +110,7 @@ class LeaderHub:
             connection.close()
 
     def _connection(self) -> FrameConnection:
-        connection = FrameConnection(pb.RankFrame.FromString, self._first, self._lost)
-        connection.max_frame_bytes = MAX_HELLO_BYTES
-        asyncio.get_running_loop().call_later(2 * HANDSHAKE_DEADLINE_S, self._expire, connection)
-        return connection
-
-    def _expire(self, connection: FrameConnection) -> None:
-        if connection not in self._by_connection:
-            connection.close()
+        return FrameConnection(pb.RankFrame.FromString, self._first, self._lost)
 
     def _first(self, connection: FrameConnection, message: Message) -> None:
         frame = cast(pb.RankFrame, message)
@@ -138,14 +122,9 @@ class LeaderHub:
             and 0 < hello.group_rank < self._group_world_size
             and hello.group_rank not in self._ranks
         )
-        allowed = self._security.accepts(hello.token)
-        if known and not allowed:
-            logger.warning("rank %d was refused: %s", hello.group_rank, WRONG_TOKEN)
-            connection.send(pb.Word(refused=pb.Refused(reason=WRONG_TOKEN)))
-        if not (known and allowed):
+        if not known:
             connection.close()
             return
-        connection.max_frame_bytes = MAX_FRAME_BYTES
         rank = hello.group_rank
         self._ranks[rank], self._by_connection[connection] = connection, rank
         connection.on_frame = self._frame
@@ -171,8 +150,6 @@ class LeaderHub:
         rank = self._by_connection.get(connection)
         if rank is not None:
             self._on_lost(rank, reason)
-        elif connection.refused:
-            logger.warning("a rank was refused: %s", reason)
 
 
 class RankLink:
@@ -181,7 +158,6 @@ class RankLink:
     Args:
         on_word: every word of the leader.
         on_lost: the connection broke or the leader is silent.
-        on_refused: token or TLS settings of the two sides do not fit.
         security: what this rank shows.
     """
 
@@ -192,11 +168,9 @@ class RankLink:
         silence_limit_ms: int,
         on_word: Callable[[pb.Word], None],
         on_lost: Callable[[str], None],
-        on_refused: Callable[[str], None],
         security: Security | None = None,
     ) -> None:
         self._security = security or Security()
-        self._on_refused = on_refused
         self._hello = hello
         self._beat_interval_ms = beat_interval_ms
         self._silence_limit_ms = silence_limit_ms
@@ -210,18 +184,13 @@ class RankLink:
         """Connect to the leader.
 
         Raises:
-            PeerRefused: the TLS settings of the two sides do not fit.
+            PeerRefused: token or TLS settings of the two sides do not fit.
             OSError or TimeoutError: nobody answers at ``address``.
         """
-        connection = self._connection = await asyncio.wait_for(
-            connect(
-                lambda: FrameConnection(pb.Word.FromString, self._frame, self._lost), address, self._security
-            ),
-            timeout_ms / 1000,
-        )
-        hello = pb.RankFrame(hello=self._hello)
-        hello.hello.token = self._security.token
-        connection.send(hello)
+        connection = FrameConnection(pb.Word.FromString, self._frame, lambda _, reason: self._on_lost(reason))
+        await asyncio.wait_for(connect(connection, address, self._security), timeout_ms / 1000)
+        self._connection = connection
+        connection.send(pb.RankFrame(hello=self._hello))
         beat = pb.RankFrame(beat=pb.RankBeat())
         self._watch = _Watch(connection, beat, self._beat_interval_ms, self._silence_limit_ms)
         self._task = asyncio.get_running_loop().create_task(self._run(self._watch))
@@ -246,11 +215,5 @@ class RankLink:
         word = cast(pb.Word, message)
         if self._watch is not None:
             self._watch.heard()
-        body = word.WhichOneof("body")
-        if body == "refused":
-            self._on_refused(word.refused.reason[:400])
-        elif body != "beat":
+        if word.WhichOneof("body") != "beat":
             self._on_word(word)
-
-    def _lost(self, connection: FrameConnection, reason: str) -> None:
-        (self._on_refused if connection.refused else self._on_lost)(reason)

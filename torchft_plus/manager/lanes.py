@@ -2,18 +2,40 @@
 
 from __future__ import annotations
 
+import hmac
 import logging
+import secrets
+import socket
 import threading
 from collections.abc import Callable
 from datetime import timedelta
 
 from torch.distributed import DistError, PrefixStore, TCPStore
 
-from torchft_plus.manager.transport import split_address
+from torchft_plus.manager.transport import join_address, split_address
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.process_group.lane import Backend, Lane, LaneError, LaneSpec
 
 logger = logging.getLogger(__name__)
+
+
+def serve_store(host: str, timeout_ms: int) -> tuple[TCPStore, str]:
+    """A leader's store, in which lanes find each other, and what the other leaders are told of it: "host:port/secret".
+
+    torch would listen on all interfaces, so it is handed a socket. Keys lie under prefixes made from the secret.
+    """
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
+    port, timeout = listener.getsockname()[1], timedelta(milliseconds=timeout_ms)
+    store = TCPStore(
+        host,
+        port,
+        is_master=True,
+        wait_for_workers=False,
+        timeout=timeout,
+        master_listen_fd=listener.detach(),
+    )
+    return store, f"{join_address(host, port)}/{secrets.token_hex(16)}"
 
 
 class LaneBuilder:
@@ -121,7 +143,7 @@ class LaneBuilder:
             failure, peer_rank = str(error), -1 if error.peer_rank is None else error.peer_rank
         except (DistError, RuntimeError, OSError, ValueError) as error:
             # The store's host may have died between the quorum and now: an ordinary fault of this quorum.
-            failure = f"store at {word.store_address}: {error}"
+            failure = f"store at {word.store_address.partition('/')[0]}: {error}"
         if failure:
             logger.warning("lane of quorum %d was not built: %s", word.quorum_id, failure)
             with self._lock:
@@ -130,9 +152,12 @@ class LaneBuilder:
         self._wake()
 
     def _spec(self, word: pb.WordConfigure) -> LaneSpec:
-        host, port = split_address(word.store_address)
+        address, _, secret = word.store_address.partition("/")
+        host, port = split_address(address)
         store = TCPStore(host, port, is_master=False, timeout=timedelta(milliseconds=self._configure_ms))
-        prefix = f"torchft_plus/{self._job_id}/{word.quorum_id}/{self._group_rank}"
+        # Anybody can list the keys of a store, so those of one lane must not tell those of the next.
+        lane = f"{self._job_id}/{word.quorum_id}/{self._group_rank}"
+        prefix = hmac.digest(secret.encode(), lane.encode(), "sha256").hex()[:32]
         return LaneSpec(
             store=PrefixStore(prefix, store),
             rank=word.replica_rank,

@@ -23,7 +23,7 @@ from torchft_plus.manager.agent import Agent, LeaderAgent, RankAgent
 from torchft_plus.manager.desk import Desk
 from torchft_plus.manager.fetcher import Fetcher
 from torchft_plus.manager.healing import Healing
-from torchft_plus.manager.lanes import LaneBuilder
+from torchft_plus.manager.lanes import LaneBuilder, serve_store
 from torchft_plus.manager.loops import TrainingLoops
 from torchft_plus.manager.mailbox import Mailbox
 from torchft_plus.manager.make_sentinel import make_sentinel
@@ -534,10 +534,7 @@ class Manager(TrainingLoops):
         if settings.group_rank > 0:
             assert store is not None
             return RankAgent(settings, desk, self._events, store)
-        self._lane_store = TCPStore(
-            settings.bind_host, 0, is_master=True, wait_for_workers=False, timeout=wait
-        )
-        address = join_address(settings.bind_host, self._lane_store.port)
+        self._lane_store, address = serve_store(settings.bind_host, settings.timeouts.timeout_ms)
         return LeaderAgent(settings, desk, self._events, store, address, self._progress)
 
     def _first_start(self) -> None:

@@ -7,29 +7,16 @@ is news at once. A mesh lives as long as its quorum.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from typing import cast
 
 from google.protobuf.message import Message
 
 from lighthouse.messages import Process, Quorum
-from lighthouse.security import WRONG_TOKEN, Security
-from torchft_plus.manager.transport import (
-    MAX_FRAME_BYTES,
-    MAX_HELLO_BYTES,
-    FrameConnection,
-    PeerRefused,
-    connect,
-    join_address,
-    listen,
-)
+from lighthouse.security import Security
+from torchft_plus.manager.handshake import FrameServer, connect
+from torchft_plus.manager.transport import FrameConnection, PeerRefused
 from torchft_plus.pb import peer_pb2 as pb
-
-logger = logging.getLogger(__name__)
-
-MAX_WAITING = 4096
-"""Connections for quorums that have not been adopted here yet."""
 
 
 class MeshError(RuntimeError):
@@ -61,16 +48,15 @@ class PeerService:
         self._job_id = job_id
         self._security = security or Security()
         self._keep_ms = keep_ms
-        self._server: asyncio.Server | None = None
+        self._server: FrameServer | None = None
         self._waiting: dict[tuple[int, Process], FrameConnection] = {}
         self._hellos: dict[tuple[int, Process], pb.PeerHello] = {}
         self._arrivals: dict[tuple[int, Process], asyncio.Future[None]] = {}
-        self._new: set[FrameConnection] = set()
 
     async def listen(self, host: str) -> str:
         """Listen on any free port of ``host``; returns the address."""
-        self._server = await listen(self._connection, host, self._security)
-        return join_address(host, self._server.sockets[0].getsockname()[1])
+        self._server = FrameServer(self._connection, host, self._security)
+        return self._server.address
 
     async def take(self, quorum_id: int, process: Process) -> tuple[FrameConnection, pb.PeerHello]:
         """Wait for ``process`` to connect for ``quorum_id``. The caller brings the deadline."""
@@ -87,56 +73,33 @@ class PeerService:
         """Stop listening and drop who waits."""
         if self._server is not None:
             self._server.close()
-        for connection in [*self._waiting.values(), *self._new]:
+        for connection in self._waiting.values():
             connection.close()
         self._waiting.clear()
-        self._new.clear()
 
     def _connection(self) -> FrameConnection:
-        connection = FrameConnection(pb.PeerFrame.FromString, self._hello, self._lost, self._silence_limit_ms)
-        connection.max_frame_bytes = MAX_HELLO_BYTES
-        if len(self._waiting) + len(self._new) >= MAX_WAITING:
-            asyncio.get_running_loop().call_soon(connection.close)
-            return connection
-        self._new.add(connection)
-        asyncio.get_running_loop().call_later(self._keep_ms / 1000, self._expire, connection)
-        return connection
+        return FrameConnection(pb.PeerFrame.FromString, self._hello, self._forget, self._silence_limit_ms)
 
     def _hello(self, connection: FrameConnection, message: Message) -> None:
         frame = cast(pb.PeerFrame, message)
         hello = frame.hello
-        self._new.discard(connection)
         if frame.WhichOneof("body") != "hello" or hello.job_id != self._job_id:
             connection.close()
             return
         key = (hello.quorum_id, Process(hello.replica_id, hello.incarnation))
         arrival = self._arrivals.get(key)
-        if not self._security.accepts(hello.token):
-            logger.warning("leader %.64r was refused: %s", hello.replica_id, WRONG_TOKEN)
-            connection.send(pb.PeerFrame(refused=pb.Refused(reason=WRONG_TOKEN)))
-            connection.close()
-            if arrival is not None and not arrival.done():
-                arrival.set_exception(PeerRefused(WRONG_TOKEN))
-            return
-        hello.ClearField("token")
-        connection.max_frame_bytes = MAX_FRAME_BYTES
+        asyncio.get_running_loop().call_later(self._keep_ms / 1000, self._expire, connection)
         connection.keep_early()
         self._waiting[key], self._hellos[key] = connection, hello
         if arrival is not None and not arrival.done():
             arrival.set_result(None)
 
-    def _lost(self, connection: FrameConnection, reason: str) -> None:
-        if connection.refused:
-            logger.warning("a leader was refused: %s", reason)
-        self._forget(connection)
-
-    def _forget(self, connection: FrameConnection) -> None:
-        self._new.discard(connection)
+    def _forget(self, connection: FrameConnection, _reason: str = "") -> None:
         for key in [key for key, value in self._waiting.items() if value is connection]:
             del self._waiting[key], self._hellos[key]
 
     def _expire(self, connection: FrameConnection) -> None:
-        if connection in self._new or connection in self._waiting.values():
+        if connection in self._waiting.values():
             self._forget(connection)
             connection.close()
 
@@ -224,40 +187,27 @@ class Mesh:
 
         def lost(connection: FrameConnection, reason: str) -> None:
             if not answer.done():
-                answer.set_exception((PeerRefused if connection.refused else ConnectionError)(reason))
+                answer.set_exception(ConnectionError(reason))
             self._lost(connection, reason)
 
-        connection = await connect(
-            lambda: FrameConnection(pb.PeerFrame.FromString, first, lost, self._silence_limit_ms),
-            self.quorum.members[rank].address,
-            self._security,
-        )
+        connection = FrameConnection(pb.PeerFrame.FromString, first, lost, self._silence_limit_ms)
+        await connect(connection, self.quorum.members[rank].address, self._security)
         self._add(rank, connection)
-        self._greet(connection, hello)
+        connection.send(pb.PeerFrame(hello=hello))
         return await answer
 
     async def _answer(self, rank: int, service: PeerService, hello: pb.PeerHello) -> pb.PeerHello:
         connection, theirs = await service.take(self.quorum.id, self.quorum.members[rank].process)
         connection.on_frame, connection.on_lost = self._frame, self._lost
         self._add(rank, connection)
-        self._greet(connection, hello)
+        connection.send(pb.PeerFrame(hello=hello))
         for message in connection.take_early():
             self._frame(connection, message)
         return theirs
 
-    def _greet(self, connection: FrameConnection, hello: pb.PeerHello) -> None:
-        frame = pb.PeerFrame(hello=hello)
-        frame.hello.token = self._security.token
-        connection.send(frame)
-
     def _check_hello(self, rank: int, frame: pb.PeerFrame, answer: asyncio.Future[pb.PeerHello]) -> None:
         process = Process(frame.hello.replica_id, frame.hello.incarnation)
-        if frame.WhichOneof("body") == "refused":
-            answer.set_exception(PeerRefused(f"it refuses this process: {frame.refused.reason[:400]}"))
-        elif not self._security.accepts(frame.hello.token):
-            answer.set_exception(PeerRefused(WRONG_TOKEN))
-        elif frame.WhichOneof("body") == "hello" and process == self.quorum.members[rank].process:
-            frame.hello.ClearField("token")
+        if frame.WhichOneof("body") == "hello" and process == self.quorum.members[rank].process:
             answer.set_result(frame.hello)
         else:
             answer.set_exception(ConnectionError(f"another process answers there ({process})"))

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import socket
+import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from lighthouse.rpc import parse_address
 from lighthouse.security import Security, SecurityError
 from lighthouse.timeouts import DEFAULT_TIMEOUT_MS, Timeouts
 from torchft_plus.process_group.bind import numeric
 
+logger = logging.getLogger(__name__)
+
+_LOOK_UP_S = 0.5
 NAME = re.compile(r"[A-Za-z0-9_.:@-]{1,128}")
 
 
@@ -33,7 +39,8 @@ class Settings:
     group_world_size: int
     store_address: str
     """Store of the group's ranks (torchrun's), "host:port"; empty for a group of one."""
-    store_prefix: str
+    leader_key: str
+    """Under it the store has the leader's address."""
     bind_host: str
     min_replica_size: int
     timeouts: Timeouts
@@ -61,6 +68,7 @@ class Settings:
 
         Raises:
             SettingsError: something is missing or no two values of it fit.
+            ConnectionError: the Lighthouse's name did not come to exist within ``timeout_ms``.
         """
         env = os.environ if environment is None else environment
         lighthouse_address = lighthouse_address or env.get("TORCHFT_LIGHTHOUSE", "")
@@ -109,8 +117,10 @@ class Settings:
             group_rank=rank,
             group_world_size=world_size,
             store_address=f"{host}:{port}" if world_size > 1 else "",
-            store_prefix=f"torchft_plus/{name}/{env.get('TORCHELASTIC_RESTART_COUNT', '0')}",
-            bind_host=_bind_host(bind_host or env.get("TORCHFT_PLUS_BIND"), lighthouse_address),
+            leader_key=f"torchft_plus/{name}/leader",
+            bind_host=_bind_host(
+                bind_host or env.get("TORCHFT_PLUS_BIND"), lighthouse_address, timeouts.timeout_ms
+            ),
             min_replica_size=min_replica_size,
             timeouts=timeouts,
             security=security,
@@ -127,25 +137,49 @@ def _integer(env: Mapping[str, str], name: str, default: int) -> int:
         raise SettingsError(f"{name} is {text!r}: it must be a whole number") from None
 
 
-def _bind_host(wanted: str | None, lighthouse_address: str) -> str:
+def _bind_host(wanted: str | None, lighthouse_address: str, timeout_ms: int) -> str:
     if not wanted:
-        return _own_host(lighthouse_address)
+        return _own_host(lighthouse_address, timeout_ms)
     try:
         return numeric(wanted)
     except ValueError as error:
         raise SettingsError(str(error)) from error
 
 
-def _own_host(lighthouse_address: str) -> str:
+def _own_host(lighthouse_address: str, timeout_ms: int) -> str:
     """The numeric address of the interface that leads to the Lighthouse: loopback when the run is local.
 
     Numeric, because a resolver that drops a query costs seconds now and then.
     """
     try:
         host, port = parse_address(lighthouse_address)
-        family, _, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+        family, target = _look_up(host, port, timeout_ms)
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(target)  # sends nothing: asks the kernel for the route
             return probe.getsockname()[0]
+    except socket.gaierror as error:
+        raise ConnectionError(
+            f"the name in the Lighthouse's address {lighthouse_address!r} was not known within {timeout_ms} ms"
+            f" ({error.strerror}): correct TORCHFT_LIGHTHOUSE, or start the Lighthouse first"
+        ) from error
     except (ValueError, OSError) as error:
         raise SettingsError(f"Lighthouse address {lighthouse_address!r}: {error}; write host:port") from error
+
+
+def _look_up(host: str, port: int, timeout_ms: int) -> tuple[int, Any]:
+    """Family and address. A scheduler makes the name of a service when it starts it, which may be after this process."""
+    end_s, told = time.monotonic() + timeout_ms / 1000, False
+    while True:
+        try:
+            family, _, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+        except socket.gaierror:
+            if time.monotonic() >= end_s:
+                raise
+            if not told:
+                logger.warning(
+                    "the Lighthouse's name %r is not known yet: trying for %d ms", host, timeout_ms
+                )
+            told = True
+            time.sleep(_LOOK_UP_S)
+        else:
+            return family, target

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 import ssl
 from typing import Any
 
 from lighthouse.security import NO_TLS_ALERT, Tls, describe_tls_error, fill_context
-
-logger = logging.getLogger(__name__)
+from lighthouse.strangers import Refusals
 
 
 class _Handshake(ssl.SSLObject):
     outgoing: ssl.MemoryBIO
+    refusals: Refusals
     failure: ssl.SSLError | None = None
 
     def do_handshake(self) -> None:
@@ -23,7 +22,7 @@ class _Handshake(ssl.SSLObject):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError, ssl.SSLEOFError):
             raise
         except ssl.SSLError as error:
-            logger.warning("a caller was refused: %s", describe_tls_error(error))
+            self.refusals.add(describe_tls_error(error))
             self.failure = error
             if not self.outgoing.pending:
                 self.outgoing.write(NO_TLS_ALERT)  # OpenSSL says nothing to a caller that speaks no TLS
@@ -33,14 +32,17 @@ class _Handshake(ssl.SSLObject):
 
 
 class _ServerContext(ssl.SSLContext):
+    refusals: Refusals
+
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *rest: Any, **more: Any) -> Any:
         handshake: Any = super().wrap_bio(incoming, outgoing, *rest, **more)
-        handshake.outgoing = outgoing
+        handshake.outgoing, handshake.refusals = outgoing, self.refusals
         return handshake
 
 
-def talking_server_context(tls: Tls) -> ssl.SSLContext:
-    """As ``lighthouse.security.server_context``, for ``loop.create_server``."""
+def talking_server_context(tls: Tls, refusals: Refusals) -> ssl.SSLContext:
+    """As ``lighthouse.security.server_context``, for asyncio; failed handshakes go to ``refusals``."""
     context = _ServerContext(ssl.PROTOCOL_TLS_SERVER)
     context.sslobject_class = _Handshake
+    context.refusals = refusals
     return fill_context(context, tls)

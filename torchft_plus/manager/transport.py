@@ -12,21 +12,17 @@ from typing import cast
 from google.protobuf.message import DecodeError, Message
 
 from lighthouse.security import (
-    HANDSHAKE_DEADLINE_S,
     NO_TLS_ALERT,
     SPEAKS_TLS,
     TLS_ALERT,
     TLS_HANDSHAKE,
-    Security,
-    client_context,
     describe_tls_error,
     is_mismatch,
 )
-from torchft_plus.manager.tls_handshake import talking_server_context
 
 MAX_FRAME_BYTES = 16 * 1024 * 1024
 HEADER_BYTES = 4
-MAX_HELLO_BYTES = 64 * 1024
+MAX_HANDSHAKE_BYTES = 1024
 """A frame of somebody who has not shown the token yet."""
 
 
@@ -69,7 +65,7 @@ def _limit_silence(sock: socket.socket, limit_ms: int) -> None:
 
 
 class FrameConnection(asyncio.Protocol):
-    """One framed connection. Callbacks run in the loop's thread.
+    """One framed connection. Callbacks run in the loop's thread, from ``admit`` on (see ``handshake``).
 
     Args:
         parse: makes a message from one frame's bytes.
@@ -95,9 +91,9 @@ class FrameConnection(asyncio.Protocol):
         self._closed = False
         self._descriptor = -1
         self._early: list[Message] = []
-        self.max_frame_bytes = MAX_FRAME_BYTES
-        self.refused = False
-        """It ended before the first frame, because the two sides' TLS settings do not fit."""
+        self._admitted = False
+        self._arrived = asyncio.Event()
+        self._failure: ConnectionError | None = None
         self._heard = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -112,40 +108,50 @@ class FrameConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
-        while len(self._buffer) >= HEADER_BYTES and not self._closed:
-            size_bytes = int.from_bytes(self._buffer[:HEADER_BYTES])
-            if size_bytes > self.max_frame_bytes:
-                self._fail(self._too_large(size_bytes))
-                return
-            end = HEADER_BYTES + size_bytes
-            if len(self._buffer) < end:
-                return
-            self._heard = True
-            frame = bytes(self._buffer[HEADER_BYTES:end])
-            del self._buffer[:end]
+        if not self._admitted:
+            self._arrived.set()
+        while self._admitted and not self._closed and (frame := self._take(MAX_FRAME_BYTES)) is not None:
             try:
                 message = self._parse(frame)
             except DecodeError:
-                self._fail("a frame that is no message of this protocol")
+                self._fail(ConnectionError("a frame that is no message of this protocol"))
                 return
             self.on_frame(self, message)
 
     def connection_lost(self, exc: Exception | None) -> None:
         _open_descriptors.discard(self._descriptor)
-        if not self._closed:
-            self._closed = True
-            self.refused = is_mismatch(exc) and not self._heard
-            reason = (
-                describe_tls_error(exc) if isinstance(exc, ssl.SSLError) else str(exc or "closed by peer")
-            )
-            self.on_lost(self, reason)
+        self._transport = None
+        reason = describe_tls_error(exc) if isinstance(exc, ssl.SSLError) else str(exc or "closed by peer")
+        self._fail((PeerRefused if is_mismatch(exc) and not self._heard else ConnectionError)(reason))
+
+    async def receive_raw(self) -> bytes:
+        """The next frame of the handshake. The caller brings the deadline.
+
+        Raises:
+            ConnectionError: the connection has ended; PeerRefused if the TLS settings of its two ends do not fit.
+        """
+        while (frame := self._take(MAX_HANDSHAKE_BYTES)) is None:
+            if self._failure is not None:
+                raise self._failure
+            self._arrived.clear()
+            await self._arrived.wait()
+        return frame
+
+    def admit(self) -> None:
+        """The other side has proved itself: what it sends are messages from now on."""
+        self._admitted = True
+        if self._failure is not None:
+            self.on_lost(self, str(self._failure))
+        self.data_received(b"")
 
     def send(self, message: Message) -> None:
         """Queue a message; nothing happens on a connection that has ended."""
-        if self._transport is None or self._closed:
-            return
-        data = message.SerializeToString()
-        self._transport.write(len(data).to_bytes(HEADER_BYTES) + data)
+        self.send_raw(message.SerializeToString())
+
+    def send_raw(self, frame: bytes) -> None:
+        """As ``send``, for the bytes of a frame."""
+        if self._transport is not None and not self._closed:
+            self._transport.write(len(frame).to_bytes(HEADER_BYTES) + frame)
 
     def keep_early(self) -> None:
         """Keep frames from now on until somebody takes the connection over (``take_early``)."""
@@ -162,60 +168,35 @@ class FrameConnection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.close()
 
-    def _too_large(self, size_bytes: int) -> str:
-        self.refused = not self._heard and self._buffer[0] in (TLS_ALERT, TLS_HANDSHAKE)
-        if self.refused:
+    def _take(self, limit_bytes: int) -> bytes | None:
+        """The first frame of the buffer, if it is complete."""
+        size_bytes = int.from_bytes(self._buffer[:HEADER_BYTES])
+        if len(self._buffer) >= HEADER_BYTES and size_bytes > limit_bytes:
+            if not self._heard and self._buffer[0] in (TLS_ALERT, TLS_HANDSHAKE):
+                if self._transport is not None and not self._closed:
+                    self._transport.write(NO_TLS_ALERT)
+                self._fail(PeerRefused(SPEAKS_TLS))
+            else:
+                self._fail(ConnectionError(f"a frame of {size_bytes} bytes, more than {limit_bytes}"))
+            return None
+        end = HEADER_BYTES + size_bytes
+        if len(self._buffer) < end:
+            return None
+        self._heard = True
+        frame = bytes(self._buffer[HEADER_BYTES:end])
+        del self._buffer[:end]
+        return frame
+
+    def _fail(self, error: ConnectionError) -> None:
+        if self._failure is None or isinstance(error, PeerRefused):
+            self._failure = error
+        self._arrived.set()
+        if not self._closed:
+            self._closed = True
             if self._transport is not None:
-                self._transport.write(NO_TLS_ALERT)
-            return SPEAKS_TLS
-        return f"a frame of {size_bytes} bytes, more than {self.max_frame_bytes}"
-
-    def _fail(self, reason: str) -> None:
-        self._closed = True
-        if self._transport is not None:
-            (self._transport.close if self.refused else self._transport.abort)()
-        self.on_lost(self, reason)
-
-
-async def listen(factory: Callable[[], FrameConnection], host: str, security: Security) -> asyncio.Server:
-    """Serve connections on any free port of ``host``. Who does not end its handshake in time is cut off."""
-    loop = asyncio.get_running_loop()
-    if security.tls is None:
-        return await loop.create_server(factory, host, 0)
-    context = talking_server_context(security.tls)
-    return await loop.create_server(factory, host, 0, ssl=context, ssl_handshake_timeout=HANDSHAKE_DEADLINE_S)
-
-
-async def connect(
-    factory: Callable[[], FrameConnection], address: str, security: Security
-) -> FrameConnection:
-    """Connect to "host:port". The caller brings the deadline.
-
-    Raises:
-        PeerRefused: the TLS settings of the two sides do not fit.
-        OSError: nobody answers there.
-        ValueError: bad address.
-    """
-    host, port = split_address(address)
-    loop = asyncio.get_running_loop()
-    if security.tls is None:
-        return (await loop.create_connection(factory, host, port))[1]
-    context, name = client_context(security.tls), security.tls.name
-    try:
-        return (
-            await loop.create_connection(
-                factory,
-                host,
-                port,
-                ssl=context,
-                server_hostname=name,
-                ssl_handshake_timeout=HANDSHAKE_DEADLINE_S,
-            )
-        )[1]
-    except ssl.SSLError as error:
-        if not is_mismatch(error):
-            raise
-        raise PeerRefused(describe_tls_error(error)) from error
+                self._transport.abort()
+            if self._admitted:
+                self.on_lost(self, str(error))
 
 
 def split_address(address: str) -> tuple[str, int]:

@@ -11,10 +11,14 @@ from urllib.parse import quote
 
 import xxhash
 
+from lighthouse.challenge import respond
 from lighthouse.messages import Head
-from lighthouse.security import HANDSHAKE_DEADLINE_S, Security, client_context
+from lighthouse.security import HANDSHAKE_DEADLINE_S, WRONG_TOKEN, Security, client_context
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.http import (
+    CHALLENGE_PATH,
+    LOGIN_PATH,
+    SERVICE,
     BrokenOff,
     ProtocolError,
     Response,
@@ -102,14 +106,19 @@ class DonorConnection:
         self._stream = Stream(socket.socket(family, socket.SOCK_STREAM), self._stall_s)
 
     def open(self) -> None:
-        """Connect. Raises OSError."""
+        """Connect, and let both sides prove that they belong to the run. Raises OSError, DonorRefusal."""
         self._stream.connect(self._target)
         tls = self._security.tls
-        if tls is None:
-            return
-        self._stream.limit(min(self._stall_s, HANDSHAKE_DEADLINE_S))
-        self._stream.start_tls(client_context(tls), tls.name)
-        self._stream.limit(self._stall_s)
+        if tls is not None:
+            self._stream.limit(min(self._stall_s, HANDSHAKE_DEADLINE_S))
+            self._stream.start_tls(client_context(tls), tls.name)
+            self._stream.limit(self._stall_s)
+        if self._security.token:
+            self._stream.write([request_head("GET", CHALLENGE_PATH, self._host)])
+            response = respond(self._security.token, SERVICE, bytes(self._answer(_MAX_SENTENCE_BYTES)))
+            self._stream.write([request_head("POST", f"{LOGIN_PATH}?response={response.text}", self._host)])
+            if not response.is_proved_by(self._answer(_MAX_SENTENCE_BYTES).decode("latin-1")):
+                raise DonorRefusal(401, WRONG_TOKEN)
 
     def abort(self) -> None:
         """Break off: the thread that uses this connection gets an OSError. Any thread."""
@@ -218,8 +227,7 @@ class DonorConnection:
             self._answer(0)
 
     def _request(self, method: str, rest: str) -> bytes:
-        headers = {"Authorization": self._security.authorization} if self._security.token else {}
-        return request_head(method, self._path + rest, self._host, headers)
+        return request_head(method, self._path + rest, self._host)
 
     def _begin_answer(self, status: int, content_bytes: int | None = None) -> Response:
         head = self._stream.read_head()

@@ -245,7 +245,7 @@ class _Fetch:
             if self.stopped:
                 raise ConnectionAbortedError("the fetch has ended")
             connection.open()
-        except OSError:
+        except (OSError, StateError):
             self.disconnect(connection)
             raise
         return connection

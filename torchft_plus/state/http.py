@@ -17,6 +17,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 from torchft_plus.state.memory import CACHE_LINE_BYTES
 
+SERVICE, CHALLENGE_PATH, LOGIN_PATH = "state", "/v1/challenge", "/v1/login"
+"""For the handshake of ``lighthouse.challenge``."""
 MAX_HEAD_BYTES = 16 << 10
 CHECKSUM_HEADER = "Body-XXH3-128"
 LEAST_BYTES_A_TIMEOUT = 1 << 20
@@ -165,11 +167,9 @@ def aligned_head(content_bytes: int, sent_bytes: int) -> bytes:
     return response_head(200, content_bytes, headers)
 
 
-def request_head(method: str, path: str, host: str, headers: Mapping[str, str] | None = None) -> bytes:
+def request_head(method: str, path: str, host: str) -> bytes:
     """Head of a request without a body."""
-    lines = [f"{method} {path} HTTP/1.1", f"Host: {host}"]
-    lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
-    return ("\r\n".join(lines) + "\r\n\r\n").encode("ascii")
+    return f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode("ascii")
 
 
 def parse_response(head: bytes) -> Response:

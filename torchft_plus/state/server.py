@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import logging
+import socket
 import ssl
 import threading
 
 import xxhash
 
+from lighthouse.challenge import Challenger
 from lighthouse.messages import Head
 from lighthouse.security import (
     HANDSHAKE_DEADLINE_S,
@@ -22,9 +24,13 @@ from lighthouse.security import (
     describe_tls_error,
     server_context,
 )
+from lighthouse.strangers import Refusals, max_unauthenticated
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.http import (
+    CHALLENGE_PATH,
     CHECKSUM_HEADER,
+    LOGIN_PATH,
+    SERVICE,
     HttpError,
     Request,
     Stream,
@@ -44,7 +50,7 @@ from torchft_plus.state.version import Hold, Piece, Version
 from torchft_plus.state.version_store import NotServed, NotYetServed, VersionStore
 
 DEFAULT_TRANSFER_STALL_MS = 15_000
-_MAX_CONNECTIONS = 64
+_MAX_READERS = 64
 _MAX_READER_CHARACTERS = 64
 _LINGER_STALLS = 8
 _HOT_BYTES = 1 << 20
@@ -82,8 +88,9 @@ class StateServer:
       for again.
     - ``POST .../release?reader=NAME&start=A&end=B``: the reader has verified these data bytes.
 
-    With a token, each request must carry it (``Authorization: Bearer TOKEN``), or gets a 401. With TLS, readers must
-    show a certificate.
+    With a token, a connection begins with ``GET /v1/challenge`` and ``POST /v1/login?response=...``
+    (``lighthouse.challenge``); any other request before that gets a 401. With TLS, readers must show a certificate, and
+    tools may send ``Authorization: Bearer TOKEN`` instead. Only who is in takes one of the readers' slots.
 
     Statuses: 404 will never be served, 410 these bytes were let go, 503 not yet.
 
@@ -117,11 +124,16 @@ class StateServer:
             )
         self._store = VersionStore(registry, _LINGER_STALLS * transfer_stall_ms)
         self._stall_ms = transfer_stall_ms
-        self._listener = Listener(host, port, _MAX_CONNECTIONS)
+        self._listener = Listener(host, port, socket.SOMAXCONN)
         self.address = join_address(advertise or host, self._listener.port)
         """"host:port" for readers."""
         self._lock = threading.Lock()
         self._connections: dict[threading.Thread, Stream] = {}
+        self._readers: set[Stream] = set()
+        self._unproved: dict[Stream, None] = {}
+        """The oldest first."""
+        self._challenger = Challenger(self._security.token, SERVICE)
+        self._refusals = Refusals(_log, "a reader of state")
         self._closed = threading.Event()
         self._acceptor = threading.Thread(target=self._accept, name="state-server", daemon=True)
         self._acceptor.start()
@@ -194,14 +206,20 @@ class StateServer:
                 # too.
                 if self._closed.wait(0.05):
                     return
-                _log.warning("a reader of state could not be accepted: %s", error)
+                self._refusals.add(f"it could not be accepted: {error}")
                 continue
             stream = Stream(connection, min(self._stall_ms / 1000, HANDSHAKE_DEADLINE_S))
             thread = threading.Thread(target=self._serve, args=(stream,), name="state-reader", daemon=True)
             with self._lock:
-                if self._closed.is_set() or len(self._connections) >= _MAX_CONNECTIONS:
+                if self._closed.is_set():
                     stream.close()
                     continue
+                if len(self._unproved) >= min(_MAX_READERS, max_unauthenticated()):
+                    oldest = next(iter(self._unproved))
+                    del self._unproved[oldest]
+                    oldest.abort()
+                    self._refusals.add("it was the oldest of too many that have not shown the token")
+                self._unproved[stream] = None
                 self._connections[thread] = stream
                 thread.start()
 
@@ -213,23 +231,29 @@ class StateServer:
                 if not self._answer(stream, head):
                     break
         except OSError as error:
-            _log.info("a reader of state is gone: %s", error)
+            _log.log(
+                logging.INFO if stream in self._readers else logging.DEBUG,
+                "a reader of state is gone: %s",
+                error,
+            )
         finally:
             stream.close()
             with self._lock:
                 self._connections.pop(threading.current_thread(), None)
+                self._unproved.pop(stream, None)
+                self._readers.discard(stream)
 
     def _admit(self, stream: Stream) -> bool:
         """Shake hands; False if the reader speaks TLS and we do not, or the other way round."""
         tls, offered = self._security.tls, stream.first_byte() == TLS_HANDSHAKE
         if tls is not None and offered:
-            return _handshake(stream, tls)
+            return _handshake(stream, tls, self._refusals)
         if offered:
-            _log.warning("a reader of state was refused: %s", SPEAKS_TLS)
+            self._refusals.add(SPEAKS_TLS)
             stream.write([NO_TLS_ALERT])
             return False
         if tls is not None:
-            _log.warning("a reader of state was refused: %s", SPEAKS_NO_TLS)
+            self._refusals.add(SPEAKS_NO_TLS)
             _send_text(stream, 400, SPEAKS_TLS, True)
             return False
         return True
@@ -242,11 +266,13 @@ class StateServer:
             _send_text(stream, error.status, str(error), True)
             return False
         body = request.method != "HEAD"
-        if not self._security.authorizes(request.headers.get("authorization")):
-            _log.warning("a reader of state was refused: %s", WRONG_TOKEN)
-            _send_text(stream, 401, WRONG_TOKEN, body, {"WWW-Authenticate": "Bearer"})
+        if request.path == CHALLENGE_PATH:
+            _send(stream, self._challenger.challenge(), "text/plain", request)
+            return True
+        if stream not in self._readers and not self._let_in(stream, request):
             return False
-        stream.limit(self._stall_ms / 1000)
+        if request.path == LOGIN_PATH:
+            return True
         keep = request.headers.get("connection", "").lower() != "close"
         try:
             return self._route(stream, request) and keep
@@ -257,6 +283,28 @@ class StateServer:
         except NotYetServed as error:
             _send_text(stream, 503, str(error), body)
         return keep
+
+    def _let_in(self, stream: Stream, request: Request) -> bool:
+        """Give the connection a reader's slot if this request shows that it may read; else say why not."""
+        security, proof = self._security, None
+        if request.path == LOGIN_PATH:
+            proof = self._challenger.verify(request.query.get("response", ""))
+            allowed = proof is not None
+        else:
+            allowed = not security.token or security.accepts_bearer(request.headers.get("authorization", ""))
+        if not allowed:
+            self._refusals.add(WRONG_TOKEN)
+            _send_text(stream, 401, WRONG_TOKEN, request.method != "HEAD", {"WWW-Authenticate": "HMAC"})
+            return False
+        with self._lock:
+            if len(self._readers) >= _MAX_READERS:
+                return False
+            self._unproved.pop(stream, None)
+            self._readers.add(stream)
+        stream.limit(self._stall_ms / 1000)
+        if proof is not None:
+            _send(stream, proof.encode(), "text/plain", request)
+        return True
 
     def _route(self, stream: Stream, request: Request) -> bool:
         parts = request.path.strip("/").split("/")
@@ -381,11 +429,11 @@ def _end_of_piece(hold: Hold) -> int:
     return min(hold.end, (hold.start // PIECE_BYTES + 1) * PIECE_BYTES)
 
 
-def _handshake(stream: Stream, tls: Tls) -> bool:
+def _handshake(stream: Stream, tls: Tls, refusals: Refusals) -> bool:
     try:
         stream.start_tls(server_context(tls))
     except ssl.SSLError as error:
-        _log.warning("a reader of state was refused: %s", describe_tls_error(error))
+        refusals.add(describe_tls_error(error))
         stream.linger()
         return False
     return True

@@ -35,25 +35,23 @@ def ask(address: str, *lines: str) -> bytes:
 
 def test_without_the_token_a_401_with_a_sentence() -> None:
     server = StateServer(StateRegistry(), security=Security(TOKEN))
-    for lines in ([], [f"Authorization: Bearer {OTHER_TOKEN}"], [f"Authorization: Basic {TOKEN}"]):
+    for lines in ([], [f"Authorization: Bearer {OTHER_TOKEN}"], [f"Authorization: Bearer {TOKEN}"]):
         answer = ask(server.address, *lines).decode()
         assert answer.startswith("HTTP/1.1 401 ")
-        assert "WWW-Authenticate: Bearer" in answer
+        assert "WWW-Authenticate: HMAC" in answer
         assert "TORCHFT_PLUS_TOKEN_FILE" in answer
         assert TOKEN not in answer
-    assert ask(server.address, f"Authorization: Bearer {TOKEN}").startswith(b"HTTP/1.1 200 ")
-    assert ask(server.address, f"authorization: bearer {TOKEN}").startswith(b"HTTP/1.1 200 ")
     server.close()
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="no curl")
 def test_curl_reads_with_token_and_certificate(tmp_path: Path) -> None:
     replica = make_replica(1)
-    for security in (Security(TOKEN), make_security(tmp_path)):
+    for security in (Security(), make_security(tmp_path)):
         server = StateServer(replica.registry, security=security)
         serve(server, HEAD)
         path = tmp_path / "state.safetensors"
-        command = ["curl", "-sS", "-f", "-o", path, "-H", f"Authorization: {security.authorization}"]
+        command = ["curl", "-sS", "-f", "-o", path, "-H", f"Authorization: Bearer {security.token}"]
         tls = security.tls
         if tls is None:
             command.append(f"http://{server.address}/v1/state/3-77")
@@ -93,6 +91,7 @@ def test_every_mismatch_ends_a_fetch_with_a_sentence(tmp_path: Path) -> None:
     donor = make_replica(1)
     cases = [
         (Security(TOKEN), Security(OTHER_TOKEN), "TORCHFT_PLUS_TOKEN_FILE"),
+        (Security(), Security(TOKEN), "TORCHFT_PLUS_TOKEN_FILE"),
         (Security(tls=ours), Security(), "wants TLS"),
         (Security(), Security(tls=ours), "speaks no TLS"),
         (Security(tls=ours), Security(tls=theirs), "is not accepted"),

@@ -1,0 +1,42 @@
+"""A forked child (a data loader's worker) must not keep alive the connection whose end tells of its parent's death."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import stat
+
+_ports: set[int] = set()
+
+
+def drop_in_children(port: int) -> None:
+    """Children that are forked from now on give up the connections to this port that they inherit.
+
+    gRPC does not tell its descriptors, so they are known by the port at their other end.
+    """
+    _ports.add(port)
+
+
+def _drop() -> None:
+    if not _ports:
+        return
+    with contextlib.suppress(OSError), socket.socket() as unconnected:
+        for descriptor in map(int, os.listdir("/dev/fd")):
+            if _peer_port(descriptor) in _ports:
+                # The number stays taken: its owner might else write to a file that the child opens later.
+                os.dup2(unconnected.fileno(), descriptor, inheritable=False)
+
+
+def _peer_port(descriptor: int) -> int | None:
+    with contextlib.suppress(OSError):
+        if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+            # With SOCK_NONBLOCK Python leaves the flags alone, which the parent shares.
+            kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
+            with socket.socket(type=kind, fileno=os.dup(descriptor)) as copy:
+                if copy.family in (socket.AF_INET, socket.AF_INET6):
+                    return int(copy.getpeername()[1])
+    return None
+
+
+os.register_at_fork(after_in_child=_drop)
