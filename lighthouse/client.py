@@ -118,8 +118,9 @@ class LighthouseClient:
         on_message: called with each word of the Lighthouse, in order.
         on_connected: called with True when the Lighthouse answered a new stream, with False when it ended.
         progress: called for each heartbeat.
-        timeouts: heartbeat interval and limit.
+        timeouts: heartbeat interval and limit, until the Lighthouse has said its own.
         security: token and certificate of this process.
+        on_limits: called with the Lighthouse's numbers at the beginning of each stream.
     """
 
     def __init__(
@@ -134,6 +135,7 @@ class LighthouseClient:
         progress: Callable[[], Progress],
         timeouts: Timeouts,
         security: Security | None = None,
+        on_limits: Callable[[wire.Limits], None] = lambda limits: None,
     ) -> None:
         self.address = address
         self.connected = False
@@ -152,6 +154,8 @@ class LighthouseClient:
         self._on_connected = on_connected
         self._progress = progress
         self._timeouts = timeouts
+        self._on_limits = on_limits
+        self._greeted = asyncio.Event()
         self._security = security or Security()
         self._was_connected = False
         self._session_number = 0
@@ -212,6 +216,7 @@ class LighthouseClient:
         # From here on send() goes to this stream: what changes after the greeting was made must not be lost.
         self._stream = stream
         self._unanswered = deque([time.monotonic()])  # `open` is answered, then beats, in order
+        self._greeted.clear()
         beater = asyncio.create_task(self._beat())
         try:
             for message in self._greet():
@@ -233,14 +238,18 @@ class LighthouseClient:
                 self._on_connected(False)
 
     async def _read(self, stream: _Stream) -> None:
-        silence_s = max(self._timeouts.heartbeat_timeout_ms, MIN_SILENCE_MS) / 1000
         while True:
-            async with asyncio.timeout(silence_s):
+            async with asyncio.timeout(max(self._timeouts.heartbeat_timeout_ms, MIN_SILENCE_MS) / 1000):
                 data = await stream.receive()
             self.last_heard = time.monotonic()
             message = wire.decode_down(data)
+            if isinstance(message, wire.Limits):
+                self._timeouts = message.timeouts
+                self._on_limits(message)
+                continue
             if not self.connected:
                 self.connected = self._was_connected = True
+                self._greeted.set()
                 self._complained = False
                 # By it the Lighthouse knows that this stream is in use.
                 self.send(Beat(self._progress(), quiet=True))
@@ -256,11 +265,10 @@ class LighthouseClient:
                     self._on_message(message)
 
     async def _beat(self) -> None:
+        await self._greeted.wait()
         interval_s = self._timeouts.heartbeat_interval_ms / 1000
         for number in itertools.count(1):
             await asyncio.sleep(interval_s)
-            if not self.connected:
-                continue
             quiet = number % ANSWER_EVERY != 0
             if not quiet:
                 self._unanswered.append(time.monotonic())
@@ -299,11 +307,17 @@ def fetch_status(
 
 
 def report_exit(
-    address: str, job_id: str, process: Process, *, timeout_s: float = 5.0, security: Security | None = None
+    address: str,
+    job_id: str,
+    process: Process,
+    *,
+    timeout_s: float = 5.0,
+    security: Security | None = None,
+    wait: bool = True,
 ) -> bool:
     """Tell the Lighthouse that ``process`` will never act again: its exit (or PF_EXITING) was seen.
 
-    An empty incarnation means whichever is in the last quorum (an operator's word).
+    An empty incarnation means whichever is in the last quorum (an operator's word). ``wait``: as for ``fetch_status``.
 
     Returns:
         True if the job knows the process.
@@ -314,7 +328,7 @@ def report_exit(
         LighthouseUnreachable: no answer within ``timeout_s``.
     """
     request = pb.ReportExitRequest(job_id=job_id, process=wire.process_out(process))
-    reply = _call(address, REPORT_EXIT, request.SerializeToString(), timeout_s, security or Security())
+    reply = _call(address, REPORT_EXIT, request.SerializeToString(), timeout_s, security or Security(), wait)
     return pb.ReportExitReply.FromString(reply).known
 
 

@@ -280,6 +280,7 @@ class LighthouseDaemon:
                 grpc.StatusCode.INVALID_ARGUMENT, f"session {opening.session} is open already"
             )
         session = job.sessions[key] = Session(*key)
+        session.put(wire.encode_down(wire.Limits(self._config.timeouts, self._config.min_replicas)))
         reader = asyncio.create_task(self._read(job, session, context))
         writer = asyncio.create_task(self._write(session, context))
         for task in (reader, writer):

@@ -82,6 +82,12 @@ WAITING_PHASES = frozenset({"start", "reduce"})
 
 Whoever stands still in any other phase while somebody waits is *overdue* after ``timeout_ms`` (rule L6).
 """
+BUSY = "busy"
+"""The phase of a group that saves or validates: it has a limit of its own, and is never overdue (rule M9)."""
+AWAY = "away"
+"""That of a busy group for which others had to wait: quorums are formed without it until it is back."""
+FINISHED = "finished"
+"""That of a group which takes no more steps."""
 
 
 @dataclass(frozen=True, slots=True)

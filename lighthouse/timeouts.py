@@ -6,6 +6,10 @@ from dataclasses import dataclass
 
 DEFAULT_TIMEOUT_MS = 60_000
 MIN_TIMEOUT_MS = 1_000
+MAX_TIMEOUT_MS = 7 * 86_400_000
+"""Deadlines that follow from a longer one do not fit into the options of a socket."""
+MAX_OUTAGE_MS = 365 * 86_400_000
+DEFAULT_BUSY_TIMEOUT_MS = 1_800_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +32,12 @@ class Timeouts:
                 f"timeout_ms is {self.timeout_ms}, below the least of {MIN_TIMEOUT_MS}: "
                 "raise it to the longest time in which a healthy step makes no progress"
             )
+        for name, most in (("timeout_ms", MAX_TIMEOUT_MS), ("outage_limit_ms", MAX_OUTAGE_MS)):
+            if getattr(self, name) > most:
+                days = most // 86_400_000
+                raise ValueError(
+                    f"{name} is {getattr(self, name)}, more than {days} days: give at most {most}"
+                )
         if self.heartbeat_override_ms is not None and not 50 <= self.heartbeat_override_ms <= self.timeout_ms:
             raise ValueError(
                 f"heartbeat_timeout_ms is {self.heartbeat_override_ms}: "

@@ -34,6 +34,7 @@ from lighthouse.messages import (
     Vote,
 )
 from lighthouse.pb import lighthouse_pb2 as pb
+from lighthouse.timeouts import Timeouts
 
 MAX_NAME_CHARS = 256
 MAX_ADDRESS_CHARS = 512
@@ -77,8 +78,16 @@ class BeatAnswer:
     """The Lighthouse answers ``open`` and each beat that is not quiet, so that a member knows that it is heard."""
 
 
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The numbers that all members take from the Lighthouse; first on every stream."""
+
+    timeouts: Timeouts
+    min_replicas: int
+
+
 SessionUp = Open | Ask | Beat | Fault | Pong
-SessionDown = Down | Ping | BeatAnswer
+SessionDown = Down | Ping | BeatAnswer | Limits
 
 # --- up -----------------------------------------------------------------------------------------------------
 
@@ -155,6 +164,14 @@ def encode_down(message: SessionDown) -> bytes:
             down = pb.SessionDown(ping=pb.Ping())
         case BeatAnswer():
             down = pb.SessionDown(beat=pb.Beat())
+        case Limits(timeouts, min_replicas):
+            limits = pb.Limits(
+                timeout_ms=timeouts.timeout_ms,
+                outage_limit_ms=timeouts.outage_limit_ms,
+                heartbeat_timeout_ms=timeouts.heartbeat_timeout_ms,
+                min_replicas=min_replicas,
+            )
+            down = pb.SessionDown(limits=limits)
     return down.SerializeToString()
 
 
@@ -177,6 +194,8 @@ def decode_down(data: bytes) -> SessionDown:
             return Ping()
         case "beat":
             return BeatAnswer()
+        case "limits":
+            return _limits_in(down.limits)
         case _:
             raise WireError("a message of the Lighthouse has no body that this member knows: use one version")
 
@@ -293,6 +312,14 @@ def _hello_out(hello: Hello) -> pb.Hello:
         group_world_size=hello.group_world_size,
         quorum=quorum_out(hello.quorum) if hello.quorum is not None else None,
     )
+
+
+def _limits_in(limits: pb.Limits) -> Limits:
+    try:
+        timeouts = Timeouts(limits.timeout_ms, limits.outage_limit_ms, limits.heartbeat_timeout_ms)
+    except ValueError as error:
+        raise WireError(f"limits.{error}") from error
+    return Limits(timeouts, limits.min_replicas)
 
 
 def _open_in(message: pb.Open) -> Open:

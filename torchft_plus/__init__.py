@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from torchft_plus.data import DistributedSampler as DistributedSampler
     from torchft_plus.manager.manager import Manager as Manager
     from torchft_plus.manager.optim import Optimizer as Optimizer
+    from torchft_plus.manager.outcome import Left as Left
     from torchft_plus.otel import setup_logger as setup_logger
     from torchft_plus.process_group.managed import ManagedProcessGroup as ManagedProcessGroup
     from torchft_plus.process_group.nested import (
@@ -41,6 +42,7 @@ _HOMES = {
     "ErrorSwallowingProcessGroupWrapper": "torchft_plus.process_group.nested",
     "FakeProcessGroupWrapper": "torchft_plus.process_group.nested",
     "HTTPTransport": "torchft_plus.checkpointing",
+    "Left": "torchft_plus.manager.outcome",
     "LighthouseClient": "torchft_plus.coordination",
     "LighthouseServer": "torchft_plus.coordination",
     "LocalSGD": "torchft_plus.semi_sync.local_sgd",

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Literal, cast
 
 from lighthouse.security import Security, SecurityError
-from lighthouse.timeouts import DEFAULT_TIMEOUT_MS, Timeouts
+from lighthouse.timeouts import DEFAULT_BUSY_TIMEOUT_MS, DEFAULT_TIMEOUT_MS, Timeouts
 from torchft_plus.strict_table import (
     ConfigError,
     Override,
@@ -29,6 +29,8 @@ from torchft_plus.strict_table import (
 
 __all__ = ["Chaos", "ConfigError", "FaultTolerance", "Launch", "LighthouseTable", "RunFile", "load_table"]
 
+DEFAULT_NONFINITE_STEPS = 10
+DEFAULT_READER_STATE_EVERY = 100
 OWN_TABLES = ("fault_tolerance", "launch", "lighthouse", "security", "chaos")
 
 
@@ -38,8 +40,6 @@ class FaultTolerance:
 
     enable: bool = False
     process_group: Literal["gloo", "nccl", "rccl"] = "gloo"
-    process_group_timeout_ms: int | None = number(None, 1)
-    """Deadline of one collective between groups; by default ``timeout_ms``."""
     replica_id: int | str = number(0, 0)
     """Index of this group as in torchtitan, or its name. A launcher's ``REPLICA_ID`` goes before it."""
     group_size: int = number(0, 0)
@@ -81,6 +81,14 @@ class FaultTolerance:
     """If replicas differ and no majority says who is right: end the run, or go on."""
     catch_up_max_steps: int = number(64, 1)
     """Gradients of so many steps are kept while a joiner downloads its state."""
+    busy_timeout_ms: int = number(DEFAULT_BUSY_TIMEOUT_MS, 1)
+    """A group that saves, validates or hangs for so long while it is waited for ends, to be started again."""
+    max_nonfinite_steps: int = number(DEFAULT_NONFINITE_STEPS, 1)
+    """After so many steps in a row with infinite or NaN gradients a group ends; the run, if all groups have them."""
+    reader_state_every: int = number(DEFAULT_READER_STATE_EVERY, 1)
+    """A data reader gives its state to the other groups after so many batches: no more are read again after a restart."""
+    checkpoint_on_sigterm: bool = False
+    """A group that is told to leave writes a checkpoint first."""
 
     @property
     def timeouts(self) -> Timeouts:
@@ -302,6 +310,12 @@ class RunFile:
                 raise ConfigError(
                     f"{name} stands outside of every table: put it under the [section] it belongs to."
                 )
+        own: object = document.get("fault_tolerance")
+        if isinstance(own, Mapping) and "process_group_timeout_ms" in own:
+            raise ConfigError(
+                "fault_tolerance.process_group_timeout_ms has no meaning here, where the deadline of a collective follows"
+                " from fault_tolerance.timeout_ms: remove it."
+            )
         entries: Any = document.get("chaos", [])
         if not isinstance(entries, list):
             raise ConfigError("chaos is a single table, expected a list of tables: write [[chaos]].")
@@ -333,15 +347,9 @@ class RunFile:
 
 def _check_fault_tolerance(table: FaultTolerance) -> None:
     try:
-        timeouts = table.timeouts
+        _ = table.timeouts
     except ValueError as error:
         raise ConfigError(f"fault_tolerance.{error}.") from error
-    pg_ms = table.process_group_timeout_ms
-    if pg_ms is not None and pg_ms > timeouts.timeout_ms:
-        raise ConfigError(
-            f"fault_tolerance.process_group_timeout_ms ({pg_ms}) is longer than fault_tolerance.timeout_ms"
-            f" ({timeouts.timeout_ms}), so it would never be reached: lower it, or raise timeout_ms."
-        )
     _check_semi_sync(table)
     size = table.group_size
     if size and table.min_replica_size > size:

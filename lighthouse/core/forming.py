@@ -11,7 +11,7 @@ from lighthouse.core.base import choose_base, choose_restart_base, holds, holds_
 from lighthouse.core.blame import Blame
 from lighthouse.core.roster import MAX_REMEMBERED, Peer, Roster
 from lighthouse.core.words import CoreConfig
-from lighthouse.messages import Head, Position, Process, Quorum
+from lighthouse.messages import AWAY, FINISHED, Head, Position, Process, Quorum
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +55,8 @@ class View:
 
 
 def admissible(peer: Peer, blame: Blame, roster: Roster) -> bool:
-    """May this process be in a quorum now? Not while it is overdue (F26) or left out (L8)."""
-    return not peer.overdue and roster.wakeups.due(blame.out_until_ms(peer.replica_id))
+    """May this process be in a quorum now? Not while it is overdue (F26), away (M9) or left out (L8)."""
+    return not peer.overdue and peer.phase != AWAY and roster.wakeups.due(blame.out_until_ms(peer.replica_id))
 
 
 def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
@@ -67,7 +67,9 @@ def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
     awaited = _awaited(roster.q_last, roster)
     if awaited and not _join_timeout_over(view, roster):
         return Wait(awaited_text(roster, awaited), awaited=frozenset(awaited))
-    if asks and all(p.ask is not None and p.ask.leaving for p in asks):
+    # Whoever is only preempted stays for a group that is away (F35); when the work is done nobody needs to.
+    done = any(p.phase == FINISHED for p in asks)
+    if asks and all(_is_leaving(p) or (done and p.phase == AWAY and not roster.is_member(p)) for p in asks):
         return Wait("for anybody: all have left", release_leavers=True)
     return _next(view, roster.q_last, roster, blame, asks)
 
@@ -213,7 +215,8 @@ def _may_still_hold(
         return None
     if roster.counts(peer):
         holds_it = base is not None and _holds(peer, base)
-        return "stands still" if holds_it and peer.overdue else "is left out" if holds_it else None
+        why = "is busy" if peer.phase == AWAY else "stands still" if peer.overdue else "is left out"
+        return why if holds_it else None
     if peer.connected:
         return "has not asked"
     silent_for_good = roster.wakeups.due(peer.heard_ms + config.certainly_gone_ms)

@@ -27,13 +27,23 @@ from lighthouse.core.words import (
     Send,
     Store,
 )
-from lighthouse.messages import Ask, Beat, Fault, Form, Member, Process, Quorum, Revoke
+from lighthouse.messages import AWAY, Ask, Beat, Fault, Form, Member, Process, Quorum, Revoke
 
 EPOCHS_PER_S = 1024
 COUNTER_BITS = 22
 """An id is epoch << 22 | counter: as seconds << 32 was, so that ids grew on when epochs became finer."""
 MAX_EPOCH = 2**41 - 1
 """Ids stay below 2^63."""
+_SLOWER_FROM = 1_900_000_000 * EPOCHS_PER_S
+
+
+def epoch_of(clock_seconds: float) -> int:
+    """The epoch of a Unix time. From 2030 on 64 make a second, so that they last for a century and not only until 2038.
+
+    A clock beyond even that leaves room to count on.
+    """
+    epoch = int(clock_seconds * EPOCHS_PER_S)
+    return min(epoch, _SLOWER_FROM + (epoch - _SLOWER_FROM) // 16, MAX_EPOCH - 2**32)
 
 
 class QuorumCore:
@@ -49,7 +59,7 @@ class QuorumCore:
 
     def __init__(self, config: CoreConfig, record: Record | None, clock_seconds: float, now_ms: int) -> None:
         self.config = config
-        self.epoch = max(record.epoch if record is not None else 0, int(clock_seconds * EPOCHS_PER_S)) + 1
+        self.epoch = max(record.epoch if record is not None else 0, epoch_of(clock_seconds)) + 1
         self._counter = 0
         self._stored_epoch = record.epoch if record is not None else None
         self._highest_id = 0
@@ -477,6 +487,8 @@ class QuorumCore:
         if self.q_last is not None and self._roster.run_has_ended():
             self._chronicle.tell(f"all members of quorum {self.q_last.id} have left: the run has ended")
             self._store()
+            for peer in [p for p in self._roster.peers.values() if p.phase == AWAY]:
+                self._roster.retire(peer.process, "the run has ended while it was busy", left=True)
 
     def _start_over(self) -> None:
         """The worst total loss: joiners are left alone, without even an initial state."""

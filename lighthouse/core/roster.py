@@ -7,6 +7,8 @@ from dataclasses import dataclass, field, replace
 
 from lighthouse.core.words import Close, CoreConfig, Effect, Note, Send, SendPing
 from lighthouse.messages import (
+    AWAY,
+    BUSY,
     WAITING_PHASES,
     Ask,
     Hello,
@@ -62,6 +64,11 @@ class Peer:
     def replica_id(self) -> str:
         """Stable name."""
         return self.process.replica_id
+
+    @property
+    def phase(self) -> str:
+        """What its training thread did last."""
+        return self.position.progress.phase if self.position is not None else ""
 
     def floor(self) -> int:
         """The id below or at which it will never act again."""
@@ -362,7 +369,7 @@ class Roster:
         self._progress(peer, previous, progress)
         if previous.phase != progress.phase:
             self.wakeups.due(self.wakeups.now_ms + self.config.timeouts.timeout_ms)
-        return was_overdue != peer.overdue
+        return was_overdue != peer.overdue or (previous.phase == AWAY) != (progress.phase == AWAY)
 
     def _progress(self, peer: Peer, previous: Progress | None, progress: Progress) -> None:
         now_ms = self.wakeups.now_ms
@@ -487,7 +494,7 @@ class Roster:
             return
         since_ms, limit_ms = min(waiting), self.config.timeouts.timeout_ms
         for peer in there:
-            if peer.overdue or peer.waiting_since_ms is not None:
+            if peer.overdue or peer.waiting_since_ms is not None or peer.phase in (BUSY, AWAY):
                 continue
             if self.wakeups.due(max(peer.moved_ms, since_ms) + limit_ms):
                 peer.overdue = True

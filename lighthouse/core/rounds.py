@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from lighthouse.core import forming
 from lighthouse.core.blame import Blame
 from lighthouse.core.roster import Roster
+from lighthouse.messages import AWAY
 
 
 @dataclass(slots=True)
@@ -39,7 +40,7 @@ def urgent_reason(roster: Roster, fault: str | None, round_: Round | None) -> st
         return None  # who asks now does so at the boundary, as it was told to
     for process, peer in members:
         if peer is not None and peer.ask is not None and not peer.ask.leaving and roster.counts(peer):
-            return f"{process.replica_id} gave the quorum up"
+            return f"{process.replica_id} {'is busy' if peer.phase == AWAY else 'gave the quorum up'}"
     return None
 
 

@@ -194,21 +194,35 @@ class Ping(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class Limits(_message.Message):
+    __slots__ = ("timeout_ms", "outage_limit_ms", "heartbeat_timeout_ms", "min_replicas")
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    OUTAGE_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    MIN_REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    timeout_ms: int
+    outage_limit_ms: int
+    heartbeat_timeout_ms: int
+    min_replicas: int
+    def __init__(self, timeout_ms: _Optional[int] = ..., outage_limit_ms: _Optional[int] = ..., heartbeat_timeout_ms: _Optional[int] = ..., min_replicas: _Optional[int] = ...) -> None: ...
+
 class SessionDown(_message.Message):
-    __slots__ = ("revoke", "form", "retired", "announce", "ping", "beat")
+    __slots__ = ("revoke", "form", "retired", "announce", "ping", "beat", "limits")
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     FORM_FIELD_NUMBER: _ClassVar[int]
     RETIRED_FIELD_NUMBER: _ClassVar[int]
     ANNOUNCE_FIELD_NUMBER: _ClassVar[int]
     PING_FIELD_NUMBER: _ClassVar[int]
     BEAT_FIELD_NUMBER: _ClassVar[int]
+    LIMITS_FIELD_NUMBER: _ClassVar[int]
     revoke: Revoke
     form: Form
     retired: Retired
     announce: Announce
     ping: Ping
     beat: Beat
-    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., form: _Optional[_Union[Form, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ...) -> None: ...
+    limits: Limits
+    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., form: _Optional[_Union[Form, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ("job_id",)

@@ -137,14 +137,17 @@ def committed_steps(
 
 
 def _unexpected_skips(loop: Loop, steps: dict[int, Step]) -> list[str]:
-    """Where losses are infinite and looked at, those steps are skipped, and no other one.
+    """Where losses are infinite and looked at, that group is left out; a step is skipped only if nobody is left.
 
     Manager.allreduce shows results before the vote: a step is skipped as well if a retry would have changed them.
     """
     wrong: list[str] = []
     for number, step in steps.items():
         infinite = bool(loop.infinite_every) and (number - 1) % loop.infinite_every == loop.infinite_every - 1
-        wanted = loop.check_finite and infinite and 0 in step.contributors
+        dropped = loop.check_finite and infinite
+        if dropped and 0 in step.contributors:
+            wrong.append(f"step {number} has the gradients of an infinite loss")
+        wanted = dropped and not step.contributors
         if step.skipped != wanted and not (step.skipped and loop.style == "calls"):
             wrong.append(f"step {number} was {'skipped' if step.skipped else 'applied'} without a reason")
     return wrong[:1]

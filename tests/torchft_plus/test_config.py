@@ -82,7 +82,7 @@ def test_without_launch_the_trainer_reads_only_its_own_tables(tmp_path: Path) ->
         (
             "fault_tolerance",
             "process_group_timeout_ms = 90000",
-            ("process_group_timeout_ms (90000)", "60000"),
+            ("process_group_timeout_ms has no meaning", "remove it"),
         ),
         ("fault_tolerance", "group_size = 3\nreplica_id = 3", ("replica_id is 3", "0 to 2")),
         ("fault_tolerance", "replica_id = 7", ("replica_id is 7", "0 to 2")),

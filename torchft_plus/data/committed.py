@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 import torch
 from torch.utils._pytree import tree_leaves, tree_map
 
+from torchft_plus.manager.readers import Reader, ReaderState
 from torchft_plus.manager.step_data import DataOfSteps
 
 logger = logging.getLogger(__name__)
@@ -42,6 +43,15 @@ class FollowedManager(Protocol):
 
     def follow(self, data: DataOfSteps) -> None:
         """Let the steps carry the positions of ``data``."""
+        ...
+
+    def add_reader(self, reader: Reader) -> None:
+        """Move ``reader`` to its position while this group is behind."""
+        ...
+
+    @property
+    def reader_states(self) -> dict[str, list[Any]]:
+        """[position, JSON] of readers, as of the last committed step."""
         ...
 
     @property
@@ -108,7 +118,12 @@ class CommittedData:
         self._last: _Draw | None = None
         """Of the step before."""
         self._waiting_told = False
+        self._stand_in: _Draw | None = None
+        """What steps are given while another thread moves the reader."""
+        self._ahead: _Draw | None = None
+        """What that thread has read when it arrived."""
         manager.follow(self)
+        manager.add_reader(self)
 
     # --- for the training loop -----------------------------------------------------------------------------------------
 
@@ -140,7 +155,9 @@ class CommittedData:
         positions = self._manager.positions
         self._refuse_other_cuts(positions)
         position = positions.get(self._names[self._group], 0)
-        if self._source.is_over(self._group, position):
+        if (stand_in := self._stand_in) is not None:
+            self._draw = stand_in
+        elif self._source.is_over(self._group, position):
             self._draw = self._fill(positions)
         else:
             self._draw = self._again(position) or self._read(position)
@@ -160,7 +177,7 @@ class CommittedData:
         if draw is None:
             return None
         if draw.filler:
-            return f"the share {self._names[self._group]!r} is over: others finish theirs"
+            return f"the share {self._names[self._group]!r} is over, or its reader is on its way"
         if draw.start != self.position:
             return f"its batch was drawn at position {draw.start}, and {self.position} is the committed one"
         return None
@@ -174,11 +191,30 @@ class CommittedData:
         if self._draw is not None:
             self._last, self._draw = self._draw, None
 
+    def plan_seek(self) -> Callable[[], None] | None:
+        """See ``Reader``."""
+        position, held = self.position, self._ahead or self._draw or self._last
+        if self._source.is_over(self._group, position) or (
+            held and not held.filler and held.start == position
+        ):
+            return None
+        self._stand_in = held and replace(held, filler=True)
+
+        def seek() -> None:
+            self._ahead = self._read(position)
+            self._stand_in = None
+
+        return seek
+
+    def states(self) -> Mapping[str, ReaderState]:
+        """See ``Reader``; data that can seek needs none."""
+        return {}
+
     # --- inside --------------------------------------------------------------------------------------------------------
 
     def _again(self, position: int) -> _Draw | None:
-        """What the step before was given, if nothing of it was committed."""
-        last, self._last = self._last, None
+        """What was read ahead, or what the step before was given if nothing of it was committed."""
+        last, self._last, self._ahead = self._ahead or self._last, None, None
         if last is None or last.filler or last.start != position:
             return None
         return last if last.is_intact() else None

@@ -5,12 +5,15 @@ from __future__ import annotations
 import copy
 import itertools
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from torchft_plus.config import DEFAULT_READER_STATE_EVERY
 from torchft_plus.data.committed import CommittedData, Read
 from torchft_plus.data.loader import NamedManager
 from torchft_plus.data.place import group_in_run
+from torchft_plus.data.reader_state import from_json, to_json
+from torchft_plus.manager.readers import ReaderState
 
 logger = logging.getLogger(__name__)
 
@@ -22,8 +25,8 @@ class CommittedStream(CommittedData):
 
     Its position is the number of committed batches. An iterable that has ``state_dict`` and ``load_state_dict`` (torchdata's
     ``StatefulDataLoader`` does) goes on at a place that it has noted; what lies between that and the committed position, or
-    without these methods all from the beginning, is read and dropped. A new life of a group begins with the place in the
-    group's own checkpoint (``load_state_dict`` here), or at the beginning: until it has read on, it gives nothing.
+    without these methods all from the beginning, is read and dropped. Noted places go to the other groups, so a new life of
+    a group begins at one, and reads on by a thread of its own while the others train.
 
     Args:
         manager: the group's Manager; before its first step.
@@ -34,6 +37,7 @@ class CommittedStream(CommittedData):
         name: of this data, if there are several.
         group, groups: as in ``CommittedDataLoader``.
         note_every: ask for ``state_dict`` each so many batches.
+        reader_state_every: give the other groups a noted place each so many batches.
 
     Raises:
         ValueError: an argument is wrong.
@@ -50,6 +54,7 @@ class CommittedStream(CommittedData):
         group: int | None = None,
         groups: int | None = None,
         note_every: int = 1,
+        reader_state_every: int = DEFAULT_READER_STATE_EVERY,
     ) -> None:
         if epochs is not None and epochs < 1:
             raise ValueError(f"epochs is {epochs}: it must be at least 1, or None for no end")
@@ -57,7 +62,10 @@ class CommittedStream(CommittedData):
             raise ValueError(f"note_every is {note_every}: it must be at least 1")
         group, groups = group_in_run(group, groups, manager.replica_id())
         names = [f"{name}: stream of group {i} of {groups}" for i in range(groups)]
-        self._stream = _Stream(batches, epochs, note_every)
+        self._stream = _Stream(batches, epochs, note_every, self._shared_note)
+        self._state_every = reader_state_every
+        self._stated_at = 0
+        self._states: dict[str, ReaderState] = {}
         super().__init__(manager, names, f"{name}: ", group, self._stream, accumulate)
 
     def state_dict(self) -> dict[str, Any]:
@@ -68,11 +76,32 @@ class CommittedStream(CommittedData):
         """Inverse of ``state_dict``, of the same group; before the first draw. The position itself is the Manager's."""
         self._stream.add_note(state_dict)
 
+    def states(self) -> Mapping[str, ReaderState]:
+        """See ``Reader``."""
+        note = self.state_dict()
+        if not 0 <= note["position"] - self._stated_at < self._state_every:
+            self._stated_at, text = note["position"], to_json(note)
+            self._states = (
+                {} if text is None else {self._names[self._group]: ReaderState(self._stated_at, text)}
+            )
+        return self._states
+
+    def _shared_note(self) -> dict[str, Any] | None:
+        state = self._manager.reader_states.get(self._names[self._group])
+        return None if state is None else from_json(state[1])
+
 
 class _Stream:
     """The ``Source`` of an iterable. The position after the last batch is negative: it says that there are no more."""
 
-    def __init__(self, batches: Any, epochs: int | None, note_every: int) -> None:
+    def __init__(
+        self,
+        batches: Any,
+        epochs: int | None,
+        note_every: int,
+        shared_note: Callable[[], dict[str, Any] | None],
+    ) -> None:
+        self._shared_note = shared_note
         self._batches = batches
         self._epochs = epochs
         self._note_every = note_every
@@ -103,6 +132,8 @@ class _Stream:
         """See ``Source``; one batch is read ahead, to know whether it is the last."""
         if self._beginning is None and self._stateful:
             self._beginning = self._note(0, 0, self._batches.state_dict())
+        if (shared := self._shared_note()) is not None:
+            self.add_note(shared)
         note = self.note_before(position)
         number = note["position"]
         if position > number:

@@ -76,5 +76,8 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         "TORCHFT_PLUS_INCARNATION": place.incarnation,
         "TORCHFT_PLUS_EVENTS": str(place.events_folder),
         "TORCHFT_PLUS_TIMEOUT_MS": str(table.timeout_ms),
+        "TORCHFT_PLUS_OUTAGE_LIMIT_MS": str(table.outage_limit_ms),
+        "TORCHFT_PLUS_BUSY_TIMEOUT_MS": str(table.busy_timeout_ms),
+        "TORCHFT_PLUS_MAX_NONFINITE_STEPS": str(table.max_nonfinite_steps),
     }
     return environment

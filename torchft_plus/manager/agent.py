@@ -7,6 +7,8 @@ of another rank holds the link to its leader. An agent never touches a tensor.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import faulthandler
 import logging
 import os
 import sys
@@ -14,6 +16,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from typing import Any, NoReturn
 
 import xxhash
@@ -24,8 +27,10 @@ from lighthouse.events import EventLog
 from lighthouse.messages import Down, Form, Head, Process, Progress, Quorum, Retired, Revoke, Up
 from lighthouse.rpc import is_loopback
 from lighthouse.security import HANDSHAKE_DEADLINE_S, TOKEN_VARIABLE
+from lighthouse.wire import Limits
+from torchft_plus import exit_status
 from torchft_plus.manager.desk import Desk
-from torchft_plus.manager.effects import ConnectMesh, Effect, Emit, SendPeers, SendUp, Tell, TellEach
+from torchft_plus.manager.effects import ConnectMesh, Effect, Emit, Exit, SendPeers, SendUp, Tell, TellEach
 from torchft_plus.manager.group_link import LeaderHub, RankLink
 from torchft_plus.manager.mesh import Mesh, MeshError, PeerService
 from torchft_plus.manager.settings import Settings
@@ -37,10 +42,6 @@ logger = logging.getLogger(__name__)
 
 RENDEZVOUS_MS = 100
 """So often the leader writes its address into the group's store, and a rank that has not reached it looks there."""
-EXIT_GROUP_LOST = 75
-"""Exit status of a rank whose group lost another rank: a temporary failure, a restart mends it (sysexits' EX_TEMPFAIL)."""
-EXIT_REFUSED = 2
-"""Exit status of a rank whose token or certificate is wrong: a restart would end the same way."""
 
 
 class Agent(ABC):
@@ -138,17 +139,18 @@ class Agent(ABC):
 
     def group_lost(self, sentence: str) -> NoReturn:
         """A rank of this group is gone, so the group is (rule M7); the training thread may hang in a collective."""
-        self._end(f"{sentence}; the group ends, its launcher restarts it", EXIT_GROUP_LOST)
+        self._end(f"{sentence}; the group ends, its launcher restarts it", exit_status.TRY_AGAIN)
 
     def refused(self, sentence: str) -> NoReturn:
         """Nobody lets this process in, and trying again cannot help."""
-        self._end(sentence, EXIT_REFUSED)
+        self._end(sentence, exit_status.REFUSED)
 
     def _end(self, sentence: str, status: int) -> NoReturn:
         sentence = f"{self._settings.replica_id}: {sentence}"
         self._events.emit("fatal", reason=sentence)
         self._events.close()
-        print(f"torchft_plus: {sentence}", file=sys.stderr, flush=True)
+        with contextlib.suppress(OSError):
+            print(f"torchft_plus: {sentence}", file=sys.stderr, flush=True)
         os._exit(status)
 
     @abstractmethod
@@ -243,7 +245,9 @@ class LeaderAgent(Agent):
         self._disk_head: Head | None = None
         self.process = Process(settings.replica_id, settings.incarnation)
         self._readies: dict[int, pb.RankReady] = {}
-        self._leave_ranks: set[int] = set()
+        self.has_state = True
+        """See ``GroupInfo``; set by the training thread before any report."""
+        self._min_replicas: int | None = None
         self._gone_ranks: set[int] = set()
         self._core: StepCore | None = None
         self._client: LighthouseClient | None = None
@@ -292,6 +296,7 @@ class LeaderAgent(Agent):
                 settings.job_id,
                 self.process,
                 timeout_s=timeout_ms / 1000,
+                wait=False,
                 security=settings.security,
             )
         except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
@@ -371,6 +376,9 @@ class LeaderAgent(Agent):
             settings.group_world_size,
             settings.min_replica_size,
             windowed=any(ready.windowed for ready in readies),
+            busy_timeout_ms=settings.busy_timeout_ms,
+            max_nonfinite_steps=settings.max_nonfinite_steps,
+            has_state=self.has_state,
         )
         self._core = StepCore(group, settings.timeouts, head, self._disk_head)
         self._client = LighthouseClient(
@@ -380,8 +388,9 @@ class LeaderAgent(Agent):
             greet=self._greet,
             on_message=self._on_lighthouse,
             on_connected=self._on_connected,
-            progress=self._progress_now,
+            progress=self._heartbeat,
             timeouts=settings.timeouts,
+            on_limits=self._adopt,
             security=settings.security,
         )
         self._spawn(self._client.run())
@@ -389,12 +398,40 @@ class LeaderAgent(Agent):
 
     def _greet(self) -> list[Up]:
         assert self._core is not None
-        self._core.progress = self._progress_now()
+        self._core.progress = self._progress()
         return self._core.greet()
 
-    def _progress_now(self) -> Progress:
-        progress = self._progress()
-        return progress if self._core is None else self._core.progress_from(progress)
+    def _heartbeat(self) -> Progress:
+        assert self._core is not None
+        self._carry_out(self._core.heartbeat(self._progress(), self._now_ms()))
+        return self._core.position().progress
+
+    def _adopt(self, limits: Limits) -> None:
+        """The Lighthouse judges by its own numbers, so they hold for all."""
+        assert self._core is not None
+        given, timeouts = self._settings, limits.timeouts
+        for name in ("timeout_ms", "outage_limit_ms"):
+            own, theirs = getattr(given.timeouts, name), getattr(timeouts, name)
+            if own != theirs:
+                self._warn(
+                    f"{name} is {own} here and {theirs} at the Lighthouse, whose value holds (--{name})"
+                )
+        if limits.min_replicas not in (given.min_replica_size, self._min_replicas):
+            self._warn(
+                f"min_replica_size is {given.min_replica_size} here and min_replicas {limits.min_replicas} at the Lighthouse:"
+                f" this group takes no step with fewer than {max(given.min_replica_size, limits.min_replicas)}"
+            )
+        self._settings, self._min_replicas = replace(given, timeouts=timeouts), limits.min_replicas
+        self._core.timeouts = timeouts
+        self._service.keep_ms, self._service.silence_limit_ms = (
+            timeouts.configure_ms,
+            timeouts.heartbeat_timeout_ms,
+        )
+        self._tell([pb.Word(timeout=pb.WordTimeout(timeout_ms=timeouts.timeout_ms))] * given.group_world_size)
+
+    def _warn(self, sentence: str) -> None:
+        logger.warning("%s", sentence)
+        self._events.emit("warning", text=sentence)
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(coroutine)
@@ -439,12 +476,14 @@ class LeaderAgent(Agent):
         body = frame.WhichOneof("body")
         if body == "ready":
             self._readies[rank] = frame.ready
-            if len(self._readies) == self._settings.group_world_size:
+            if len(self._readies) == self._settings.group_world_size and not self._closing:
                 self._all_ready()
         elif body == "bye":
             self._gone_ranks.add(rank)
         elif body == "leave_wanted":
-            self._leave_ranks.add(rank)
+            if self._core is None:
+                self._closing = True
+                self._tell([pb.Word(left=pb.WordLeft())] * self._settings.group_world_size)
             self._with_core(lambda core: core.leave_wanted(idle=False))
         elif self._core is not None:
             self._carry_out(self._core_event(self._core, rank, frame, body))
@@ -461,6 +500,8 @@ class LeaderAgent(Agent):
             return core.rank_configured(rank, frame.configured)
         if body == "boundary":
             return core.rank_boundary(rank, frame.boundary)
+        if body == "busy":
+            return core.rank_busy(rank, frame.busy, now)
         if body == "poll":
             return core.rank_poll(rank, frame.poll, now)
         if body == "fetch_failed":
@@ -497,6 +538,9 @@ class LeaderAgent(Agent):
                     self._client.send(effect.message)
             elif isinstance(effect, Emit):
                 self._emit(effect)
+            elif isinstance(effect, Exit):
+                faulthandler.dump_traceback(2)
+                self.group_lost(effect.reason)
             else:
                 self._connect_mesh(effect)
         self._arm_timer()
@@ -507,8 +551,12 @@ class LeaderAgent(Agent):
         self._desk.deliver(words[0])
 
     def _emit(self, effect: Emit) -> None:
-        if effect.kind in ("quorum", "fault", "revoked", "refused", "behind", "level", "fatal"):
+        if effect.kind in ("quorum", "fault", "revoked", "refused", "behind", "level", "away", "fatal"):
             logger.info("%s: %s", effect.kind, ", ".join(f"{k}={v}" for k, v in effect.fields.items()))
+        elif effect.kind == "nonfinite":
+            logger.warning(
+                "the gradients of step %d were not finite here: the batch is lost", effect.fields["step"]
+            )
         self._events.emit(effect.kind, **effect.fields)
 
     def _connect_mesh(self, effect: ConnectMesh) -> None:

@@ -9,6 +9,9 @@ from lighthouse.messages import Head
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.slices import agreed_slices
 
+MAX_BASES = 2
+"""Versions kept for joiners at once: each costs memory once the donor has moved on."""
+
 
 @dataclass(frozen=True, slots=True)
 class Summary:
@@ -27,6 +30,22 @@ class Summary:
     positions: dict[str, int]
     digest_slices: int = 0
     """Into how many slices the state is cut for the digests of the head that this step makes; 0: there are none."""
+    nonfinite: tuple[int, ...] = ()
+    """Replica ranks whose batches are dropped, because their gradients were not finite."""
+    hopeless: bool = False
+    """Nobody has had finite gradients for as many steps as are allowed."""
+    bases: tuple[Head, ...] = ()
+    """Versions that joiners go on fetching."""
+    refetching: tuple[int, ...] = ()
+    """Replica ranks of the joiners that begin anew, at the head that this step makes."""
+    reader_states: tuple[pb.ReaderState, ...] = ()
+
+    @property
+    def skip_reason(self) -> str:
+        """Why nothing is applied, for people."""
+        if self.replaced:
+            return "a script had been shown results of reductions that a retry replaced: its batches are lost"
+        return "no group's gradients were finite" if self.nonfinite else "nobody contributed"
 
 
 def to_head(head: pb.PeerHead) -> Head:
@@ -47,7 +66,7 @@ def same_head(a: Head, b: Head) -> bool:
 def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
     """Add up the blocks, given by replica rank. Sums run in rank order, so that their bits are equal everywhere.
 
-    A step without weight, or with a non-finite contribution, is a *skip*: head and positions move, nothing is applied. So is
+    A step without weight is a *skip*: head and positions move, nothing is applied. So is
     one of which a script was shown results that this attempt replaces, a joiner's script too: it records what it copied.
     """
     replaced = any(block.replaced for block in blocks)
@@ -57,11 +76,16 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
     for block in contributing:
         for name in sorted(block.scalars):
             scalars[name] = scalars.get(name, 0.0) + block.scalars[name]
-        positions.update(block.positions)
+    # A batch that gave no finite gradients is passed over: read again, it would give the same.
+    for block in blocks:
+        if block.weight > 0 or not block.finite:
+            positions.update(block.positions)
+    nonfinite = tuple(rank for rank, block in enumerate(blocks) if not block.finite)
+    bases, refetching = plan_fetches(blocks)
     return Summary(
         total_weight=sum(block.weight for block in contributing),
         contributors=len(contributing),
-        skip=not contributing or replaced or any(not block.finite for block in contributing),
+        skip=not contributing or replaced,
         replaced=replaced,
         stale=any(block.stale for block in blocks),
         objected=any(block.objects for block in blocks),
@@ -69,6 +93,31 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         scalars=scalars,
         positions=positions,
         digest_slices=agreed_slices([block.digest_slices for block in blocks]),
+        nonfinite=nonfinite,
+        hopeless=not contributing
+        and bool(nonfinite)
+        and all(blocks[r].nonfinite_too_often for r in nonfinite),
+        bases=bases,
+        refetching=refetching,
+        reader_states=tuple(state for block in contributing for state in block.reader_states),
+    )
+
+
+def plan_fetches(blocks: Sequence[pb.ControlBlock]) -> tuple[tuple[Head, ...], tuple[int, ...]]:
+    """Which versions donors keep, and which joiners begin anew at the next head (rule M6).
+
+    Those whose fetch has failed do. If that makes more than ``MAX_BASES``, so do all but the joiners of the oldest base:
+    those always come to their end, so nobody starves.
+    """
+    failed = [rank for rank, block in enumerate(blocks) if block.fetch_failed]
+    fetching = {
+        r: to_head(b.fetching) for r, b in enumerate(blocks) if b.HasField("fetching") and not b.fetch_failed
+    }
+    bases = sorted(dict.fromkeys(fetching.values()), key=lambda head: head.order)
+    if len(bases) + bool(failed) > MAX_BASES:
+        del bases[1:]
+    return tuple(bases), tuple(
+        sorted(failed + [rank for rank, base in fetching.items() if base not in bases])
     )
 
 

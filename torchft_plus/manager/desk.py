@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from torchft_plus.manager.control_words import to_head
 from torchft_plus.manager.lanes import LaneBuilder
 from torchft_plus.manager.mailbox import Mailbox
@@ -17,10 +19,12 @@ class Desk:
         mailbox: Mailbox,
         lanes: LaneBuilder,
         server: StateServer,
+        adopt_timeout: Callable[[int], None],
     ) -> None:
         self._mailbox = mailbox
         self._lanes = lanes
         self._server = server
+        self._adopt_timeout = adopt_timeout
 
     def deliver(self, word: pb.Word) -> None:
         """Act on a word (agent thread). Never blocks."""
@@ -31,6 +35,8 @@ class Desk:
         elif body == "abort":
             self._lanes.abort(word.abort.quorum_id, word.abort.reason)
             self._mailbox.wake()
+        elif body == "timeout":
+            self._adopt_timeout(word.timeout.timeout_ms)
         elif body == "pin":
             head = to_head(word.pin.head)
             if word.pin.on:

@@ -53,4 +53,11 @@ class Emit:
     fields: dict[str, Any] = field(default_factory=dict[str, Any])
 
 
-Effect = SendUp | SendPeers | ConnectMesh | Tell | TellEach | Emit
+@dataclass(frozen=True, slots=True)
+class Exit:
+    """End this process now, to be started again: its training thread would not read a word."""
+
+    reason: str
+
+
+Effect = Exit | SendUp | SendPeers | ConnectMesh | Tell | TellEach | Emit

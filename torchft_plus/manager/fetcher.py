@@ -41,7 +41,7 @@ class Fetcher:
         self._security = security
         self._registry = registry
 
-        self._stall_ms = stall_ms
+        self.stall_ms = stall_ms
         self._events = events
         self._report_failure = report_failure
         self._wake = wake
@@ -76,6 +76,7 @@ class Fetcher:
         with self._lock:
             self._cancel.set()
             self._head = self.report = None
+            self.failed = False
 
     def close(self, timeout_ms: int) -> None:
         """Cancel and wait for the thread."""
@@ -88,7 +89,7 @@ class Fetcher:
         reason = ""
         if before is not None:
             # It was cancelled, and writes into the same tensors until it has ended.
-            before.join(2 * self._stall_ms / 1000)
+            before.join(2 * self.stall_ms / 1000)
             if before.is_alive():
                 tried, reason = self._donors, "the fetch before this one does not end"
         while True:
@@ -116,7 +117,7 @@ class Fetcher:
             self._registry,
             head,
             donors,
-            transfer_stall_ms=self._stall_ms,
+            transfer_stall_ms=self.stall_ms,
             cancel=cancel,
             security=self._security,
         )

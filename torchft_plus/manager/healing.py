@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torchft_plus.manager.agent import Agent
 from torchft_plus.manager.fetcher import Fetcher
 from torchft_plus.manager.outcome import ManagerError
+from torchft_plus.manager.readers import Readers
 from torchft_plus.manager.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.state.catch_up import CatchUp
@@ -40,6 +41,7 @@ class Healing:
         catch_up: records and replays.
         loop: where this group stands.
         fetcher: fetches the state.
+        readers: move to their positions meanwhile.
         agent: what the leader is told by.
         stall_ms: a donor that sends no byte for this long has stalled.
     """
@@ -50,6 +52,7 @@ class Healing:
         catch_up: CatchUp,
         loop: StepLoop,
         fetcher: Fetcher,
+        readers: Readers,
         agent: Agent,
         stall_ms: int,
     ) -> None:
@@ -57,8 +60,9 @@ class Healing:
         self._catch_up = catch_up
         self._loop = loop
         self._fetcher = fetcher
+        self._readers = readers
         self._agent = agent
-        self._stall_ms = stall_ms
+        self.stall_ms = stall_ms
         self._windowed = False
         self._recording = False
         self._overflows = 0
@@ -113,7 +117,7 @@ class Healing:
         """
         self._give_up_what_went_wrong()
         self._replay_ahead(spare_ms)
-        if not self._loop.boundary(self._must_wait, self._needs_all, patient=self._windowed):
+        if not self._loop.boundary(self._must_wait, self._needs_all, self._has_data, patient=self._windowed):
             return None
         report = self._fetcher.report
         if report is None or not self._take_values() or not self._catch_up.replay(report):
@@ -127,20 +131,33 @@ class Healing:
         self._failures.clear()
         self._overflows = 0
 
+    def _has_data(self) -> bool:
+        """The readers stand where the plain values of the base say; they set out as soon as those are here."""
+        if not self._readers.all:
+            return True
+        if self._catch_up.abandoned:
+            return False
+        if self._obstacles or self._windowed:
+            self._catch_up.take_values(0)
+        elif not self._catch_up.values_taken:
+            self._take_manifest()
+        return self._catch_up.values_taken and self._readers.have_arrived()
+
     def _needs_all(self) -> bool:
         return bool(self._obstacles) and not self._catch_up.abandoned
 
     def _must_wait(self) -> bool:
-        """The step may not be taken before the state is here.
-
-        What other donors have seen moving comes with the manifest of the base, whose plain values are taken at once.
-        """
+        """The step may not be taken before the state is here."""
         if self._catch_up.abandoned:
             return False
         if self._obstacles or self._windowed or self._catch_up.values_taken:
             return bool(self._obstacles)
+        return not self._take_manifest() or bool(self._obstacles)
+
+    def _take_manifest(self) -> bool:
+        """Take the plain values of the base, and what its donors have seen moving; False if they have not come yet."""
         if not self._catch_up.take_values(0):
-            return True
+            return False
         base = self._catch_up.base
         manifest = None if base is None else self._state.wait_for_manifest(base, 0)
         if manifest is not None:
@@ -148,7 +165,7 @@ class Healing:
             new = {name: where for name, where in manifest.moves.items() if name not in known}
             known.update(new)
             self.see(new)
-        return bool(self._obstacles)
+        return True
 
     def _replay_ahead(self, spare_ms: float) -> None:
         """With the state here, bring it up to date as far as the others do not wait for it."""
@@ -209,7 +226,7 @@ class Healing:
 
     def _take_values(self) -> bool:
         """Plain values of the base, as soon as a donor has sent them; False if the fetch came to nothing."""
-        for _ in range(4 * self._stall_ms // VALUES_SLICE_MS):
+        for _ in range(4 * self.stall_ms // VALUES_SLICE_MS):
             if self._catch_up.take_values(VALUES_SLICE_MS):
                 return True
             if self._fetcher.failed:
@@ -219,7 +236,7 @@ class Healing:
     # --- failures --------------------------------------------------------------------------------------------------
 
     def fetch_failed(self, reason: str) -> None:
-        """The state could not be had, or is of no use: the leader starts over at the next quorum's base. Any thread."""
+        """The state could not be had, or is of no use: the leader starts over at the next head. Any thread."""
         self._failures[re.sub(r"[0-9a-f]*\d[0-9a-f]*", "#", reason)] += 1
         self._agent.report(pb.RankFrame(fetch_failed=pb.RankFetchFailed(reason=reason)))
 

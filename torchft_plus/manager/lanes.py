@@ -12,6 +12,7 @@ from datetime import timedelta
 
 from torch.distributed import DistError, PrefixStore, TCPStore
 
+from lighthouse.timeouts import Timeouts
 from torchft_plus.manager.transport import join_address, split_address
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.process_group.lane import Backend, Lane, LaneError, LaneSpec
@@ -54,16 +55,14 @@ class LaneBuilder:
         backend: Backend,
         job_id: str,
         group_rank: int,
-        configure_ms: int,
-        operation_ms: int,
+        timeouts: Timeouts,
         report: Callable[[pb.RankConfigured], None],
         wake: Callable[[], None],
     ) -> None:
         self._backend = backend
         self._job_id = job_id
         self._group_rank = group_rank
-        self._configure_ms = configure_ms
-        self._operation_ms = operation_ms
+        self.timeouts = timeouts
         self._report = report
         self._wake = wake
         self._lock = threading.Lock()
@@ -126,7 +125,7 @@ class LaneBuilder:
         if lane is not None:
             lane.retire()
         for thread in threads:
-            thread.join(min(self._configure_ms, timeout_ms) / 1000)
+            thread.join(min(self.timeouts.configure_ms, timeout_ms) / 1000)
 
     def _build(self, word: pb.WordConfigure) -> None:
         failure, peer_rank = "", -1
@@ -154,7 +153,9 @@ class LaneBuilder:
     def _spec(self, word: pb.WordConfigure) -> LaneSpec:
         address, _, secret = word.store_address.partition("/")
         host, port = split_address(address)
-        store = TCPStore(host, port, is_master=False, timeout=timedelta(milliseconds=self._configure_ms))
+        store = TCPStore(
+            host, port, is_master=False, timeout=timedelta(milliseconds=self.timeouts.configure_ms)
+        )
         # Anybody can list the keys of a store, so those of one lane must not tell those of the next.
         lane = f"{self._job_id}/{word.quorum_id}/{self._group_rank}"
         prefix = hmac.digest(secret.encode(), lane.encode(), "sha256").hex()[:32]
@@ -163,7 +164,7 @@ class LaneBuilder:
             rank=word.replica_rank,
             world_size=word.replica_world_size,
             quorum_id=word.quorum_id,
-            build_timeout_ms=self._configure_ms,
-            timeout_ms=self._operation_ms,
+            build_timeout_ms=self.timeouts.configure_ms,
+            timeout_ms=2 * self.timeouts.timeout_ms,  # The core's deadline comes first and names the culprit.
             name=f"quorum {word.quorum_id}",
         )

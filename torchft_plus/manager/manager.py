@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from types import FrameType
 from typing import Any, Literal
@@ -18,6 +21,7 @@ from torch.distributed import Store, TCPStore
 from lighthouse.events import EventLog
 from lighthouse.messages import Head, Progress
 from lighthouse.security import Security
+from lighthouse.timeouts import Timeouts
 from torchft_plus.manager import process_end
 from torchft_plus.manager.agent import Agent, LeaderAgent, RankAgent
 from torchft_plus.manager.desk import Desk
@@ -27,9 +31,10 @@ from torchft_plus.manager.lanes import LaneBuilder, serve_store
 from torchft_plus.manager.loops import TrainingLoops
 from torchft_plus.manager.mailbox import Mailbox
 from torchft_plus.manager.make_sentinel import make_sentinel
-from torchft_plus.manager.outcome import Left, ManagerError, StepOutcome, StepPlan
+from torchft_plus.manager.outcome import Left, ManagerError, RegistrationError, StepOutcome, StepPlan
 from torchft_plus.manager.pace import Pace
 from torchft_plus.manager.process_end import end_with_process
+from torchft_plus.manager.readers import Reader, Readers
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.step_data import DataOfSteps, StepData
 from torchft_plus.manager.step_loop import StepLoop
@@ -42,6 +47,7 @@ from torchft_plus.reduce.recorded import RecordedOperations
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.catch_up import CatchUp
 from torchft_plus.state.registry import StateRegistry
+from torchft_plus.state.schedulers import instances_of
 from torchft_plus.state.server import StateServer
 
 logger = logging.getLogger(__name__)
@@ -74,7 +80,7 @@ class Manager(TrainingLoops):
         min_replica_size: fewest replica groups that may train.
         use_async_quorum: accepted for torchft's sake; a running quorum is never asked again, so there is nothing to wait for.
         timeout: the one knob: how long a healthy group may keep the others waiting. Default 60 s.
-            ``TORCHFT_TIMEOUT_SEC`` goes before it.
+            ``TORCHFT_TIMEOUT_SEC`` goes before it, and the Lighthouse's ``timeout_ms`` before both, each with a warning.
         quorum_timeout, connect_timeout, heartbeat_interval, quorum_retries: accepted for torchft's sake; all follows from
             ``timeout``.
         rank, world_size: inside the group; default ``RANK`` and ``WORLD_SIZE``.
@@ -88,12 +94,15 @@ class Manager(TrainingLoops):
         init_sync: accepted for torchft's sake; groups that begin with equal state copy nothing, others do.
         max_retries: so many steps in a row may be refused, or skipped as ``replaced``, before ``should_commit`` raises.
         job_id: several jobs may share a Lighthouse.
-        outage_limit: how long training goes on without a word from the Lighthouse. Default 1 h.
+        outage_limit: how long training goes on without a word from the Lighthouse. Default 1 h; the Lighthouse's holds.
+        busy_timeout: a group that is ``busy``, or hangs, for so long while it is waited for ends (status 75). Default 30 min.
+        max_nonfinite_steps: after so many steps in a row with infinite or NaN gradients this group ends (status 75); the
+            run, if no group had finite ones (77). Default 10.
         catch_up_max_steps: how many steps a joiner may record while it fetches.
         digest_every: the sentinel compares all of the state with that of the other groups within so many commits; 1: at
             each; 0: never; None: as often as a thousandth of the time allows.
         on_divergence: what happens if replicas differ and no majority says who is right: "end" (status 76), or "warn".
-        handle_sigterm: SIGTERM finishes the step and leaves in good order.
+        handle_sigterm: SIGTERM and SIGHUP finish the step, or end a wait, and raise ``Left``.
         security: token and TLS of the run; default ``TORCHFT_PLUS_TOKEN``, ``TORCHFT_PLUS_TLS_CERT`` and so on.
 
     Raises:
@@ -127,6 +136,8 @@ class Manager(TrainingLoops):
         *,
         job_id: str | None = None,
         outage_limit: timedelta | None = None,
+        busy_timeout: timedelta | None = None,
+        max_nonfinite_steps: int | None = None,
         catch_up_max_steps: int = DEFAULT_CATCH_UP_STEPS,
         digest_every: int | None = None,
         on_divergence: Literal["end", "warn"] = "end",
@@ -153,6 +164,8 @@ class Manager(TrainingLoops):
             bind_host=hostname,
             timeout_ms=_to_ms(timeout_of(timeout)),
             outage_limit_ms=_to_ms(outage_limit),
+            busy_timeout_ms=_to_ms(busy_timeout),
+            max_nonfinite_steps=max_nonfinite_steps,
             security=security,
         )
         self._settings = settings
@@ -173,15 +186,16 @@ class Manager(TrainingLoops):
         self._unapplied = False
         """The last step was committed, and no wrapped optimizer has stepped since."""
         name = f"{settings.replica_id}.{settings.group_rank}"
-        self._events = EventLog.from_environment(name, name)
-        self._events.emit(
+        self.events = EventLog.from_environment(name, name)
+        """This rank's event log."""
+        self.events.emit(
             "start",
             pid=os.getpid(),
             group_rank=settings.group_rank,
             group_world_size=settings.group_world_size,
             incarnation=settings.incarnation,
         )
-        self._data = StepData(self._events)
+        self._data = StepData(self.events)
         self.state = StateRegistry(shard=f"rank {settings.group_rank} of {settings.group_world_size}")
         """Everything that a joiner must receive."""
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
@@ -193,6 +207,8 @@ class Manager(TrainingLoops):
             self.set_state_dict_fns(load_state_dict, state_dict)
         timeouts = settings.timeouts
         self._mailbox = Mailbox()
+        self._readers = Readers(settings.group_rank, self._mailbox.wake)
+        self._activity = ""
         self.state.on_manifest = self._mailbox.wake
         self._server = StateServer(
             self.state,
@@ -210,21 +226,20 @@ class Manager(TrainingLoops):
             pg.backend(),
             settings.job_id,
             settings.group_rank,
-            timeouts.configure_ms,
-            2 * timeouts.timeout_ms,  # the core's deadline comes first and names the culprit
+            timeouts,
             lambda report: self._agent.report(pb.RankFrame(configured=report)),
             self._mailbox.wake,
         )
         self._fetcher = Fetcher(
             self.state,
             timeouts.transfer_stall_ms,
-            self._events,
+            self.events,
             lambda reason: self._healing.fetch_failed(reason),
             self._mailbox.wake,
             settings.security,
         )
-        self._sentinel = make_sentinel(self.state, digest_every, on_divergence, self._events)
-        desk = Desk(self._mailbox, self._lanes, self._server)
+        self._sentinel = make_sentinel(self.state, digest_every, on_divergence, self.events)
+        desk = Desk(self._mailbox, self._lanes, self._server, self._adopt_timeout)
         self._agent = self._make_agent(desk)
         self._loop = StepLoop(
             self._agent,
@@ -237,7 +252,13 @@ class Manager(TrainingLoops):
             self._sentinel,
         )
         self._healing = Healing(
-            self.state, self.catch_up, self._loop, self._fetcher, self._agent, timeouts.transfer_stall_ms
+            self.state,
+            self.catch_up,
+            self._loop,
+            self._fetcher,
+            self._readers,
+            self._agent,
+            timeouts.transfer_stall_ms,
         )
         self._agent.start(2 * timeouts.timeout_ms)
         end_with_process(self)
@@ -379,7 +400,9 @@ class Manager(TrainingLoops):
             raise ManagerError("finish_step() without start_step()")
         self._touch("reduce")
         self._pace.compute_ends(time.monotonic())
-        outcome = self._data.finish(self._loop, scalars or {}, positions or {})
+        senders = max(self._settings.group_world_size, self.num_participants())
+        reader_states = [] if self._loop.behind else self._readers.news(senders)
+        outcome = self._data.finish(self._loop, scalars or {}, positions or {}, reader_states)
         self._in_step = False
         self._last = outcome
         self._votes.finished()
@@ -395,6 +418,7 @@ class Manager(TrainingLoops):
                 self._healing.record([])
         self._data.tell_skipped(outcome, self._positions)
         self._positions.update(outcome.positions)
+        self._readers.committed(outcome.reader_states)
         if outcome.replaced:
             self._refusals += 1
         else:
@@ -438,6 +462,26 @@ class Manager(TrainingLoops):
             movement.after_step()
         return result
 
+    @contextmanager
+    def busy(self, activity: str = "busy") -> Generator[None]:
+        """Within the block this rank takes no steps, for up to ``busy_timeout``: it saves or validates.
+
+        Its state stays as it is, and nobody takes it for hung. Other groups that come to the end of their step go on without
+        it if they can; then its next step is refused, and it catches up as after a restart. Any ranks of a group may call it.
+
+        Args:
+            activity: for logs and the summary: "saving".
+        """
+        outer, self._activity = self._activity, activity or "busy"
+        self._touch(self._phase)
+        self._loop.busy(self._activity)
+        try:
+            yield
+        finally:
+            self._activity = outer
+            self._touch(self._phase)
+            self._loop.busy(outer)
+
     # --- where this group stands -------------------------------------------------------------------------------------
 
     def quorum_id(self) -> int:
@@ -452,19 +496,34 @@ class Manager(TrainingLoops):
         """Where this group stands: step and the quorum that committed it."""
         return self._loop.head
 
-    def restore_head(self, head: Head, positions: Mapping[str, int] | None = None) -> None:
+    def restore_head(
+        self,
+        head: Head,
+        positions: Mapping[str, int] | None = None,
+        reader_states: Mapping[str, Sequence[Any]] | None = None,
+    ) -> None:
         """The state of ``head`` was loaded from disk. Before the first step.
 
         Args:
             head: whose state it is.
             positions: data positions as of then, by name.
+            reader_states: this rank's ``reader_states`` as of then.
         """
         if self._started:
             raise ManagerError("restore_head() after the first step")
         self._loop.head = head
         self._positions.update(positions or {})
+        self._readers.set_values(reader_states or {})
         if isinstance(self._agent, LeaderAgent):
             self._agent.set_head(head, head)
+
+    def rely_on_peers(self) -> None:
+        """A checkpoint was not loaded, because other groups hold something newer. Before the first step.
+
+        Training never goes on from what this process holds now: if the others are lost first, it ends, to be started again.
+        """
+        if isinstance(self._agent, LeaderAgent):
+            self._agent.has_state = False
 
     def disk_saved(self, head: Head) -> None:
         """A checkpoint of ``head`` is complete on disk: it counts if all groups are lost."""
@@ -480,13 +539,14 @@ class Manager(TrainingLoops):
         if self._shut:
             return
         self._shut = True
+        self._tell_end()
         timeout_ms = self._settings.timeouts.shutdown_ms if wait else 0
         if self._started and not (self._loop.behind or self._in_step or (self._unapplied and self._wrapped)):
             self._sentinel.whole(self._loop.head)
         self._sentinel.close()
         if isinstance(self._agent, LeaderAgent):
             self._agent.leave_idle()
-        if self._started and wait and not self._loop.wait_left(timeout_ms):
+        if self._started and wait and not self._loop.ended and not self._loop.wait_left(timeout_ms):
             logger.warning("the Lighthouse did not confirm that %s left", self._settings.replica_id)
         self._agent.report(pb.RankFrame(bye=pb.RankBye()))
         self._close(max(timeout_ms, 1_000))
@@ -504,7 +564,8 @@ class Manager(TrainingLoops):
             return
         self._shut = True
         if reason is not None:
-            self._events.emit("fatal", reason=reason)
+            self.events.emit("fatal", reason=reason)
+        self._tell_end()
         lane = self._lanes.current()
         if lane is not None:
             lane.abort("the process ends")
@@ -513,14 +574,19 @@ class Manager(TrainingLoops):
             self._agent.report_end(END_MS)
         self._close(END_MS)
 
+    def _tell_end(self) -> None:
+        """Exit status 0 does not tell a launcher whether the script was done, or was made to leave."""
+        self.events.emit("end", step=self._loop.head.step, done=not self._loop.ended)
+
     def _close(self, timeout_ms: int) -> None:
         self._loop.close(timeout_ms)
         self._agent.close(timeout_ms)
         self._fetcher.close(timeout_ms)
+        self._readers.close(min(timeout_ms, END_MS))
         self._lanes.close(timeout_ms)
         self._server.close()
         self._pg.shutdown()
-        self._events.close()
+        self.events.close()
 
     # --- inside ------------------------------------------------------------------------------------------------------
 
@@ -533,9 +599,17 @@ class Manager(TrainingLoops):
             store = TCPStore(host, port, is_master=False, timeout=wait)
         if settings.group_rank > 0:
             assert store is not None
-            return RankAgent(settings, desk, self._events, store)
+            return RankAgent(settings, desk, self.events, store)
         self._lane_store, address = serve_store(settings.bind_host, settings.timeouts.timeout_ms)
-        return LeaderAgent(settings, desk, self._events, store, address, self._progress)
+        return LeaderAgent(settings, desk, self.events, store, address, self._progress)
+
+    def _adopt_timeout(self, timeout_ms: int) -> None:
+        """The Lighthouse has said its own (agent thread)."""
+        timeouts = self._lanes.timeouts = Timeouts(
+            timeout_ms, max(timeout_ms, self._settings.timeouts.outage_limit_ms)
+        )
+        self._settings = replace(self._settings, timeouts=timeouts)
+        self._server.stall_ms = self._fetcher.stall_ms = self._healing.stall_ms = timeouts.transfer_stall_ms
 
     def _first_start(self) -> None:
         if self._windowed and self._data:
@@ -545,6 +619,10 @@ class Manager(TrainingLoops):
             )
         self._register_user_state()
         self._refuse_unregistered()
+        if self._models and any(scaler.is_enabled() for scaler in instances_of(torch.amp.GradScaler)):
+            for model in self._models:
+                model.leave_overflows_to_scaler()
+        self._readers.seek_now()
         self._started = True
         self._healing.start(windowed=self._windowed)
         ready = pb.RankReady(
@@ -560,11 +638,16 @@ class Manager(TrainingLoops):
         for reduction in self._attached:
             missing = self.state.missing(reduction.reduced_parameters())
             if missing:
-                raise ManagerError(
+                raise RegistrationError(
                     f"parameter {missing[0]!r} and {len(missing) - 1} others are averaged but not registered, so a group "
                     'that comes back would not receive them: call manager.state.register_module("model", model) '
                     "before the first step"
                 )
+        if (name := self.state.expanded()) is not None:
+            raise RegistrationError(
+                f"tensor {name!r} was expanded: several of its elements are one in memory, so a group that comes back"
+                " could not receive it: make it with .clone(), or as a buffer with persistent=False"
+            )
 
     def _layout_digest(self) -> str:
         """One word for all that replicas must have in common besides the state itself."""
@@ -584,7 +667,7 @@ class Manager(TrainingLoops):
             # The callables may load options that were saved at the start (TorchTitan caches them): those of now count.
             values = report.plan.manifest.values
             self.state.apply_values({name: values[name] for name in self._wrapped if name in values})
-        self._events.emit("caught_up", step=self._loop.head.step, recorded_steps=steps, size_bytes=size_bytes)
+        self.events.emit("caught_up", step=self._loop.head.step, recorded_steps=steps, size_bytes=size_bytes)
         self._healing.is_level()
         return True
 
@@ -614,6 +697,20 @@ class Manager(TrainingLoops):
             raise ManagerError("data is made after the first step: make it before training starts")
         self._data.add(data)
 
+    def add_reader(self, reader: Reader) -> None:
+        """Have the others keep the state of ``reader``; this group is level only with it in place. Before the first step."""
+        readers = self._readers
+        if not readers.all:
+            self.state.register_values(
+                "torchft_plus_readers", readers.get_values, readers.set_values, shared=False
+            )
+        readers.all.append(reader)
+
+    @property
+    def reader_states(self) -> dict[str, list[Any]]:
+        """[position, JSON] by name: the last committed states of this rank's readers in all groups, for a checkpoint."""
+        return self._readers.get_values()
+
     @property
     def positions(self) -> dict[str, int]:
         """Data positions of all groups that ever contributed, as of the last committed step."""
@@ -627,8 +724,13 @@ class Manager(TrainingLoops):
         return Progress(self._loop.head.step, self._phase, self._counter)
 
     def _on_sigterm(self, signum: int, frame: FrameType | None) -> None:
-        del signum, frame
-        logger.info("SIGTERM: %s finishes its step and leaves", self._settings.replica_id)
+        del frame
+        logger.info(
+            "%s: %s finishes its step and leaves", signal.Signals(signum).name, self._settings.replica_id
+        )
+        if not self._started and not self._shut:
+            self._loop.ended = True
+            raise Left
         self._agent.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))
 
     def _leave(self) -> None:

@@ -44,10 +44,10 @@ class PeerService:
     def __init__(
         self, job_id: str, keep_ms: int, silence_limit_ms: int | None = None, security: Security | None = None
     ) -> None:
-        self._silence_limit_ms = silence_limit_ms
+        self.silence_limit_ms = silence_limit_ms
         self._job_id = job_id
         self._security = security or Security()
-        self._keep_ms = keep_ms
+        self.keep_ms = keep_ms
         self._server: FrameServer | None = None
         self._waiting: dict[tuple[int, Process], FrameConnection] = {}
         self._hellos: dict[tuple[int, Process], pb.PeerHello] = {}
@@ -78,7 +78,7 @@ class PeerService:
         self._waiting.clear()
 
     def _connection(self) -> FrameConnection:
-        return FrameConnection(pb.PeerFrame.FromString, self._hello, self._forget, self._silence_limit_ms)
+        return FrameConnection(pb.PeerFrame.FromString, self._hello, self._forget, self.silence_limit_ms)
 
     def _hello(self, connection: FrameConnection, message: Message) -> None:
         frame = cast(pb.PeerFrame, message)
@@ -88,7 +88,7 @@ class PeerService:
             return
         key = (hello.quorum_id, Process(hello.replica_id, hello.incarnation))
         arrival = self._arrivals.get(key)
-        asyncio.get_running_loop().call_later(self._keep_ms / 1000, self._expire, connection)
+        asyncio.get_running_loop().call_later(self.keep_ms / 1000, self._expire, connection)
         connection.keep_early()
         self._waiting[key], self._hellos[key] = connection, hello
         if arrival is not None and not arrival.done():

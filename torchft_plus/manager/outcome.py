@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from lighthouse.messages import Head
+from torchft_plus.pb import peer_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +29,7 @@ class StepOutcome:
     applied: bool = False
     """Committed: gradients hold the averages, the optimizer steps (while behind, it records the step)."""
     skipped: bool = False
-    """Committed as empty (nobody contributed, a gradient was not finite, or ``replaced``): optimizer and schedule stay, data
+    """Committed as empty (nobody contributed finite gradients, or ``replaced``): optimizer and schedule stay, data
     moves."""
     replaced: bool = False
     """Skipped on every group since a script had been shown results of ``allreduce`` that are not the final ones: the
@@ -45,10 +46,16 @@ class StepOutcome:
     """The scalars given to ``finish_step``, summed over the ranks of every contributor."""
     positions: dict[str, int] = field(default_factory=dict[str, int])
     """Data positions of the contributors after this step."""
+    reader_states: tuple[pb.ReaderState, ...] = ()
+    """What their data readers gave with it, of this group rank."""
 
 
 class ManagerError(RuntimeError):
     """This group cannot go on; the sentence says why and what to do."""
+
+
+class RegistrationError(ManagerError):
+    """What the script has registered cannot bring a group back; found before the first step."""
 
 
 class Left(SystemExit):
@@ -58,8 +65,8 @@ class Left(SystemExit):
         super().__init__(0)
 
 
-class ReplicasDiffer(SystemExit):
-    """Raised on the training thread when the sentinel ends the run; ends the process with a status of its own."""
+class Ended(SystemExit):
+    """Raised on the training thread when a rule ends this group or the run; ends the process with an ``exit_status``."""
 
     def __init__(self, reason: str, status: int) -> None:
         super().__init__(status)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from lighthouse.messages import Head
 from torchft_plus.manager.control_words import from_head
 from torchft_plus.pb import peer_pb2 as pb
-
-MAX_PINS = 2
-"""Versions kept for joiners at once: each costs memory once the donor has moved on."""
 
 
 class Pins:
@@ -18,12 +17,11 @@ class Pins:
         self._expected: Head | None = None
 
     def keep(self, head: Head, readers: int) -> list[pb.Word]:
-        """Keep ``head`` until everybody is level. Older ones stay: a joiner goes on with what it began (F31)."""
+        """Keep ``head`` while a joiner fetches it. Older ones stay: a joiner goes on with what it began (F31)."""
         if head in self._kept:
             return []
-        freed = self.let_go(MAX_PINS - 1)
         self._kept.append(head)
-        return [*freed, _word(head, on=True, readers=readers)]
+        return [_word(head, on=True, readers=readers)]
 
     def expect(self, head: Head | None) -> list[pb.Word]:
         """Joiners may come at ``head``: it is served from its boundary on. None: no more.
@@ -37,10 +35,14 @@ class Pins:
         words = [] if before is None or before in self._kept else [_word(before, on=False)]
         return words if head is None else [*words, _word(head, on=True)]
 
-    def let_go(self, left: int = 0) -> list[pb.Word]:
-        """Keep no more than the newest ``left``."""
-        cut = max(0, len(self._kept) - left)
-        gone, self._kept = self._kept[:cut], self._kept[cut:]
+    def __bool__(self) -> bool:
+        """True if a joiner may be fetching from this group."""
+        return bool(self._kept)
+
+    def keep_only(self, bases: Collection[Head]) -> list[pb.Word]:
+        """Let go of what no joiner fetches any more."""
+        gone = [head for head in self._kept if head not in bases]
+        self._kept = [head for head in self._kept if head in bases]
         return [_word(head, on=False) for head in gone]
 
 

@@ -21,10 +21,15 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, NoReturn, Protocol
 
+from torchft_plus import exit_status
+from torchft_plus.manager.outcome import RegistrationError
+from torchft_plus.manager.settings import SettingsError
+
 logger = logging.getLogger(__name__)
 
 EXIT_EXCEPTION = 1
 """Python's own status after an unhandled exception."""
+_LEAVE_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 LINGER_S = 5.0
 """So long threads of a script may go on after its exception."""
 
@@ -56,10 +61,11 @@ def end_with_process(ending: Ending) -> None:
 
 
 def handle_sigterm(handler: Callable[[int, FrameType | None], Any]) -> None:
-    """Install a handler of SIGTERM if there is none; forked children do not inherit it. Main thread only."""
-    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, handler)
-        _sigterm[:] = [handler]
+    """Install a handler of SIGTERM and SIGHUP where there is none; forked children do not inherit it. Main thread only."""
+    for number in _LEAVE_SIGNALS:
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, handler)
+            _sigterm[:] = [handler]
 
 
 def unhandled_exception() -> BaseException | None:
@@ -96,7 +102,7 @@ def _end_at_once() -> None:
     """At the very end, after an unhandled exception: nothing is left to do but to unwind threads and to free memory."""
     _ended.set()
     error = unhandled_exception()
-    if error is not None and _used.is_set():
+    if isinstance(error, SettingsError) or (error is not None and _used.is_set()):
         _exit(error)
 
 
@@ -111,16 +117,17 @@ def _exit(error: BaseException) -> NoReturn:
     if isinstance(error, KeyboardInterrupt):  # as Python does, so that a shell sees the signal
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGINT)
-    os._exit(EXIT_EXCEPTION)
+    os._exit(exit_status.REFUSED if isinstance(error, SettingsError | RegistrationError) else EXIT_EXCEPTION)
 
 
 def _forked() -> None:
     """In a child (a helper, a worker of a data loader): nothing of the parent's is its to end."""
     _living.clear()
     _used.clear()
-    if _sigterm and signal.getsignal(signal.SIGTERM) == _sigterm[0]:
-        with contextlib.suppress(ValueError):  # forked on another thread than the main one
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    for number in _LEAVE_SIGNALS:
+        if signal.getsignal(number) in _sigterm:
+            with contextlib.suppress(ValueError):  # forked on another thread than the main one
+                signal.signal(number, signal.SIG_DFL)
     _sigterm.clear()
 
 

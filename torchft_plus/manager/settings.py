@@ -14,7 +14,8 @@ from typing import Any
 
 from lighthouse.rpc import parse_address
 from lighthouse.security import Security, SecurityError
-from lighthouse.timeouts import DEFAULT_TIMEOUT_MS, Timeouts
+from lighthouse.timeouts import DEFAULT_BUSY_TIMEOUT_MS, DEFAULT_TIMEOUT_MS, Timeouts
+from torchft_plus.config import DEFAULT_NONFINITE_STEPS
 from torchft_plus.process_group.bind import numeric
 
 logger = logging.getLogger(__name__)
@@ -45,6 +46,8 @@ class Settings:
     min_replica_size: int
     timeouts: Timeouts
     security: Security
+    busy_timeout_ms: int
+    max_nonfinite_steps: int
 
     @classmethod
     def resolve(
@@ -62,6 +65,8 @@ class Settings:
         timeout_ms: int | None = None,
         outage_limit_ms: int | None = None,
         security: Security | None = None,
+        busy_timeout_ms: int | None = None,
+        max_nonfinite_steps: int | None = None,
         environment: Mapping[str, str] | None = None,
     ) -> Settings:
         """Fill what is not given from the environment.
@@ -101,7 +106,7 @@ class Settings:
                 timeout_ms
                 if timeout_ms is not None
                 else _integer(env, "TORCHFT_PLUS_TIMEOUT_MS", DEFAULT_TIMEOUT_MS),
-                **({} if outage_limit_ms is None else {"outage_limit_ms": outage_limit_ms}),
+                _positive(env, "outage_limit_ms", outage_limit_ms, Timeouts().outage_limit_ms),
             )
         except ValueError as error:
             raise SettingsError(str(error)) from error
@@ -124,6 +129,10 @@ class Settings:
             min_replica_size=min_replica_size,
             timeouts=timeouts,
             security=security,
+            busy_timeout_ms=_positive(env, "busy_timeout_ms", busy_timeout_ms, DEFAULT_BUSY_TIMEOUT_MS),
+            max_nonfinite_steps=_positive(
+                env, "max_nonfinite_steps", max_nonfinite_steps, DEFAULT_NONFINITE_STEPS
+            ),
         )
 
 
@@ -135,6 +144,14 @@ def _integer(env: Mapping[str, str], name: str, default: int) -> int:
         return int(text)
     except ValueError:
         raise SettingsError(f"{name} is {text!r}: it must be a whole number") from None
+
+
+def _positive(env: Mapping[str, str], name: str, given: int | None, default: int) -> int:
+    """The argument, else what the launcher hands on from the run file."""
+    value = _integer(env, f"TORCHFT_PLUS_{name.upper()}", default) if given is None else given
+    if value < 1:
+        raise SettingsError(f"{name} is {value}: it must be at least 1")
+    return value
 
 
 def _bind_host(wanted: str | None, lighthouse_address: str, timeout_ms: int) -> str:

@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-Rules M1-M8 of the design. Methods are events; each returns the effects to carry out, in order. ``now_ms`` is monotonic
+Rules M1-M11 of the design. Methods are events; each returns the effects to carry out, in order. ``now_ms`` is monotonic
 time, given by the caller. ``story()`` tells how it came to be where it is; ``validate()`` checks it.
 """
 
@@ -10,10 +10,26 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from lighthouse.messages import Ask, Fault, Head, Hello, Position, Process, Progress, Quorum, Up, Vote
-from lighthouse.timeouts import Timeouts
+from lighthouse.messages import (
+    FINISHED,
+    WAITING_PHASES,
+    Ask,
+    Fault,
+    Head,
+    Hello,
+    Position,
+    Process,
+    Progress,
+    Quorum,
+    Up,
+    Vote,
+)
+from lighthouse.timeouts import DEFAULT_BUSY_TIMEOUT_MS, Timeouts
+from torchft_plus import exit_status
+from torchft_plus.config import DEFAULT_NONFINITE_STEPS
 from torchft_plus.manager import words
 from torchft_plus.manager.attempt import Attempt, Round
+from torchft_plus.manager.attendance import LEAVE_PATIENCE_MS, LOOK_MS, Busy, Stopwatch
 from torchft_plus.manager.control_words import (
     Summary,
     from_head,
@@ -22,12 +38,12 @@ from torchft_plus.manager.control_words import (
     summarise,
     wrong_head,
 )
-from torchft_plus.manager.effects import ConnectMesh, Effect, Emit, SendPeers, SendUp, Tell, TellEach
+from torchft_plus.manager.effects import ConnectMesh, Effect, Emit, Exit, SendPeers, SendUp, Tell, TellEach
 from torchft_plus.manager.pins import Pins
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.scale import first_exponent, next_exponent
 from torchft_plus.sentinel.verdict import Action, Finding
-from torchft_plus.sentinel.watch import EXIT_REPLICAS_DIFFER, Watch
+from torchft_plus.sentinel.watch import Watch
 
 STORY_LINES = 200
 SCRIPT_PHASE = "reduce"
@@ -45,6 +61,12 @@ class GroupInfo:
     min_replica_size: int = 1
     windowed: bool = False
     """A step is a window of many inner steps: what may happen at a boundary happens at once while nothing is posted."""
+    busy_timeout_ms: int = DEFAULT_BUSY_TIMEOUT_MS
+    """So long the group may take no step while somebody waits for it."""
+    max_nonfinite_steps: int = DEFAULT_NONFINITE_STEPS
+    """So many steps in a row its gradients may be infinite or NaN."""
+    has_state: bool = True
+    """False: it has left its checkpoint on the disk, because peers hold something newer."""
 
 
 class StepCore:
@@ -57,7 +79,7 @@ class StepCore:
         self.timeouts = timeouts
         self.head = head
         self.disk_head = disk_head
-        self.level = True
+        self.level = group.has_state
         self.floor = 0
         self.voted: Vote | None = None
         self.adopted: Quorum | None = None
@@ -85,15 +107,20 @@ class StepCore:
         self._formed_when_finished = 0
         self._asked = False
         self._fetch_head: Head | None = None
-        self._fetch_failed = False
+        self._fetch_failed = not group.has_state
         self._boundary: dict[int, pb.RankBoundary] = {}
         self._visits = 0
         """So many boundaries have been answered."""
         self._polls: dict[int, pb.RankPoll] = {}
         self._script_waits: set[int] = set()
         """Ranks whose scripts wait for a result, under whatever quorum."""
-        self._script_turns = 0
-        """So often that has changed."""
+        self._turns = 0
+        """So often that, or anything else of the group's phase, has changed."""
+        self._busy = Busy()
+        self._standing, self._lingering = Stopwatch(), Stopwatch()
+        self._look_ms: int | None = None
+        """After a signal: when to look next whether this group only waits."""
+        self._nonfinite_steps = 0
         self._joins = 0
         self._watch = Watch()
         self._pins = Pins()
@@ -104,12 +131,14 @@ class StepCore:
 
     def position(self) -> Position:
         """The part of the state that hello and ask carry."""
-        return Position(self.floor, self.head, self.voted, self.level, self.disk_head, self.progress)
+        progress = self.progress_from(self.progress)
+        return Position(self.floor, self.head, self.voted, self.level, self.disk_head, progress)
 
     def progress_from(self, training: Progress) -> Progress:
         """What the Lighthouse is told of a training thread: who waits for others within a step does not stand still (L6)."""
         phase = SCRIPT_PHASE if self._script_waits else training.phase
-        return Progress(training.step, phase, training.counter + self._script_turns)
+        phase = FINISHED if self._finished else self._busy.phase or phase
+        return Progress(training.step, phase, training.counter + self._turns)
 
     def greet(self) -> list[Up]:
         """First words on every new stream: the whole state, so that nothing depends on what was sent before."""
@@ -168,6 +197,9 @@ class StepCore:
         self._emit_quorum(quorum)
         if self._finished:
             self._leave_finished(quorum)
+            return self._take()
+        if self._busy.away:
+            self._fence(quorum.id, "it was formed before the Lighthouse knew that this group is busy")
             return self._take()
         joiners = sum(not member.contributor for member in quorum.members)
         if self.level and joiners:
@@ -299,8 +331,10 @@ class StepCore:
 
     def rank_waiting(self, rank: int, report: pb.RankWaiting, now_ms: int) -> list[Effect]:
         """The script of a rank waits for a result before it has posted all (or waits no more): others are owed it now."""
-        self._script_turns += 1
+        self._turns += 1
         (self._script_waits.discard if report.over else self._script_waits.add)(rank)
+        if not report.over:
+            self._rank_ready(rank)
         attempt, ended = self._attempt, None if report.over else report.operations
         if not self._is_current(report.attempt) or not attempt.script_waits(rank, ended, now_ms):
             return self._take()
@@ -329,6 +363,7 @@ class StepCore:
 
     def rank_boundary(self, rank: int, report: pb.RankBoundary) -> list[Effect]:
         """A rank of a group that is behind stands before its next step; all go on together."""
+        self._rank_ready(rank)
         here = (report.epoch, report.step) == (self._joins, self.head.step)
         if here and report.visit > self._visits:
             self._boundary[rank] = report
@@ -347,19 +382,31 @@ class StepCore:
         return self._take()
 
     def rank_fetch_failed(self, rank: int, report: pb.RankFetchFailed) -> list[Effect]:
-        """The state could not be fetched: start over at the base of the next quorum (rule M6).
-
-        That one comes at the next step boundary: the others have done nothing wrong, and lose nothing.
-        """
+        """The state could not be fetched: start over at the next head, in the same quorum (rule M6)."""
         if not self.level:
-            self._fetch_failed = self._change_wanted = True
+            self._fetch_failed = True
             self._note(f"rank {rank} could not fetch the state: {report.reason}")
+            self._answer_boundary()
         return self._take()
+
+    def rank_busy(self, rank: int, report: pb.RankBusy, now_ms: int) -> list[Effect]:
+        """A rank begins or ends to save or validate, or is ready for a quorum after that (rule M9)."""
+        before = self._busy.activity
+        self._turns += 1
+        self._busy.set(rank, report.activity)
+        if self._busy.activity != before:
+            self._effects.append(Emit("busy", {"step": self.head.step, "activity": self._busy.activity}))
+        if report.ready:
+            self._rank_ready(rank)
+        return self._advance(now_ms)
 
     def leave_wanted(self, idle: bool) -> list[Effect]:
         """Leave in good order: at the next boundary, or at once if the group is ``idle``: it will take no more steps."""
         self._leaving = self._change_wanted = True
         self._finished = self._finished or idle
+        self._turns += idle
+        if not idle and self._look_ms is None:
+            self._look_ms = 0
         if idle and self.in_force() and self.adopted is not None:
             self._fence(self.adopted.id, "leaving")
         elif not self.in_force():
@@ -376,9 +423,9 @@ class StepCore:
 
     def deadline_ms(self) -> int | None:
         """When ``tick`` has something to do, if nothing else happens."""
-        if not self.in_force():
-            return None
-        times = [self._configure_deadline_ms, self._wait_deadline_ms()]
+        times = [self._look_ms if self.ended is None else None]
+        if self.in_force():
+            times += [self._configure_deadline_ms, self._wait_deadline_ms()]
         return min((time for time in times if time is not None), default=None)
 
     def tick(self, now_ms: int) -> list[Effect]:
@@ -392,18 +439,67 @@ class StepCore:
                 late = self._late_peer()
                 name = self._name(late) if late is not None else "nobody known"
                 self._fail(f"waited too long in step {self._attempt.step}, for {name}", late)
+        if self._look_ms is not None and now_ms >= self._look_ms and self.ended is None:
+            self._look_ms = now_ms + LOOK_MS
+            self._leave_if_it_only_waits(now_ms)
+        return self._take()
+
+    def heartbeat(self, training: Progress, now_ms: int) -> list[Effect]:
+        """A look at the training thread: a group that hangs ends, so that a new one can take its place (rule M9)."""
+        self.progress = training
+        self._step_aside(now_ms)
+        rank_missing = self.in_force() and bool(self._attempt.posted) and not self._attempt.block_sent
+        still = rank_missing or self.progress_from(training).phase not in (*WAITING_PHASES, FINISHED)
+        still_ms = self._standing.look(training.counter, still, now_ms, self.timeouts.heartbeat_timeout_ms)
+        awaited = rank_missing or self._change_wanted or not self.in_force()
+        limit_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
+        if awaited and still_ms >= limit_ms and self.ended is None:
+            reason = (
+                f"it has been {self._busy.activity or 'standing still'} after step {self.head.step} for {limit_ms} ms"
+                " while it is waited for (if that is healthy, raise busy_timeout_ms)"
+            )
+            self._end(reason)
+            self._effects.append(Exit(reason))
         return self._take()
 
     # --- inside ------------------------------------------------------------------------------------------------------
+
+    def _step_aside(self, now_ms: int) -> None:
+        """A busy group leaves its quorum once another one waits for it: a short save, or one of all, changes nothing.
+
+        A joiner has nothing else to do, so it may wait for half of its deadline.
+        """
+        if not self._busy.activity or not self.in_force() or self.adopted is None:
+            return
+        here = self._round(self._attempt.step, self._attempt.round)
+        at_work = here.ended or any(block.weight > 0 for block in here.blocks.values())
+        if at_work or self._awaited_by_peers(1, now_ms - self.timeouts.timeout_ms // 2):
+            self._busy.away = True
+            self._turns += 1
+            self._effects.append(Emit("away", {"step": self.head.step, "activity": self._busy.activity}))
+            self._fence(self.adopted.id, f"busy: {self._busy.activity}")
+
+    def _rank_ready(self, rank: int) -> None:
+        if self._busy.ready(rank):
+            self._turns += 1
+            self._ask_again()
+
+    def _leave_if_it_only_waits(self, now_ms: int) -> None:
+        """Waiting is a boundary, too (rule M10). Not for a donor: it may be the last one that holds the state (F35)."""
+        donor = self.level and bool(self._pins)
+        building = len(self._configured) < self.group.group_world_size
+        held_up = building or self._attempt.block_sent or bool(self._script_waits) or not self.level
+        waits = not self.in_force() or (held_up and not donor)
+        patience_ms = self.timeouts.shutdown_ms if donor else LEAVE_PATIENCE_MS
+        if self._lingering.look(self.head, waits, now_ms, 2 * LOOK_MS) >= patience_ms:
+            self._end_left("it was told to leave while it waited")
 
     def _move_to_base(self, quorum: Quorum) -> bool:
         """Take the verdict of a quorum about the step in flight. False if this process cannot go on."""
         base, vote = quorum.base, self.voted
         only_on_disk = quorum.members[quorum.rank_of(self.group.process) or 0].contributor
         if quorum.reload and not self.level and (only_on_disk or not same_head(self.head, base)):
-            self._end("total loss: this process holds no state, a restart loads the checkpoint")
-            self._effects.append(Tell(words.fatal(self.ended or "")))
-            self._effects.append(Emit("fatal", {"reason": self.ended}))
+            self._end_fatal("total loss: this process holds no state, a restart loads the checkpoint")
             return False
         if self._fetch_failed:
             self._join(base)
@@ -456,9 +552,7 @@ class StepCore:
         if self._formed_when_finished == 1:
             self._fence(quorum.id, "this group has finished")
         else:
-            self._end("this group has finished")
-            self._effects.append(Tell(pb.Word(left=pb.WordLeft())))
-            self._effects.append(Emit("left", {"reason": self.ended}))
+            self._end_left("this group has finished")
 
     def _join(self, base: Head) -> None:
         """Become a joiner at ``base``: own step and saved gradients are dropped (rules M5, M6)."""
@@ -493,15 +587,14 @@ class StepCore:
             "start every replica group from the same configuration"
         )
         if (theirs.contributor, -rank) > (ours.contributor, -self.replica_rank):
-            self._end(reason)
-            self._effects.append(Tell(words.fatal(reason)))
-            self._effects.append(Emit("fatal", {"reason": reason}))
+            self._end_fatal(reason)
         else:
             self._fail(reason, rank)
         return self._take()
 
     def _advance(self, now_ms: int) -> list[Effect]:
         """Do whatever has become possible in the current attempt; nothing is decided in an outage (rule M8)."""
+        self._step_aside(now_ms)
         if self.in_force():
             self._send_block(now_ms)
             if self._outage(now_ms):
@@ -521,7 +614,8 @@ class StepCore:
         positions: dict[str, int] = {}
         for report in reports:
             positions.update(report.positions)
-        attempt.objects = any(report.objects for report in reports)
+        finite = all(report.finite for report in reports)
+        attempt.objects = not finite or any(report.objects for report in reports)
         outvoted = attempt.objects and any(report.weight > 0 for report in reports)
         block = pb.ControlBlock(
             quorum_id=self.adopted.id,
@@ -530,7 +624,11 @@ class StepCore:
             head=from_head(self.head),
             weight=reports[0].weight if self.level and not attempt.objects else 0.0,
             stale=outvoted or any(report.stale for report in reports),
-            finite=all(report.finite for report in reports),
+            finite=finite,
+            nonfinite_too_often=self._nonfinite_steps + 1 >= self.group.max_nonfinite_steps,
+            fetching=None if self.level or self._fetch_head is None else from_head(self._fetch_head),
+            fetch_failed=self._fetch_failed,
+            reader_states=[state for report in reports for state in report.reader_states],
             replaced=any(report.replaced for report in reports),
             objects=attempt.objects,
             change_wanted=self._change_wanted,
@@ -609,7 +707,7 @@ class StepCore:
             self._note(f"replicas differ at step {self.head.step}: the round is repeated to learn in what")
             self._again(self._scale_exponent, inspect=finding.inspect)
         elif finding.action is Action.END:
-            self._end_differing(self._watch.ends)
+            self._end_fatal(self._watch.ends, exit_status.REPLICAS_DIFFER)
         elif finding.action is Action.HEAL:
             self._heal(finding)
         return finding.action in (Action.GO_ON, Action.WARN)
@@ -629,7 +727,7 @@ class StepCore:
         """A peer had all blocks of a round before this group did, and tells what they said."""
         if fenced.ends and self.ended is None:
             self._watch.ends = fenced.ends
-            self._end_differing(fenced.ends)
+            self._end_fatal(fenced.ends, exit_status.REPLICAS_DIFFER)
         if fenced.condemned:
             self._watch.condemned = tuple(fenced.condemned)
             condemned = self.group.process.replica_id in fenced.condemned
@@ -641,22 +739,42 @@ class StepCore:
                 if self._asked:
                     self._ask()
 
-    def _end_differing(self, reason: str) -> None:
-        self._end(reason)
-        self._effects.append(Tell(words.fatal(reason, EXIT_REPLICAS_DIFFER)))
-        self._effects.append(Emit("fatal", {"reason": reason}))
-
     def _finish(self) -> None:
         """Commit when every member has said yes (rule M3)."""
         assert self.adopted is not None and self._held is not None
         quorum, summary = self.adopted, self._held
         if len(self._round(self._attempt.step, self._attempt.round).yes) < len(quorum.members):
             return
-        self._commit(Head(self._attempt.step, quorum.id), summary)
-        if summary.change_wanted:
+        head = Head(self._attempt.step, quorum.id)
+        self._commit(head, summary)
+        if summary.hopeless or (
+            summary.contributors and self._nonfinite_steps >= self.group.max_nonfinite_steps
+        ):
+            self._end_nonfinite(summary)
+        elif summary.change_wanted:
             self._fence(quorum.id, "membership changes at this boundary")
         elif self._gone:
             self._fail(f"{self._name(min(self._gone))} left after its vote", min(self._gone))
+        elif self.replica_rank in summary.refetching:
+            self._join(head)
+            self._effects.append(TellEach(self._donor_words(quorum, head)))
+
+    def _end_nonfinite(self, summary: Summary) -> None:
+        """Rule M11: what only this group brings is its own trouble, and what all bring is the run's."""
+        names = (
+            ", ".join(self._name(rank) for rank in summary.nonfinite) if summary.hopeless else "this group"
+        )
+        reason = (
+            f"the gradients of {names} were not finite in {self.group.max_nonfinite_steps} steps in a row"
+            f" (max_nonfinite_steps), up to step {self.head.step}"
+        )
+        if summary.hopeless:
+            mend = "nothing is learnt any more; go on from a checkpoint, with a lower learning rate or other data"
+            self._end_fatal(f"{reason}: {mend}", exit_status.NOT_FINITE)
+        else:
+            self._end_fatal(
+                f"{reason}, while those of others were: look at its host and its data", exit_status.TRY_AGAIN
+            )
 
     def _commit(self, head: Head, summary: Summary) -> None:
         block = self._round(self._attempt.step, self._attempt.round).blocks.get(self.replica_rank)
@@ -677,13 +795,27 @@ class StepCore:
             replaced=summary.replaced,
             digest_slices=summary.digest_slices,
         )
-        self._effects.append(Tell(pb.Word(commit=word)))
+        self._follow_fetches(head, summary)
+        states, ranks = summary.reader_states, self.group.group_world_size
+        self._effects.append(
+            TellEach(words.commits(word, states, ranks)) if states else Tell(pb.Word(commit=word))
+        )
+        if self.replica_rank in summary.nonfinite:
+            self._nonfinite_steps += 1
+            self._effects.append(Emit("nonfinite", {"step": head.step, "in_a_row": self._nonfinite_steps}))
+        elif contributed:
+            self._nonfinite_steps = 0
         self._emit_commit(head, summary, contributed, retries)
         self._retries = 0
         self._inbox = {key: value for key, value in self._inbox.items() if key[0] > head.step}
         self._attempt = Attempt(head.step + 1)
-        if self.adopted and summary.contributors == len(self.adopted.members):
-            self._tell(self._pins.let_go())
+
+    def _follow_fetches(self, head: Head, summary: Summary) -> None:
+        """Before the ranks hear of a commit, so that they keep its head from its boundary on if somebody comes for it."""
+        self._tell(self._pins.keep_only(summary.bases))
+        if self.level and summary.refetching and not summary.change_wanted:
+            self._tell(self._pins.keep(head, len(summary.refetching)))
+        self._fetch_failed = self._fetch_failed or self.replica_rank in summary.refetching
 
     def _peer_gone(self, rank: int, lost: str | None) -> None:
         """A peer fenced (``lost`` is None) or its connection broke."""
@@ -739,6 +871,17 @@ class StepCore:
             self._abort_lanes(self.adopted.id, reason)
         self.ended = reason
 
+    def _end_left(self, reason: str) -> None:
+        self._end(reason)
+        self._effects += [Emit("left", {"reason": reason}), Tell(pb.Word(left=pb.WordLeft()))]
+
+    def _end_fatal(self, reason: str, status: int = 0) -> None:
+        self._end(reason)
+        self._effects += [
+            Emit("fatal", {"reason": reason, "status": status}),
+            Tell(words.fatal(reason, status)),
+        ]
+
     def _outage(self, now_ms: int) -> bool:
         """True if the Lighthouse may have counted this process out: no votes and no commits then (rule M8)."""
         heard_ms = self.last_heard_ms
@@ -787,12 +930,13 @@ class StepCore:
 
     def _emit_commit(self, head: Head, summary: Summary, contributed: bool, retries: int) -> None:
         if summary.skip:
-            self._effects.append(Emit("skip", {"step": head.step, "reason": _skip_reason(summary)}))
+            self._effects.append(Emit("skip", {"step": head.step, "reason": summary.skip_reason}))
         fields = {
             "step": head.step,
             "quorum_id": head.quorum_id,
             "contributors": summary.contributors,
             "contributed": contributed,
+            "skipped": summary.skip,
             "retries": retries,
             "scalars": summary.scalars,
         }
@@ -801,11 +945,3 @@ class StepCore:
     def _take(self) -> list[Effect]:
         effects, self._effects = self._effects, []
         return effects
-
-
-def _skip_reason(summary: Summary) -> str:
-    if summary.replaced:
-        return "a script had been shown results of reductions that a retry replaced: its batches are lost"
-    if not summary.contributors:
-        return "nobody contributed"
-    return "a contribution was not finite"

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from lighthouse.events import EventLog
 from torchft_plus.manager.outcome import StepOutcome
 from torchft_plus.manager.step_loop import StepLoop
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class DataOfSteps(Protocol):
@@ -54,7 +55,11 @@ class StepData:
             loop.object(objection)
 
     def finish(
-        self, loop: StepLoop, scalars: Mapping[str, float], positions: Mapping[str, int]
+        self,
+        loop: StepLoop,
+        scalars: Mapping[str, float],
+        positions: Mapping[str, int],
+        reader_states: Sequence[pb.ReaderState],
     ) -> StepOutcome:
         """Finish the step with these positions and those of all data."""
         objection = self._objection()
@@ -63,20 +68,20 @@ class StepData:
         self._own = dict(positions)
         for data in self._all:
             self._own.update(data.positions())
-        outcome = loop.finish(scalars, self._own)
+        outcome = loop.finish(scalars, self._own, reader_states)
         for data in self._all:
             data.step_ended()
         return outcome
 
     def tell_skipped(self, outcome: StepOutcome, before: Mapping[str, int]) -> None:
-        """If the step moves this group's data although nothing was applied: say which samples that were.
+        """If the step moves this group's data although its gradients were not applied: say which samples that were.
 
         Args:
             outcome: how the step ended.
             before: the positions before it.
         """
-        if outcome.skipped and outcome.contributed:
-            for name, end in self._own.items():
+        for name, end in self._own.items():
+            if outcome.positions.get(name) == end and (outcome.skipped or not outcome.contributed):
                 start = before.get(name, 0)
                 self._events.emit("samples_skipped", step=outcome.head.step, data=name, start=start, end=end)
 

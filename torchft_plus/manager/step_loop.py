@@ -7,11 +7,12 @@ its lane are taken too, for results that its script waits for: that changes no c
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NoReturn
 
@@ -21,7 +22,7 @@ from torchft_plus.manager.control_words import to_head
 from torchft_plus.manager.fetcher import Fetcher
 from torchft_plus.manager.lanes import LaneBuilder
 from torchft_plus.manager.mailbox import Mailbox
-from torchft_plus.manager.outcome import Left, ManagerError, ReplicasDiffer, StepOutcome
+from torchft_plus.manager.outcome import Ended, Left, ManagerError, StepOutcome
 from torchft_plus.manager.retrier import Retrier
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.process_group.lane import Lane, LaneError, Operation
@@ -129,6 +130,11 @@ class StepLoop:
         self._weight = 1.0
         self._scalars: Mapping[str, float] = {}
         self._positions: Mapping[str, int] = {}
+        self._reader_states: Sequence[pb.ReaderState] = ()
+        self._finite = True
+        self._was_busy = False
+        self.ended = False
+        """The leader's last word was taken: nothing is left to wait for."""
 
     # --- start ---------------------------------------------------------------------------------------------------
 
@@ -154,30 +160,35 @@ class StepLoop:
                 self._drop_inputs()
 
     def boundary(
-        self, wait_for_state: Callable[[], bool], whole: Callable[[], bool], patient: bool = False
+        self,
+        wait_for_state: Callable[[], bool],
+        whole: Callable[[], bool],
+        has_data: Callable[[], bool],
+        patient: bool = False,
     ) -> bool:
         """While behind: stand before the next step together with the group's other ranks.
 
         Args:
             wait_for_state: while it says so, stay until the state has arrived, and let the others wait.
             whole: recorded steps cannot bring this rank up to date: none of the group's ranks takes a step without the state.
+            has_data: this rank's readers stand at their positions.
             patient: stay until the state has arrived or the others have posted their part of the step.
 
         Returns:
             True if every rank holds the fetched state, and the queue is to be replayed now.
         """
         self._visits += 1
-        reported: bool | None = None
+        reported: tuple[bool, bool] | None = None
         while True:
             mark = self._mailbox.mark()
             word = self._mailbox.take()
             if word is None:
-                # After a failed fetch the step is taken without state; the next quorum begins the fetch anew.
-                fetch_ended = self._fetcher.report is not None or self._fetcher.failed
-                due = reported is None or (fetch_ended and not reported)
-                if due and (fetch_ended or not wait_for_state()):
-                    reported = fetch_ended
-                    self._report_boundary(patient, whole())
+                # After a failed fetch the step is taken without state; its commit begins the fetch anew.
+                arrived = self._fetcher.report is not None
+                fetch_ended, ready = arrived or self._fetcher.failed, has_data() and arrived
+                if reported != (fetch_ended, ready) and (fetch_ended or not wait_for_state()):
+                    reported = (fetch_ended, ready)
+                    self._report_boundary(ready, patient, whole())
                 else:
                     self._wait(mark)
             elif word.WhichOneof("body") == "boundary":
@@ -188,7 +199,7 @@ class StepLoop:
 
     def begin(self, weight: float) -> None:
         """A step starts. If the lane is there, data is posted while it is computed."""
-        self._posted, self._objection = None, None
+        self._posted, self._objection, self._finite = None, None, True
         with self._course:
             self._told_waiting, self._retry_failure, self._reposts = None, None, 0
             self._waits_since_s = None
@@ -357,13 +368,30 @@ class StepLoop:
             )
             self._agent.report(pb.RankFrame(done=done))
 
-    def object(self, reason: str) -> None:
-        """Something local went wrong in this step: this group contributes zeros without weight."""
-        self._objection = self._objection or reason
+    def object(self, reason: str, finite: bool = True) -> None:
+        """Something local went wrong in this step: this group contributes zeros without weight.
 
-    def finish(self, scalars: Mapping[str, float], positions: Mapping[str, int]) -> StepOutcome:
+        Its batch is given again, unless the trouble is that numbers are not ``finite``.
+        """
+        self._objection = self._objection or reason
+        self._finite = self._finite and (finite or self.behind)
+
+    def busy(self, activity: str) -> None:
+        """This rank begins to do something else than steps; with an empty ``activity`` that is over."""
+        self._was_busy = True
+        self._agent.report(pb.RankFrame(busy=pb.RankBusy(activity=activity)))
+
+    def finish(
+        self,
+        scalars: Mapping[str, float],
+        positions: Mapping[str, int],
+        reader_states: Sequence[pb.ReaderState],
+    ) -> StepOutcome:
         """Reduce, vote and learn the outcome, over as many quorums as it takes."""
-        self._scalars, self._positions = scalars, positions
+        self._scalars, self._positions, self._reader_states = scalars, positions, reader_states
+        if self._was_busy:
+            self._was_busy = False
+            self._agent.report(pb.RankFrame(busy=pb.RankBusy(ready=True)))
         with self._course:
             self._open = False
             self._waits_no_more()
@@ -396,12 +424,19 @@ class StepLoop:
         if self._posted is None:
             self._reposts = self._recorded.reposts
         operations = tuple(operation for part in posted for operation in part.operations)
+        if (
+            self._weight > 0
+            and self._objection is None
+            and not all(part.finite or part.stale for part in posted)
+        ):
+            self.object("its gradients are not finite", finite=False)
         # An objection that came after data had been posted: let this round end as stale, and repeat it with zeros.
         stale = any(part.stale for part in posted) or (self._objection is not None and self._weight > 0)
         report = pb.RankPosted(
             attempt=self._attempt(key),
             stale=stale,
-            finite=all(part.finite for part in posted),
+            finite=self._finite,
+            reader_states=self._reader_states,
             weight=self._weight,
             scalars=dict(self._scalars),
             positions=dict(self._positions),
@@ -437,6 +472,7 @@ class StepLoop:
     def _handle(self, word: pb.Word) -> StepOutcome | None:
         """Act on a word; an outcome if it ends the step."""
         body = word.WhichOneof("body")
+        self.ended = self.ended or body in ("left", "fatal")
         if body == "configure":
             self.quorum, self._round = word.configure, 0
             self._set_scale(word.configure.scale_exponent)
@@ -493,6 +529,7 @@ class StepLoop:
             retries=word.retries,
             scalars=dict(word.scalars),
             positions=dict(word.positions),
+            reader_states=tuple(word.reader_states),
         )
 
     def _join(self, word: pb.WordJoin) -> StepOutcome:
@@ -523,11 +560,12 @@ class StepLoop:
             if word is None:
                 self._mailbox.wait(mark, 100)
             elif word.WhichOneof("body") == "left":
-                return True
+                break
             else:
                 self._handle(word)
                 if word.WhichOneof("body") == "configure":
                     return False
+        self.ended = True
         return True
 
     def wait_left(self, timeout_ms: int) -> bool:
@@ -548,9 +586,9 @@ class StepLoop:
         told = lane is not None and self.quorum is not None and lane.spec.quorum_id == self.quorum.quorum_id
         return lane if told else None
 
-    def _report_boundary(self, patient: bool, whole: bool) -> None:
+    def _report_boundary(self, ready: bool, patient: bool, whole: bool) -> None:
         boundary = pb.RankBoundary(
-            fetched=self._fetcher.report is not None and (patient or self._catch_up.nearly_level),
+            fetched=ready and (patient or self._catch_up.nearly_level),
             epoch=self._join_epoch,
             step=self.head.step,
             patient=patient,
@@ -567,5 +605,6 @@ class StepLoop:
 def _end(fatal: pb.WordFatal) -> NoReturn:
     if not fatal.status:
         raise ManagerError(fatal.reason)
-    print(f"torchft_plus: {fatal.reason}", file=sys.stderr, flush=True)
-    raise ReplicasDiffer(fatal.reason, fatal.status)
+    with contextlib.suppress(OSError):
+        print(f"torchft_plus: {fatal.reason}", file=sys.stderr, flush=True)
+    raise Ended(fatal.reason, fatal.status)

@@ -164,8 +164,8 @@ class TorchftNames:
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Finish the step; True if its results are to be applied.
 
-        False is rare: this group has fallen behind (the batch is to be used again), nobody contributed or a gradient was not
-        finite, or results that some script had been shown had to be replaced. The last two are the same on every group,
+        False is rare: this group has fallen behind (the batch is to be used again), nobody contributed finite
+        gradients, or results that some script had been shown had to be replaced. The last two are the same on every group,
         and their batches are lost.
 
         Args:
@@ -202,13 +202,14 @@ class TorchftNames:
     def report_error(self, e: Exception) -> None:
         """Something failed locally in this step: this group contributes nothing to it.
 
-        After ``zero_grad``, which asks for a step, that is the step to come.
+        After ``zero_grad``, which asks for a step, that is the step to come. A ``FloatingPointError`` within a step
+        counts as gradients that are not finite: the batch is dropped, and not given again.
         """
         self._error = self._error or e
         if self._votes.wanted and not self._in_step:
             self._early_objection = self._early_objection or str(e)
         else:
-            self._loop.object(str(e))
+            self._loop.object(str(e), finite=not isinstance(e, FloatingPointError))
 
     def errored(self) -> Exception | None:
         """What ``report_error`` was told in this step."""
@@ -386,6 +387,10 @@ def timeout_of(argument: timedelta | None) -> timedelta | None:
         seconds = float(text)
     except ValueError:
         seconds = 0.0
-    if seconds <= 0:
+    if not 0 < seconds < 1e9:
         raise SettingsError(f"{TIMEOUT_SEC_ENV} is {text!r}: it must be a number of seconds above 0")
+    if argument not in (None, timedelta(seconds=seconds)):
+        logger.warning(
+            "%s=%s in the environment goes before the timeout of %s", TIMEOUT_SEC_ENV, text, argument
+        )
     return timedelta(seconds=seconds)

@@ -90,7 +90,7 @@ class RankEvidence(_message.Message):
     def __init__(self, digests: _Optional[_Iterable[_Union[SliceDigest, _Mapping]]] = ..., options: _Optional[int] = ..., names: _Optional[_Iterable[str]] = ..., parts: _Optional[_Iterable[int]] = ..., option_values: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ControlBlock(_message.Message):
-    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "objects", "evidence", "digest_slices", "warns", "warned", "healed", "inspects")
+    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "objects", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -123,6 +123,10 @@ class ControlBlock(_message.Message):
     WARNED_FIELD_NUMBER: _ClassVar[int]
     HEALED_FIELD_NUMBER: _ClassVar[int]
     INSPECTS_FIELD_NUMBER: _ClassVar[int]
+    NONFINITE_TOO_OFTEN_FIELD_NUMBER: _ClassVar[int]
+    FETCHING_FIELD_NUMBER: _ClassVar[int]
+    FETCH_FAILED_FIELD_NUMBER: _ClassVar[int]
+    READER_STATES_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     step: int
     round: int
@@ -141,7 +145,23 @@ class ControlBlock(_message.Message):
     warned: bool
     healed: _containers.RepeatedScalarFieldContainer[str]
     inspects: bool
-    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: _Optional[bool] = ..., finite: _Optional[bool] = ..., change_wanted: _Optional[bool] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: _Optional[bool] = ..., objects: _Optional[bool] = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: _Optional[bool] = ..., warned: _Optional[bool] = ..., healed: _Optional[_Iterable[str]] = ..., inspects: _Optional[bool] = ...) -> None: ...
+    nonfinite_too_often: bool
+    fetching: PeerHead
+    fetch_failed: bool
+    reader_states: _containers.RepeatedCompositeFieldContainer[ReaderState]
+    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: _Optional[bool] = ..., finite: _Optional[bool] = ..., change_wanted: _Optional[bool] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: _Optional[bool] = ..., objects: _Optional[bool] = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: _Optional[bool] = ..., warned: _Optional[bool] = ..., healed: _Optional[_Iterable[str]] = ..., inspects: _Optional[bool] = ..., nonfinite_too_often: _Optional[bool] = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: _Optional[bool] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ...) -> None: ...
+
+class ReaderState(_message.Message):
+    __slots__ = ("group_rank", "name", "position", "json")
+    GROUP_RANK_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    JSON_FIELD_NUMBER: _ClassVar[int]
+    group_rank: int
+    name: str
+    position: int
+    json: str
+    def __init__(self, group_rank: _Optional[int] = ..., name: _Optional[str] = ..., position: _Optional[int] = ..., json: _Optional[str] = ...) -> None: ...
 
 class PeerWaiting(_message.Message):
     __slots__ = ("quorum_id", "step", "round", "operations", "group_rank")
@@ -188,7 +208,7 @@ class Attempt(_message.Message):
     def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
 class RankFrame(_message.Message):
-    __slots__ = ("hello", "ready", "posted", "done", "configured", "boundary", "fetch_failed", "leave_wanted", "beat", "bye", "poll", "waiting")
+    __slots__ = ("hello", "ready", "posted", "done", "configured", "boundary", "fetch_failed", "leave_wanted", "beat", "bye", "poll", "waiting", "busy")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
     POSTED_FIELD_NUMBER: _ClassVar[int]
@@ -201,6 +221,7 @@ class RankFrame(_message.Message):
     BYE_FIELD_NUMBER: _ClassVar[int]
     POLL_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
+    BUSY_FIELD_NUMBER: _ClassVar[int]
     hello: RankHello
     ready: RankReady
     posted: RankPosted
@@ -213,7 +234,8 @@ class RankFrame(_message.Message):
     bye: RankBye
     poll: RankPoll
     waiting: RankWaiting
-    def __init__(self, hello: _Optional[_Union[RankHello, _Mapping]] = ..., ready: _Optional[_Union[RankReady, _Mapping]] = ..., posted: _Optional[_Union[RankPosted, _Mapping]] = ..., done: _Optional[_Union[RankDone, _Mapping]] = ..., configured: _Optional[_Union[RankConfigured, _Mapping]] = ..., boundary: _Optional[_Union[RankBoundary, _Mapping]] = ..., fetch_failed: _Optional[_Union[RankFetchFailed, _Mapping]] = ..., leave_wanted: _Optional[_Union[RankLeaveWanted, _Mapping]] = ..., beat: _Optional[_Union[RankBeat, _Mapping]] = ..., bye: _Optional[_Union[RankBye, _Mapping]] = ..., poll: _Optional[_Union[RankPoll, _Mapping]] = ..., waiting: _Optional[_Union[RankWaiting, _Mapping]] = ...) -> None: ...
+    busy: RankBusy
+    def __init__(self, hello: _Optional[_Union[RankHello, _Mapping]] = ..., ready: _Optional[_Union[RankReady, _Mapping]] = ..., posted: _Optional[_Union[RankPosted, _Mapping]] = ..., done: _Optional[_Union[RankDone, _Mapping]] = ..., configured: _Optional[_Union[RankConfigured, _Mapping]] = ..., boundary: _Optional[_Union[RankBoundary, _Mapping]] = ..., fetch_failed: _Optional[_Union[RankFetchFailed, _Mapping]] = ..., leave_wanted: _Optional[_Union[RankLeaveWanted, _Mapping]] = ..., beat: _Optional[_Union[RankBeat, _Mapping]] = ..., bye: _Optional[_Union[RankBye, _Mapping]] = ..., poll: _Optional[_Union[RankPoll, _Mapping]] = ..., waiting: _Optional[_Union[RankWaiting, _Mapping]] = ..., busy: _Optional[_Union[RankBusy, _Mapping]] = ...) -> None: ...
 
 class RankHello(_message.Message):
     __slots__ = ("job_id", "replica_id", "group_rank", "group_world_size")
@@ -240,7 +262,7 @@ class RankReady(_message.Message):
     def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: _Optional[bool] = ...) -> None: ...
 
 class RankPosted(_message.Message):
-    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "objects", "replaced", "reposts", "evidence", "digest_slices", "warns")
+    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "objects", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -267,6 +289,7 @@ class RankPosted(_message.Message):
     EVIDENCE_FIELD_NUMBER: _ClassVar[int]
     DIGEST_SLICES_FIELD_NUMBER: _ClassVar[int]
     WARNS_FIELD_NUMBER: _ClassVar[int]
+    READER_STATES_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     stale: bool
     finite: bool
@@ -279,7 +302,8 @@ class RankPosted(_message.Message):
     evidence: RankEvidence
     digest_slices: int
     warns: bool
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: _Optional[bool] = ..., finite: _Optional[bool] = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., objects: _Optional[bool] = ..., replaced: _Optional[bool] = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: _Optional[bool] = ...) -> None: ...
+    reader_states: _containers.RepeatedCompositeFieldContainer[ReaderState]
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: _Optional[bool] = ..., finite: _Optional[bool] = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., objects: _Optional[bool] = ..., replaced: _Optional[bool] = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: _Optional[bool] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ...) -> None: ...
 
 class RankWaiting(_message.Message):
     __slots__ = ("attempt", "operations", "over")
@@ -345,6 +369,14 @@ class RankFetchFailed(_message.Message):
     reason: str
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
+class RankBusy(_message.Message):
+    __slots__ = ("activity", "ready")
+    ACTIVITY_FIELD_NUMBER: _ClassVar[int]
+    READY_FIELD_NUMBER: _ClassVar[int]
+    activity: str
+    ready: bool
+    def __init__(self, activity: _Optional[str] = ..., ready: _Optional[bool] = ...) -> None: ...
+
 class RankLeaveWanted(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
@@ -358,7 +390,7 @@ class RankBye(_message.Message):
     def __init__(self) -> None: ...
 
 class Word(_message.Message):
-    __slots__ = ("configure", "abort", "again", "commit", "join", "boundary", "pin", "left", "fatal", "beat", "donors", "poll")
+    __slots__ = ("configure", "abort", "again", "commit", "join", "boundary", "pin", "left", "fatal", "beat", "donors", "poll", "timeout")
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
     AGAIN_FIELD_NUMBER: _ClassVar[int]
@@ -371,6 +403,7 @@ class Word(_message.Message):
     BEAT_FIELD_NUMBER: _ClassVar[int]
     DONORS_FIELD_NUMBER: _ClassVar[int]
     POLL_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     configure: WordConfigure
     abort: WordAbort
     again: WordAgain
@@ -383,7 +416,8 @@ class Word(_message.Message):
     beat: RankBeat
     donors: WordDonors
     poll: WordPoll
-    def __init__(self, configure: _Optional[_Union[WordConfigure, _Mapping]] = ..., abort: _Optional[_Union[WordAbort, _Mapping]] = ..., again: _Optional[_Union[WordAgain, _Mapping]] = ..., commit: _Optional[_Union[WordCommit, _Mapping]] = ..., join: _Optional[_Union[WordJoin, _Mapping]] = ..., boundary: _Optional[_Union[WordBoundary, _Mapping]] = ..., pin: _Optional[_Union[WordPin, _Mapping]] = ..., left: _Optional[_Union[WordLeft, _Mapping]] = ..., fatal: _Optional[_Union[WordFatal, _Mapping]] = ..., beat: _Optional[_Union[RankBeat, _Mapping]] = ..., donors: _Optional[_Union[WordDonors, _Mapping]] = ..., poll: _Optional[_Union[WordPoll, _Mapping]] = ...) -> None: ...
+    timeout: WordTimeout
+    def __init__(self, configure: _Optional[_Union[WordConfigure, _Mapping]] = ..., abort: _Optional[_Union[WordAbort, _Mapping]] = ..., again: _Optional[_Union[WordAgain, _Mapping]] = ..., commit: _Optional[_Union[WordCommit, _Mapping]] = ..., join: _Optional[_Union[WordJoin, _Mapping]] = ..., boundary: _Optional[_Union[WordBoundary, _Mapping]] = ..., pin: _Optional[_Union[WordPin, _Mapping]] = ..., left: _Optional[_Union[WordLeft, _Mapping]] = ..., fatal: _Optional[_Union[WordFatal, _Mapping]] = ..., beat: _Optional[_Union[RankBeat, _Mapping]] = ..., donors: _Optional[_Union[WordDonors, _Mapping]] = ..., poll: _Optional[_Union[WordPoll, _Mapping]] = ..., timeout: _Optional[_Union[WordTimeout, _Mapping]] = ...) -> None: ...
 
 class WordConfigure(_message.Message):
     __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent")
@@ -428,7 +462,7 @@ class WordAgain(_message.Message):
     def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., objects: _Optional[bool] = ..., scale_exponent: _Optional[int] = ..., keep_recorded: _Optional[bool] = ..., inspect: _Optional[_Union[SliceDigest, _Mapping]] = ...) -> None: ...
 
 class WordCommit(_message.Message):
-    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices")
+    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -454,6 +488,7 @@ class WordCommit(_message.Message):
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     REPLACED_FIELD_NUMBER: _ClassVar[int]
     DIGEST_SLICES_FIELD_NUMBER: _ClassVar[int]
+    READER_STATES_FIELD_NUMBER: _ClassVar[int]
     head: PeerHead
     skip: bool
     total_weight: float
@@ -465,7 +500,8 @@ class WordCommit(_message.Message):
     retries: int
     replaced: bool
     digest_slices: int
-    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: _Optional[bool] = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: _Optional[bool] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: _Optional[bool] = ..., retries: _Optional[int] = ..., replaced: _Optional[bool] = ..., digest_slices: _Optional[int] = ...) -> None: ...
+    reader_states: _containers.RepeatedCompositeFieldContainer[ReaderState]
+    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: _Optional[bool] = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: _Optional[bool] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: _Optional[bool] = ..., retries: _Optional[int] = ..., replaced: _Optional[bool] = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ...) -> None: ...
 
 class WordJoin(_message.Message):
     __slots__ = ("head", "epoch")
@@ -506,6 +542,12 @@ class WordPin(_message.Message):
     on: bool
     readers: int
     def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., on: _Optional[bool] = ..., readers: _Optional[int] = ...) -> None: ...
+
+class WordTimeout(_message.Message):
+    __slots__ = ("timeout_ms",)
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    timeout_ms: int
+    def __init__(self, timeout_ms: _Optional[int] = ...) -> None: ...
 
 class WordLeft(_message.Message):
     __slots__ = ()

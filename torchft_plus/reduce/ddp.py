@@ -46,6 +46,10 @@ class WrappedModel(Protocol):
         """A forward may have changed buffers that belong to the state."""
         ...
 
+    def leave_overflows_to_scaler(self) -> None:
+        """The script scales its loss."""
+        ...
+
     def has_dropped_gradients(self) -> bool:
         """The script has thrown away the averages of the step that has ended."""
         ...
@@ -111,7 +115,9 @@ class DistributedDataParallel(nn.Module):
         bucket_cap_mb: size of a bucket in MiB.
         buffers: "reduce": persistent buffers (BatchNorm statistics) are averaged with each step; "local": they stay
             each replica's own, and are only put back if a step is refused.
-        check_finite: have steps with infinite or NaN gradients skipped by all replicas; costs one pass over them.
+        check_finite: leave a group with infinite or NaN gradients out of that step. True: look at all values, which costs
+            a pass over them. "sample": at some thousand of each bucket, and not at all in a process with a ``GradScaler``,
+            which must see its overflows. False: average them, as torch does.
         codec, error_feedback: send gradients in fewer bytes; see ``GradientReducer``.
         ignored: options of torch's class that have nothing to decide here (``find_unused_parameters``, ``static_graph`` ...):
             accepted for torchft's sake.
@@ -128,7 +134,7 @@ class DistributedDataParallel(nn.Module):
         *,
         bucket_cap_mb: float = DEFAULT_BUCKET_BYTES / MEBIBYTE,
         buffers: Literal["reduce", "local"] = "reduce",
-        check_finite: bool = False,
+        check_finite: bool | Literal["sample"] = "sample",
         codec: Codec | None = None,
         error_feedback: bool = False,
         **ignored: Any,
@@ -245,6 +251,10 @@ class DistributedDataParallel(nn.Module):
     def has_buffers(self) -> bool:
         """The model has persistent buffers."""
         return bool(persistent_buffers(self.module))
+
+    def leave_overflows_to_scaler(self) -> None:
+        """The script scales its loss: infinities tell the scalers of all groups to scale less."""
+        self.reducer.check_finite = self.reducer.check_finite is True
 
     def has_dropped_gradients(self) -> bool:
         """No gradient is left: the script has set them to None, or to zero."""

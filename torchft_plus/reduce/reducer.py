@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import nn
@@ -17,6 +17,7 @@ from torch.nn import Parameter
 
 from torchft_plus.process_group.lane import Lane, Operation
 from torchft_plus.reduce.codec import Codec
+from torchft_plus.reduce.finite import are_finite, extremes
 from torchft_plus.reduce.layout import (
     DEFAULT_BUCKET_BYTES,
     FIRST_BUCKET_BYTES,
@@ -61,7 +62,7 @@ class GradientReducer:
             left out, and frozen ones that can have no gradient that could be averaged.
         bucket_bytes: size of a bucket.
         first_bucket_bytes: size of the first one.
-        check_finite: look for infinities and NaNs in the local gradients; costs one pass over them.
+        check_finite: look for infinities and NaNs in the local gradients; costs one pass over them, a "sample" nothing.
         buffers: those that a forward changes and that are reduced with the step.
         local_buffers: the same, but kept local: only put back if the step is refused.
         module: whose persistent buffers ``buffers`` are, if it may get more of them.
@@ -82,7 +83,7 @@ class GradientReducer:
         *,
         bucket_bytes: int = DEFAULT_BUCKET_BYTES,
         first_bucket_bytes: int = FIRST_BUCKET_BYTES,
-        check_finite: bool = False,
+        check_finite: bool | Literal["sample"] = False,
         buffers: Sequence[BufferPlace] = (),
         local_buffers: Sequence[BufferPlace] = (),
         module: nn.Module | None = None,
@@ -108,7 +109,7 @@ class GradientReducer:
         )
         self._codec = codec
         self._error_feedback = error_feedback
-        self._check_finite = check_finite
+        self.check_finite = check_finite
         self._lock = threading.Lock()
         self._device = local_part(self._parameters[0][1].detach()).device
         self._streams = streams_for(self._device)
@@ -381,8 +382,8 @@ class GradientReducer:
                             1 / contribution_factor(1.0, lane.spec.world_size, self._scale_exponent)
                         )
                     staged.pack(self._gradients(staged), self._factor(lane))
-                    if self._check_finite:
-                        staged.note_extremes()
+                    if self.check_finite:
+                        staged.note_extremes(self.check_finite == "sample")
                     staged.post(lane)
             self._next += 1
 
@@ -448,16 +449,17 @@ class GradientReducer:
         self._marks = [[] for _ in self._buckets]
 
     def _is_finite(self) -> bool:
-        if not self._check_finite:
+        if not self.check_finite:
             return True
         with self._streams.packing([]):
             return all(staged.is_finite() for staged in self._posted())
 
     def _is_finite_locally(self) -> bool:
-        if not self._check_finite:
+        if not self.check_finite:
             return True
         gradients = (local_gradient(*named) for named in self._parameters)
-        return all(bool(torch.isfinite(gradient).all()) for gradient in gradients if gradient is not None)
+        sample = self.check_finite == "sample"
+        return are_finite([value for one in gradients if one is not None for value in extremes(one, sample)])
 
     def _staged(self, bucket: Bucket) -> StagedBucket:
         device = self._device_of(bucket.slots[0].index)

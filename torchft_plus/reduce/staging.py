@@ -9,6 +9,7 @@ from torchft_plus.process_group.lane import Lane, LaneError, Operation
 from torchft_plus.process_group.operation import ended
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.compressed import CompressedReduction
+from torchft_plus.reduce.finite import are_finite, extremes
 from torchft_plus.reduce.layout import Bucket
 
 
@@ -24,7 +25,7 @@ class StagedBucket:
         self._device = device
         self._flat: torch.Tensor | None = None
         self._views: list[torch.Tensor] = []
-        self._extremes: tuple[torch.Tensor, torch.Tensor] | None = None
+        self._extremes: tuple[torch.Tensor, ...] | None = None
         self._user: Operation = ended()
         """The operation that works, or last worked, on the memory."""
         self.operation: Operation = self._user
@@ -58,14 +59,14 @@ class StagedBucket:
             flags = torch.tensor([float(tensor is not None) for tensor in tensors], dtype=flat.dtype)
             flat[self.bucket.flags_offset :].copy_(flags)
 
-    def note_extremes(self) -> None:
+    def note_extremes(self, sample: bool) -> None:
         """Have the least and greatest packed value computed, for ``is_finite``."""
         packed = self._memory()[: self.bucket.flags_offset]
-        self._extremes = torch.aminmax(packed) if packed.numel() else None
+        self._extremes = extremes(packed, sample)
 
     def is_finite(self) -> bool:
         """Whether all that was packed before ``note_extremes`` is finite."""
-        return self._extremes is None or all(bool(torch.isfinite(extreme)) for extreme in self._extremes)
+        return are_finite(self._extremes or ())
 
     def post(self, lane: Lane, op: ReduceOp.RedOpType = ReduceOp.SUM) -> None:
         """Start the reduction."""

@@ -216,7 +216,9 @@ class OuterLoop:
         turn = self._turn()
         if not self._fragments[turn].save_pseudo_gradient():
             self._manager.report_error(
-                ValueError("the local parameters are not finite: they are replaced by the global ones")
+                FloatingPointError(
+                    "the local parameters are not finite: they are replaced by the global ones"
+                )
             )
         self._launched = True
         self._launched_weight = self._weight(turn)

@@ -9,8 +9,6 @@ from typing import Any
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.verdict import Action, Finding, healed_entry, items_of, judge, sentence
 
-EXIT_REPLICAS_DIFFER = 76
-"""Exit status of a training process of a run whose replicas differ, with nobody to say who is right."""
 _REMEMBERED = 256
 _CHECKED_EVERY = 10
 """A line of the event log tells that all was compared no more often than every so many commits."""

@@ -17,7 +17,14 @@ from torchft_plus.state.allocate import allocate, placement_names
 from torchft_plus.state.errors import DisplacedError, StateError
 from torchft_plus.state.load_plan import LoadPlan
 from torchft_plus.state.manifest import Manifest, TensorSpec
-from torchft_plus.state.memory import CACHE_LINE_BYTES, contiguous_local, dtype_name, local_tensor, memory_of
+from torchft_plus.state.memory import (
+    CACHE_LINE_BYTES,
+    contiguous_local,
+    dtype_name,
+    is_expanded,
+    local_tensor,
+    memory_of,
+)
 from torchft_plus.state.movement import Movement, describe_moves
 from torchft_plus.state.sources import (
     Entry,
@@ -261,6 +268,12 @@ class StateRegistry:
             why: one sentence.
         """
         self._torn = why
+
+    def expanded(self) -> str | None:
+        """The name of a tensor that a fetch would have to write into, and cannot; None if there is none."""
+        in_place = (source for source in self._sources.values() if not isinstance(source, StateDictSource))
+        entries = (pair for source in in_place for pair in source.capture().entries.items())
+        return next((name for name, entry in entries if is_expanded(entry.local)), None)
 
     def snapshot(self) -> Snapshot:
         """References to all tensors and copies of all plain values, at this moment.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import gc
 import re
 from collections.abc import Collection
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -29,7 +29,7 @@ def schedulers_of(optimizers: Collection[Optimizer]) -> list[LRScheduler]:
         optimizers: registered ones and their wrappers.
     """
     place = {id(optimizer): index for index, optimizer in enumerate(optimizers)}
-    found = [one for one in _all_schedulers() if id(vars(one).get("optimizer")) in place]
+    found = [one for one in instances_of(LRScheduler) if id(vars(one).get("optimizer")) in place]
     owned = {id(child) for one in found for child in _children(one)}
     own = [one for one in found if id(one) not in owned]
     return sorted(own, key=lambda one: (place[id(vars(one)["optimizer"])], *_identity(one)))
@@ -66,15 +66,18 @@ def register_schedulers(registry: StateRegistry, optimizers: Collection[Optimize
         registry.register_values(name, scheduler.state_dict, scheduler.load_state_dict)
 
 
-def _all_schedulers() -> list[LRScheduler]:
-    """In no order. What ``gc.freeze`` has put aside is looked at, too."""
+T = TypeVar("T")
+
+
+def instances_of(kind: type[T]) -> list[T]:
+    """All objects of the interpreter that are of this class, in no order. What ``gc.freeze`` has put aside is looked at, too."""
     frozen = gc.get_freeze_count() > 0
     if frozen:
         gc.unfreeze()
     try:
         objects = gc.get_objects()
         # By type, and not by isinstance: proxies and lazy objects compute their __class__.
-        return [cast("LRScheduler", one) for one in objects if issubclass(type(one), LRScheduler)]
+        return [cast("T", one) for one in objects if issubclass(type(one), kind)]
     finally:
         if frozen:
             gc.freeze()

@@ -123,7 +123,7 @@ class StateServer:
                 f"bind {bind!r} is a wildcard: say with advertise which host readers are to be told"
             )
         self._store = VersionStore(registry, _LINGER_STALLS * transfer_stall_ms)
-        self._stall_ms = transfer_stall_ms
+        self.stall_ms = transfer_stall_ms
         self._listener = Listener(host, port, socket.SOMAXCONN)
         self.address = join_address(advertise or host, self._listener.port)
         """"host:port" for readers."""
@@ -192,7 +192,7 @@ class StateServer:
         for stream in threads.values():
             stream.abort()
         for thread in [self._acceptor, *threads]:
-            thread.join(self._stall_ms / 1000)
+            thread.join(self.stall_ms / 1000)
         self._store.close()
 
     # --- connections ---
@@ -208,7 +208,7 @@ class StateServer:
                     return
                 self._refusals.add(f"it could not be accepted: {error}")
                 continue
-            stream = Stream(connection, min(self._stall_ms / 1000, HANDSHAKE_DEADLINE_S))
+            stream = Stream(connection, min(self.stall_ms / 1000, HANDSHAKE_DEADLINE_S))
             thread = threading.Thread(target=self._serve, args=(stream,), name="state-reader", daemon=True)
             with self._lock:
                 if self._closed.is_set():
@@ -301,7 +301,7 @@ class StateServer:
                 return False
             self._unproved.pop(stream, None)
             self._readers.add(stream)
-        stream.limit(self._stall_ms / 1000)
+        stream.limit(self.stall_ms / 1000)
         if proof is not None:
             _send(stream, proof.encode(), "text/plain", request)
         return True
@@ -331,7 +331,7 @@ class StateServer:
         reader = request.query.get("reader")
         if reader is not None and not 0 < len(reader) <= _MAX_READER_CHARACTERS:
             raise HttpError(400, f"reader must have 1 to {_MAX_READER_CHARACTERS} characters")
-        wait_ms = min(request.integer("wait_ms", self._stall_ms // 2), self._stall_ms // 2)
+        wait_ms = min(request.integer("wait_ms", self.stall_ms // 2), self.stall_ms // 2)
         version = self._store.acquire(head, wait_ms, reader)
         if not action:
             return self._send_file(stream, request, version)

@@ -11,9 +11,6 @@ if TYPE_CHECKING:
     from torchft_plus.testing.group import Group
     from torchft_plus.testing.simulation import Simulation
 
-OPERATOR_MS = 5_000
-"""When the faults are over: how soon somebody looks for whom all wait."""
-
 PROFILES: dict[str, dict[str, int]] = {
     "crash": {"crash": 8, "rank_death": 2},
     "death": {"crash": 6, "rank_death": 1, "power_loss": 3, "lighthouse_crash": 2},
@@ -59,6 +56,7 @@ PROFILES: dict[str, dict[str, int]] = {
         "object": 3,
         "leave": 1,
     },
+    "busy": {"save": 8, "validate": 4, "crash": 4, "leave": 2, "break": 1, "hang": 1, "lighthouse_crash": 1},
     "windows": {"crash": 6, "power_loss": 2, "break": 2, "isolate": 2, "pause": 2, "leave": 1},
     "flips": {"flip": 10, "crash": 3, "rank_death": 1, "break": 2, "pause": 2, "isolate": 1, "object": 1},
     "all": {
@@ -101,7 +99,6 @@ class Faults:
         self._world = simulation.world
         weights = PROFILES[self._world.settings.profile]
         self._kinds = [kind for kind, weight in weights.items() for _ in range(weight)]
-        self._hung: Group | None = None
         self._flips = 0
         self._aimed: list[tuple[str, str, int]] = []
         self._undo: list[Callable[[], None]] = []
@@ -142,7 +139,6 @@ class Faults:
         self._undo.clear()
         self._simulation.network.heal()
         self._cut_link()
-        self._world.scheduler.after(OPERATOR_MS, self._end_last_holder)
         self._simulation.lighthouse_disk.fails = False
         for group in self._simulation.launcher.all:
             for life in group.lives:
@@ -317,18 +313,21 @@ class Faults:
         if self._world.absent == 0 and settings.groups > settings.min_replicas:
             self._world.absent = 1
             group.ranks[self._world.between((0, group.ranks_count - 1))].stall_ms = 10**9
-            self._hung = group
+            group.hung = True
 
-    def _end_last_holder(self) -> None:
-        """A group that hangs and alone has the state keeps all waiting: somebody has to end it."""
-        hung = self._hung
-        if hung is None or not hung.alive or hung.core is None:
-            return
-        head = hung.core.head
-        others = [g.core for g in self._simulation.launcher.all if g.alive and g is not hung and g.core]
-        if not any(c.level and (c.head == head or c.head.order > head.order) for c in others):
-            hung.end(-9, "an operator has ended it")
-        self._world.scheduler.after(OPERATOR_MS, self._end_last_holder)
+    def _save(self, group: Group) -> None:
+        """One rank is busy after its step, for up to three times ``timeout_ms``."""
+        group.ranks[self._world.between((0, group.ranks_count - 1))].busy_ms = self._world.between(
+            self._duration()
+        )
+
+    def _validate(self, group: Group) -> None:
+        """Everybody is, for about the same time."""
+        del group
+        busy_ms = self._world.between(self._duration())
+        for one in self._simulation.launcher.groups.values():
+            for rank in one.ranks:
+                rank.busy_ms = busy_ms + self._world.between((0, 100))
 
     def _object(self, group: Group) -> None:
         group.ranks[self._world.between((0, group.ranks_count - 1))].objects = True

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from lighthouse.messages import Announce, Down, Form, Head, Process, Progress, Retired, Revoke
-from torchft_plus.manager.effects import ConnectMesh, Effect, Emit, SendPeers, SendUp, Tell, TellEach
+from torchft_plus import exit_status
+from torchft_plus.manager.effects import ConnectMesh, Effect, Emit, Exit, SendPeers, SendUp, Tell, TellEach
 from torchft_plus.manager.step_core import GroupInfo, StepCore
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.testing.client import Client
@@ -44,6 +45,8 @@ class Group:
         self.ranks_count = self.world.settings.ranks
         self.core: StepCore | None = None
         self.ended: str | None = None
+        self.hung = False
+        """A training thread of it stands still for ever."""
         self.stranded = False
         """The Lighthouse lost its store and a second run was founded without this group."""
         self.started_ms = self.world.now_ms
@@ -208,6 +211,8 @@ class Group:
             self._event(lambda core: core.rank_done(rank, frame.done, now))
         elif body == "configured":
             self._event(lambda core: core.rank_configured(rank, frame.configured))
+        elif body == "busy":
+            self._event(lambda core: core.rank_busy(rank, frame.busy, now))
         elif body == "poll":
             self._event(lambda core: core.rank_poll(rank, frame.poll, now))
         elif body == "boundary":
@@ -226,6 +231,7 @@ class Group:
             self.ranks_count,
             settings.min_replica_size,
             windowed=settings.window > 0,
+            busy_timeout_ms=settings.busy_timeout_ms,
         )
         self.core = StepCore(group, settings.timeouts, head, self._disk_head)
         self.client.start()
@@ -233,12 +239,14 @@ class Group:
 
     def _greet(self):
         assert self.core is not None
-        self.core.progress = self._progress()
+        self.core.progress = self.ranks[0].progress()
         return self.core.greet()
 
     def _progress(self) -> Progress:
-        progress = self.ranks[0].progress()
-        return progress if self.core is None else self.core.progress_from(progress)
+        assert self.core is not None
+        if effects := self.core.heartbeat(self.ranks[0].progress(), self.lives[0].now_ms):
+            self._event(lambda core: effects)
+        return self.core.position().progress
 
     def _on_lighthouse(self, message: Down) -> None:
         now = self.lives[0].now_ms
@@ -281,6 +289,9 @@ class Group:
                 self.client.send(effect.message)
             elif isinstance(effect, Emit):
                 self._emit(effect)
+            elif isinstance(effect, Exit):
+                self.oracle.ends_as_hung(self)
+                self.lives[0].after(0, self.end, exit_status.TRY_AGAIN, effect.reason)
             else:
                 self._connect_mesh(effect)
         self._arm_timer()
@@ -292,6 +303,7 @@ class Group:
 
     def _emit(self, effect: Emit) -> None:
         self.world.trace(self.name, "{}: {}", effect.kind, effect.fields)
+        self.world.hit(f"event {effect.kind}")
         if effect.kind == "behind":
             self.oracle.sentinels.joins(self)
         if effect.kind == "divergence":

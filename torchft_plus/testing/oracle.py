@@ -74,6 +74,8 @@ class Oracle:
         """Who has said yes to (step, quorum id)."""
         self._stale: set[Attempt] = set()
         self._not_finite: set[Attempt] = set()
+        self.dropped: set[tuple[str, int]] = set()
+        """Positions behind batches whose gradients were not finite."""
         self._replaced: set[Attempt] = set()
         """Attempts that replace what some script was shown."""
         self.sentinels = SentinelOracle(self)
@@ -311,6 +313,12 @@ class Oracle:
             self.fail("M4", f"the floor of {group.process} fell from {before} to {core.floor}")
         self._floors[group.process] = (before, core.floor)
 
+    def ends_as_hung(self, group: Group) -> None:
+        """M9: no deadline ends a group that is only slow, busy or waiting."""
+        self.world.hit("a hung group ends")
+        if not group.hung:
+            self.fail("M9", f"{group.process} ends as hung, and none of its ranks is")
+
     def sends_peers(self, group: Group, frame: pb.PeerFrame) -> None:
         """A frame goes to the peers: nothing below or at the floor, a yes only when it is noted."""
         core = group.core
@@ -390,14 +398,16 @@ class Oracle:
         if outcome.attempt in self._stale:
             self.fail("M1", f"{rank.name} commits {outcome.head} with data that was stale")
         bad = outcome.attempt in self._not_finite
-        if outcome.kind == "applied" and bad:
-            self.fail("P5", f"{rank.name} applies {outcome.head} with a gradient that is not finite")
+        if bad:
+            self.fail("P5", f"{rank.name} commits {outcome.head} with a gradient that is not finite")
+        if outcome.kind == "applied" and not outcome.total_weight:
+            self.fail("P5", f"{rank.name} applies {outcome.head}, to which nobody has contributed")
         replaced = outcome.attempt in self._replaced
         if outcome.replaced != replaced:
             self.fail(
                 "P1", f"{rank.name}: {outcome.head} is told as replaced={outcome.replaced}, it is {replaced}"
             )
-        if outcome.kind == "skipped" and not bad and not replaced and outcome.total_weight > 0:
+        if outcome.kind == "skipped" and not replaced and outcome.total_weight > 0:
             self.fail("P10", f"{rank.name} skips {outcome.head} for no reason")
 
     def applied(self, rank: Rank, outcome: Outcome) -> None:
@@ -445,6 +455,7 @@ class Oracle:
     ) -> None:
         """P10: each batch of each replica is committed once, in order."""
         moved = {replica_id: batch + 1 for replica_id, batch in contributions}
+        moved.update(outcome.positions.items() & self.dropped)
         if outcome.kind != "skipped" and moved != outcome.positions:
             self.fail(
                 "P10", f"step {outcome.head} commits {contributions}, its positions say {outcome.positions}"

@@ -78,6 +78,10 @@ class Rank:
         self.phase, self.counter = "start", 0
         self.stall_ms = 0
         """A slow rank: the next step's computing takes so much longer."""
+        self.busy_ms = 0
+        """It saves or validates for so long after the next step."""
+        self._was_busy = False
+        self._finite = True
         self.objects = False
         """Something goes wrong locally in the next step (``report_error``)."""
         self._positions_since_join: dict[str, int] = {}
@@ -177,7 +181,9 @@ class Rank:
                 seat.abort("retired")
                 return
             self._seat, self._seat_quorum = seat, quorum_id
-            self._lane = self.script.lane(seat, quorum_id, self._world_size, lambda: self._gradient)
+            self._lane = self.script.lane(
+                seat, quorum_id, self._world_size, lambda: self._gradient if self._weight else None
+            )
         report = pb.RankConfigured(
             quorum_id=quorum_id, failure=failure or "", peer_rank=-1 if peer_rank is None else peer_rank
         )
@@ -272,6 +278,14 @@ class Rank:
             self._touch("apply")
             yield from self._apply(outcome)
             self.group.outcome(self, outcome)
+            if self.busy_ms:
+                yield from self._busy()
+
+    def _busy(self) -> Training:
+        busy_ms, self.busy_ms, self._was_busy = self.busy_ms, 0, True
+        self._report(pb.RankFrame(busy=pb.RankBusy(activity="saving")))
+        yield busy_ms
+        self._report(pb.RankFrame(busy=pb.RankBusy()))
 
     def _wait_first_quorum(self) -> Training:
         while self.quorum is None:
@@ -393,6 +407,7 @@ class Rank:
     def _begin(self) -> None:
         self._weight = 0.0 if self.behind else 1.0
         self._posted, self._operation, self._reported, self._objection = None, None, False, False
+        self._finite = True
         while self._mailbox and self._mailbox[0].WhichOneof("body") == "configure":
             self._handle(self._mailbox.popleft())
         if not self.behind:
@@ -453,6 +468,9 @@ class Rank:
 
     def _finish(self) -> Generator[object, None, Outcome]:
         self._open = False
+        if self._was_busy:
+            self._was_busy = False
+            self._report(pb.RankFrame(busy=pb.RankBusy(ready=True)))
         while True:
             if self._mailbox:
                 outcome = self._handle(self._mailbox.popleft())
@@ -495,11 +513,13 @@ class Rank:
         key = (self._seat_quorum, self._round)
         recorded = self.script.recorded
         if self._objection and self._posted is not None:
-            self._gradient, self._weight = None, 0.0
+            self._weight = 0.0
             recorded.begin(None, 0.0)
         stale = (self._objection and self._weight > 0) or (self._round == 0 and self.group.is_stale(self))
-        finite = not self.group.is_not_finite(self)
-        harmful = self._weight > 0 and not finite
+        harmful = self.group.is_not_finite(self) and self._weight > 0 and not self._objection
+        self._finite, self._objection = self._finite and not harmful, self._objection or harmful
+        if harmful and self._gradient is not None:
+            self.group.oracle.dropped.add((self._gradient.replica_id, self._gradient.batch + 1))
         self.group.oracle.posted((key[0], self.head.step + 1, key[1]), stale, not harmful)
         if self._posted is None:
             self._reposts = recorded.reposts
@@ -512,7 +532,7 @@ class Rank:
         report = pb.RankPosted(
             attempt=self._attempt(key),
             stale=stale,
-            finite=finite,
+            finite=self._finite,
             weight=self._weight,
             positions=positions,
             objects=self._objection,

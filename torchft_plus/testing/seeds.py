@@ -48,7 +48,7 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         delay_ms=pick(((0, 2), (0, 8), (1, 30))),
         slow_message_chance=pick((0.0, 0.01, 0.05)),
         slow_message_ms=pick((60, 300, 900)),
-        profile=pick([name for name in PROFILES if name != "shown"]),
+        profile=pick([name for name in PROFILES if name not in ("shown", "busy")]),
         faults=pick((2, 4, 8, 12)),
         chaos_ms=pick((3_000, 5_000, 8_000)),
         window=pick((0, 0, 0, 2, 5, 20)),

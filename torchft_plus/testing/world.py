@@ -48,6 +48,7 @@ class Settings:
     restart_timeout_ms: int = 1_000
     reconnect_grace_ms: int = 100
     restart_grace_ms: int = 1_500
+    busy_timeout_ms: int = 15_000
     equal_start: bool = True
     """All groups start from the same initial state; else each from its own."""
     disk: str = "none"

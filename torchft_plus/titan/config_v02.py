@@ -60,7 +60,7 @@ def job_config(config: TitanConfig) -> JobConfig:
     document["fault_tolerance"] = {
         **{key: getattr(table, key) for key in SHARED_KEYS},
         "replica_id": config.replica_index,
-        "process_group_timeout_ms": table.process_group_timeout_ms or table.timeout_ms,
+        "process_group_timeout_ms": table.timeout_ms,
         "lighthouse": config.lighthouse,
         "job_id": table.job_id,
         "timeout_ms": table.timeout_ms,

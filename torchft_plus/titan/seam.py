@@ -104,7 +104,7 @@ def connect(config: TitanConfig) -> Any:
     from torchft_plus.process_group.wrappers import ProcessGroupGloo, ProcessGroupNCCL
 
     table = config.fault_tolerance
-    timeout = timedelta(milliseconds=table.process_group_timeout_ms or table.timeout_ms)
+    timeout = timedelta(milliseconds=table.timeout_ms)
     kind = (
         ProcessGroupGloo if table.process_group == "gloo" else ProcessGroupNCCL
     )  # rccl: nccl's name on ROCm

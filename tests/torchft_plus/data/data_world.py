@@ -30,9 +30,12 @@ class FakeManager:
         self._committed = committed
         self.knows = knows
         self.followed: list[DataOfSteps] = []
+        self.reader_states: dict[str, list[Any]] = {}
 
     def replica_id(self) -> str:
         return f"replica_{self._group}"
+
+    def add_reader(self, reader: object) -> None: ...
 
     def follow(self, data: DataOfSteps) -> None:
         self.followed.append(data)

@@ -1,0 +1,28 @@
+"""Looks for infinities and NaNs without a temporary of the tensor's size, and without waiting for its device."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+import torch
+
+SAMPLE_SIZE = 4096
+
+
+def extremes(tensor: torch.Tensor, sample: bool) -> tuple[torch.Tensor, ...]:
+    """The least and the greatest value, which are finite if all are.
+
+    Args:
+        tensor: floating, of any shape.
+        sample: look only at some thousand values that are spread evenly. What comes from a loss or an activation spoils whole
+            tensors, and a pass over all gradients takes 4 % of a step on a CPU.
+    """
+    if sample and tensor.numel() > 2 * SAMPLE_SIZE:
+        tensor = tensor.reshape(-1)[:: tensor.numel() // SAMPLE_SIZE | 1]
+    return tuple(torch.aminmax(tensor.detach())) if tensor.numel() else ()
+
+
+def are_finite(values: Iterable[torch.Tensor]) -> bool:
+    """Of the results of ``extremes``; waits for their device."""
+    return all(math.isfinite(value.item()) for value in values)
