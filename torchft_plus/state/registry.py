@@ -296,8 +296,8 @@ class StateRegistry:
     def snapshot_of_boundary(self) -> Snapshot:
         """As ``snapshot``, but of the moment when the running step began.
 
-        Buffers that the step's forward has changed come from the copies that are kept to put them back. Tensors that were
-        ever found elsewhere within a step are marked, so that they are copied at once.
+        Buffers always come from the copies that are kept to put them back: BatchNorm moves no version counter. Tensors
+        that were ever found elsewhere within a step are marked, so that they are copied at once.
 
         Raises:
             DisplacedError: a tensor has moved since, and nobody kept what it was.
@@ -305,19 +305,27 @@ class StateRegistry:
         """
         snapshot = self.snapshot()
         moved = self.movement.moved_within_step()
-        kept = {tensor.data_ptr(): copy for tensor, copy in self.kept_at_boundary()} if moved else {}
+        kept = {(tensor.data_ptr(), tensor.shape): (tensor, copy) for tensor, copy in self.kept_at_boundary()}
+        unseen, displaced = dict(kept), set(moved)
         entries: list[tuple[str, Entry]] = []
         for name, entry in snapshot.entries:
-            if name in moved:
-                copy = kept.get(entry.local.data_ptr())
-                if copy is None and entry.shared:
-                    raise DisplacedError(
-                        f"tensor {name!r} was changed within the step, after the boundary of which this version is"
-                    )
-                entry = entry if copy is None else replace(entry, local=local_tensor(copy, name))
-            if name in self.movement.within_step:
+            key = (entry.local.data_ptr(), entry.local.shape)
+            if key in kept:
+                unseen.pop(key, None)
+                entry = replace(entry, local=local_tensor(kept[key][1], name))
+            if key in kept or not entry.shared:
+                displaced.discard(name)
+            if key in kept or name in self.movement.within_step:
                 entry = replace(entry, changes_in_forward=True)
             entries.append((name, entry))
+        if not self.watchlist.has_callables:
+            displaced &= {name for name, _ in entries}
+        elif not all(torch.equal(*pair) for pair in unseen.values()):
+            displaced.add("a buffer")  # A callable may have given a copy of it.
+        if displaced:
+            raise DisplacedError(
+                f"tensor {min(displaced)!r} was changed within the step, after the boundary of which this version is"
+            )
         return replace(snapshot, entries=tuple(entries))
 
     def digest(self) -> str:

@@ -8,7 +8,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from torchft_plus.state.movement import Kind
-from torchft_plus.state.sources import ModuleSource, OptimizerSource, Source, TensorsSource
+from torchft_plus.state.sources import ModuleSource, OptimizerSource, Source, StateDictSource, TensorsSource
 
 _STATE_TENSORS = 4
 """Of the first parameter of each group of an optimizer: who resets an optimizer's state by hand resets all of it."""
@@ -29,7 +29,8 @@ _Slot = tuple[Mapping[str, torch.Tensor | None], str]
 
 
 class RegisteredTensors:
-    """The ``Watchlist`` of a registry. What can only be fetched whole, or may differ between replicas, is not watched.
+    """The ``Watchlist`` of a registry. What can only be fetched whole, or may differ between replicas, is not watched,
+    but for the parameters of optimizers: a callable that is asked within a step must not give them moved.
 
     Made for several calls in each step: 300 tensors take some 20 us.
 
@@ -46,6 +47,11 @@ class RegisteredTensors:
         self._others: list[TensorsSource | OptimizerSource] = []
         self.kept: Callable[[], Iterable[torch.Tensor]] = tuple
         """Gives the buffers that are reduced, or put back, with the step."""
+
+    @property
+    def has_callables(self) -> bool:
+        """Shared state stands behind a user's ``state_dict``."""
+        return any(isinstance(source, StateDictSource) and source.shared for source in self._sources.values())
 
     def names(self) -> Sequence[tuple[str, Kind]]:
         """See ``Watchlist``."""
@@ -85,6 +91,10 @@ class RegisteredTensors:
                 isinstance(source, TensorsSource) and source.shared and source.advanced_by_optimizer
             ):
                 self._others.append(source)
+            if isinstance(source, OptimizerSource) and self.has_callables:
+                fixed |= {
+                    f"{source.name}/parameter {i}": _local(one) for i, one in enumerate(source.stepped())
+                }
             if isinstance(source, ModuleSource | TensorsSource) and source.advanced_by_optimizer:
                 declared.add(source.name)
         self._fixed = list(fixed.values())
