@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -138,6 +139,8 @@ def _serve(arguments: Sequence[str]) -> int:
     _, port = parse_address(options.bind)
     security = Security.resolve()
     logging.basicConfig(level=level, format="%(asctime)s %(levelname)s lighthouse: %(message)s")
+    for name in sorted(name for name in os.environ if name.startswith(PREFIX)):
+        logging.getLogger(__name__).warning("%s=%s holds where no flag is given", name, os.environ[name])
     storage = _open_store(options.store, port)
     events = EventLog.from_environment("lighthouse", "lighthouse")
     try:
@@ -164,7 +167,8 @@ async def _run(
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, daemon.stop)
-    print(f"listening on http://{daemon.address}", flush=True)
+    with contextlib.suppress(OSError):
+        print(f"listening on http://{daemon.address}", flush=True)
     await daemon.serve(server)
 
 

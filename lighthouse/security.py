@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import hmac
+import logging
 import os
 import re
 import ssl
@@ -18,6 +19,8 @@ import stat
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+
+logger = logging.getLogger(__name__)
 
 TOKEN_VARIABLE = "TORCHFT_PLUS_TOKEN"
 VARIABLES = {
@@ -191,6 +194,10 @@ def _setting(key: str, environment: Mapping[str, str], table: Mapping[str, str])
     """(name for sentences, value)."""
     variable = VARIABLES[key]
     value = environment.get(variable, "")
+    if value and table.get(key) and Path(value).absolute() != Path(table[key]).absolute():
+        logger.warning(
+            "%s=%s in the environment goes before security.%s = %r", variable, value, key, table[key]
+        )
     return (variable, value) if value else (f"security.{key}", table.get(key, ""))
 
 
@@ -204,7 +211,7 @@ def _resolve_tls(settings: Mapping[str, tuple[str, str]]) -> Tls | None:
             f"{missing[0]} is missing: TLS needs all of tls_cert, tls_key and tls_ca "
             f"({VARIABLES['tls_cert']}, {VARIABLES['tls_key']}, {VARIABLES['tls_ca']})"
         )
-    files = [Path(settings[name][1]).expanduser().absolute() for name in names]
+    files = [Path(os.path.expanduser(settings[name][1])).absolute() for name in names]
     tls = Tls(*files, name=settings["tls_name"][1] or DEFAULT_NAME)
     for name, path in zip(names, files, strict=True):
         _read(path, settings[name][0])
@@ -231,7 +238,7 @@ def _read(path: Path, name: str) -> str:
 
 
 def _read_secret(path: Path, name: str) -> str:
-    path = path.expanduser()
+    path = Path(os.path.expanduser(path))
     text = _read(path, name)
     _refuse_open_file(path, name)
     return text

@@ -18,6 +18,7 @@ SCHEMA_VERSION = 3
 OLDER_VERSION = 2
 """Without ``gone``, and with epochs that are seconds; what it holds is taken over."""
 LOCK_TIMEOUT_S = 5.0
+RESERVE_BYTES = 1 << 20
 
 
 class StorageError(RuntimeError):
@@ -94,7 +95,9 @@ class SqliteStorage:
             path.parent.mkdir(parents=True, exist_ok=True)
             self._database = sqlite3.connect(path, timeout=LOCK_TIMEOUT_S, isolation_level=None)
             self._database.execute("PRAGMA synchronous = FULL")
+            self._database.execute("PRAGMA journal_mode = PERSIST")
             self._create()
+            self._reserve()
         except (OSError, sqlite3.Error) as error:
             raise StorageError(f"the store {path} cannot be opened: {error}; give another --store") from error
 
@@ -114,6 +117,14 @@ class SqliteStorage:
         )
         self._database.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
         self._database.execute("COMMIT")
+
+    def _reserve(self) -> None:
+        """Let file and journal grow once: both keep their size, so that quorums can be stored on a disk that has filled up."""
+        if self._path.stat().st_size < RESERVE_BYTES:
+            self._database.executescript(
+                f"CREATE TABLE IF NOT EXISTS reserve (room); INSERT INTO reserve VALUES (zeroblob({RESERVE_BYTES}));"
+                f"UPDATE reserve SET room = randomblob({RESERVE_BYTES}); DELETE FROM reserve;"
+            )
 
     def load(self, job_id: str) -> Record | None:
         """See Storage."""
@@ -163,7 +174,10 @@ class SqliteStorage:
 
 
 def default_path(port: int) -> Path:
-    """The store of a Lighthouse on ``port``, in the user's folder for state (XDG)."""
+    """The store of a Lighthouse on ``port``, in the user's folder for state (XDG); raises StorageError."""
     state = os.environ.get("XDG_STATE_HOME")
-    folder = Path(state) if state else Path.home() / ".local" / "state"
+    try:
+        folder = Path(state) if state else Path.home() / ".local" / "state"
+    except RuntimeError as error:
+        raise StorageError("this user has no home folder for the store: give --store FILE") from error
     return folder / "torchft_plus" / f"lighthouse-{port}.sqlite"

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from torchft_plus.config import ConfigError
+from torchft_plus.config import ConfigError, RunFile
 
 EXIT_REFUSED = 2
 
@@ -39,12 +39,15 @@ Token and certificates: [security] in the file, or TORCHFT_PLUS_TOKEN, TORCHFT_P
 TORCHFT_PLUS_TLS_CERT, _KEY and _CA. A run with a Lighthouse of its own makes a token (in the run folder).
 
 exit status:
-  0    the run finished, digests are equal, survivors lost no step
+  0    the run finished, digests are equal, survivors lost no step; the last line says if anything else was amiss
   1    it did not finish: a group was given up, the deadline passed, the Lighthouse did not come up
   2    the file, the command line or the installation is wrong: nothing was started
   3    it finished, but the replicas are not proved equal
   4    it finished, but steps were lost: a survivor's, or by the loss of all groups at once
   5    it ended because replicas differ and no majority says who is right (each trainer: 76)
+  6    it ended because no group's gradients were finite for max_nonfinite_steps steps (77)
+  7    it ended because the data did (78)
+  8    it finished, but the last checkpoint could not be written
   130  ended by Ctrl-C (128 + the number of the signal)
 """
 
@@ -66,12 +69,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
             from torchft_plus.launch.run import run
 
             return int(run(options.file, rest))
-        from torchft_plus.launch.run import check
+        from torchft_plus.launch.check import check
 
-        checked = check(options.file, rest)
-        print(
-            f"{options.file} is good: {checked.launch.replicas} groups, faults to inject: {len(checked.chaos)}."
-        )
+        checked = RunFile.load(options.file, rest)
+        unchecked = check(checked, thorough=True)
+        groups = checked.fault_tolerance.group_size or 1
+        print(f"{options.file} is good: {groups} groups, faults to inject: {len(checked.chaos)}.")
+        print(f"Not checked: {'; '.join(unchecked)}.")
         return 0
     except ConfigError as error:
         print(f"torchft-plus: {error}", file=sys.stderr)

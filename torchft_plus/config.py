@@ -129,8 +129,10 @@ class Launch:
     env: dict[str, str] = field(default_factory=dict[str, str])
     folder: str = ""
     """Where logs, events and summary go; by default a new folder under ``outputs/``."""
+    log_limit_mb: float = number(2048.0, 1)
+    """All logs and event logs together take no more; the oldest lines go."""
     max_restarts: int = number(3, 0)
-    """Restarts of a group in a row without one committed step between them; after that it is given up."""
+    """Restarts of a group in a row without a new contributed step between them; after that it is given up."""
     restart_delay_ms: int = number(100, 0)
     """Before the first restart; doubled with each further one that follows no committed step."""
     restart_delay_max_ms: int = number(30_000, 0)
@@ -366,10 +368,21 @@ def _check_fault_tolerance(table: FaultTolerance) -> None:
         raise ConfigError(
             f"fault_tolerance.replica_id is {table.replica_id!r}, expected letters, digits, '_' and '-' only."
         )
-    if table.lighthouse and not re.fullmatch(
-        r"(https?://)?(\[[0-9a-fA-F:.]+\]|[^\s:/\[\]]+):\d+/?", table.lighthouse
-    ):
-        raise ConfigError(f"fault_tolerance.lighthouse is {table.lighthouse!r}, expected host:port.")
+    if not re.fullmatch(r"[A-Za-z0-9_.:@-]{1,128}", table.job_id) or table.job_id == "torchft":
+        raise ConfigError(
+            f'fault_tolerance.job_id is {table.job_id!r}, expected 1 to 128 letters, digits or _.:@- other than "torchft".'
+        )
+    if table.lighthouse:
+        check_address("fault_tolerance.lighthouse", table.lighthouse)
+
+
+def check_address(name: str, address: str, least_port: int = 1) -> None:
+    """Raise ConfigError unless the setting ``name`` is host:port."""
+    match = re.fullmatch(r"(?:https?://)?(?:\[[0-9a-fA-F:.]+\]|[^\s:/\[\]]+):([0-9]{1,5})/?", address)
+    if match is None or not least_port <= int(match[1]) <= 65535:
+        raise ConfigError(
+            f"{name} is {address!r}, expected host:port with a port from {least_port} to 65535."
+        )
 
 
 _DILOCO_KEYS = (
@@ -455,6 +468,7 @@ def _check_semi_sync(table: FaultTolerance) -> None:
 def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
     """Contradictions between [launch] and the rest; fills in what follows from [launch]."""
     table, launch = run.fault_tolerance, run.launch
+    check_address("lighthouse.bind", run.lighthouse.bind, least_port=0)
     if table.group_size not in (0, launch.replicas):
         raise ConfigError(
             f"fault_tolerance.group_size is {table.group_size}, but launch.replicas is {launch.replicas}: "

@@ -1,6 +1,7 @@
 """Strict reading of TOML tables into dataclasses, and of overrides from the command line."""
 
 import difflib
+import math
 import re
 import tomllib
 import types
@@ -108,6 +109,8 @@ def _accept(value: object, kind: Any) -> tuple[bool, Any]:
 
 
 def _check_range(value: object, metadata: Mapping[str, Any], name: str) -> None:
+    if isinstance(value, float) and not math.isfinite(value):
+        raise ConfigError(f"{name} is {value}, but it must be a finite number.")
     if "least" not in metadata or not isinstance(value, int | float):
         return
     least, above = metadata["least"], metadata["above"]

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from lighthouse.core import forming
 from lighthouse.core.blame import Blame
-from lighthouse.core.roster import Roster
+from lighthouse.core.roster import LEFT, Roster
 from lighthouse.messages import AWAY
 
 
@@ -30,6 +30,8 @@ def urgent_reason(roster: Roster, fault: str | None, round_: Round | None) -> st
     """
     members = list(roster.members(roster.q_last))
     for process, peer in members:
+        if roster.gone.get(process) == LEFT:
+            return f"{process.replica_id} has left in good order"
         if peer is None:
             return f"{process.replica_id} is gone: {roster.gone.get(process, 'no longer there')}"
         if peer.lost is not None or peer.overdue:

@@ -139,7 +139,7 @@ class Cluster:
             environment = self.environment(
                 TORCHFT_LIGHTHOUSE=f"{host}:{self.port}", REPLICA_ID=replica, RANK=str(rank), WORLD_SIZE=str(ranks),
                 MASTER_ADDR="127.0.0.1", MASTER_PORT=master_port, TORCHFT_PLUS_INCARNATION=incarnation,
-                **self.trainer, **trainer_settings(trainer), **(security or self.security).environment(),
+                **self.trainer | trainer_settings(trainer), **(security or self.security).environment(),
             )  # fmt: skip
             log = self.folder / f"{replica}.{rank}.log"
             self.processes[replica].append(self._start_rank(replica, environment, log))

@@ -19,7 +19,9 @@ from typing import Any, cast
 from cluster import Cluster
 
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["torch", "torch.distributed", "torch.distributed.fsdp", "torchft_plus"])
+_context.set_forkserver_preload(
+    ["torch", "torch.distributed", "torch.distributed.fsdp", "torch._dynamo", "torchft_plus.manager.manager"]
+)
 
 
 def _main(script: str, environment: dict[str, str], log: str) -> None:

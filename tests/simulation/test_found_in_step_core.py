@@ -131,10 +131,10 @@ def test_a_failed_fetch_ends_no_quorum() -> None:
     """Seed 53, crash: each failed fetch revoked the quorum of all, and a level group was left out for it."""
     core = joiner()
     core.mesh_ready(2, NO_HELLOS, "")
-    assert asks(core.rank_fetch_failed(0, pb.RankFetchFailed(reason="no donor"))) == []
+    assert asks(core.rank_fetch_failed(0, pb.RankFetchFailed(epoch=1, reason="no donor"))) == []
     assert core.in_force()
     (block,) = blocks(post(core, 2, 6, weight=0.0))
-    assert block.change_wanted, "it starts over at the next boundary"
+    assert block.fetch_failed and not block.change_wanted, "it starts over at the next head, in this quorum"
 
 
 def test_a_failed_fetch_is_not_forgotten_when_the_step_is_rolled_forward() -> None:
@@ -145,7 +145,7 @@ def test_a_failed_fetch_is_not_forgotten_when_the_step_is_rolled_forward() -> No
     done(core, 2, 6)
     block_of(core, 2, 6, 0, Head(5, 1))
     assert core.voted == Vote(6, 2)
-    core.rank_fetch_failed(0, pb.RankFetchFailed(reason="no donor"))
+    core.rank_fetch_failed(0, pb.RankFetchFailed(epoch=1, reason="no donor"))
     core.revoke(2, now=True, reason="c is lost")
     (join,) = words(core.form(quorum(3, Head(6, 2), b=True, a=False), 0), "join")
     assert (join.join.head.step, join.join.epoch) == (6, 2)

@@ -83,6 +83,7 @@ def test_every_fault_strikes_and_every_situation_comes_up() -> None:
         for profile in (
             "all",
             "amnesia",
+            "busy",
             "clock",
             "flips",
             "names",

@@ -43,7 +43,14 @@ def test_check_starts_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ("text", "words", "sentence"),
     [
         (GOOD + "replica = 2\n", [], "did you mean launch.replicas?"),
-        ("[training]\nsteps = 3\n", [], "no [launch] table"),
+        (GOOD, ["--launch.deadline_s", "nan"], "must be a finite number"),
+        (GOOD, ["--launch.stop_grace_s", "inf"], "must be a finite number"),
+        (GOOD, ["--lighthouse.bind", "127.0.0.1:70000"], "port from 0 to 65535"),
+        (GOOD, ["--fault_tolerance.lighthouse", "host:70000"], "port from 1 to 65535"),
+        (GOOD, ["--fault_tolerance.job_id", "a b"], "job_id is 'a b'"),
+        (GOOD, ["--fault_tolerance.timeout_ms", "3000000000"], "more than 7 days"),
+        (GOOD, ["--launch.command", '["python", "none.py"]'], "there is no none.py"),
+        ("[fault_tolerance]\nenable = true\n[launch]\nmodule = 'none'", [], "cannot be imported"),
         (GOOD, ["--launch.replicas", "none"], "launch.replicas is 'none'"),
         (GOOD, ["--replicas"], "'--replicas' is not understood"),
         (
@@ -83,3 +90,18 @@ def test_lighthouse_and_status_are_those_of_the_lighthouse(capsys: pytest.Captur
     assert "nowhere" in capsys.readouterr().err
     assert main(["lighthouse", "--min_replicas", "few"]) == 2
     assert "min_replicas" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("trap", "sentence"), [("open", "written by every user"), ("link", "token cannot be made")]
+)
+def test_a_prepared_folder_gets_no_token(
+    trap: str, sentence: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder, path = tmp_path / "run", tmp_path / "run.toml"
+    folder.mkdir()
+    folder.chmod(0o777 if trap == "open" else 0o770)
+    (folder / "token").symlink_to(tmp_path / "loot")
+    path.write_text(GOOD)
+    assert main(["run", str(path), "--launch.folder", str(folder)]) == 2
+    assert sentence in capsys.readouterr().err and not (tmp_path / "loot").exists()

@@ -74,7 +74,7 @@ def test_reports_go_up_and_words_go_down() -> None:
         group = Group(3)
         await group.open([1, 2])
         assert await group.hub.wait_complete(5_000) == []
-        group.links[2].send(pb.RankFrame(fetch_failed=pb.RankFetchFailed(reason="x")))
+        group.links[2].send(pb.RankFrame(fetch_failed=pb.RankFetchFailed(epoch=1, reason="x")))
         await group.until(lambda: bool(group.reports))
         assert [(rank, frame.fetch_failed.reason) for rank, frame in group.reports] == [(2, "x")]
         group.hub.send(1, pb.Word(left=pb.WordLeft()))

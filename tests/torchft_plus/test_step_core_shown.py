@@ -90,13 +90,13 @@ def test_a_group_says_so_if_one_of_its_ranks_does() -> None:
 
 def test_an_ordinary_skip_is_not_told_as_replaced() -> None:
     core = core_of()
-    posted(core, finite=False)
+    posted(core, finite=False, weight=0.0)
     for peer in (1, 2):
-        block(core, peer)
+        block(core, peer, weight=0.0)
     effects = yes(core, 1) + yes(core, 2)
     (word,) = told(effects, "commit")
     assert word.commit.skip and not word.commit.replaced
-    assert emitted(effects, "skip") == [{"step": 1, "reason": "a contribution was not finite"}]
+    assert emitted(effects, "skip") == [{"step": 1, "reason": "no group's gradients were finite"}]
 
 
 def test_reposts_count_as_retries() -> None:

@@ -94,7 +94,7 @@ def test_a_rank_that_needs_the_whole_state_holds_its_group(fails: bool) -> None:
     peer_posts(core)
     assert at(0, fetched=False, whole=False) == []
     if fails:
-        core.rank_fetch_failed(0, pb.RankFetchFailed(reason="no donor"))
+        core.rank_fetch_failed(0, pb.RankFetchFailed(epoch=1, reason="no donor"))
         assert at(1, fetched=True, whole=True) == [False]
     else:
         assert at(1, fetched=True, whole=True) == [], "rank 0 has none yet"

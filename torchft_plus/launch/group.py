@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from lighthouse.log_file import LogFile, limit_of
 from torchft_plus.launch.process import ChildProcess
 
 TakeSpare = Callable[[Mapping[str, str], Path], ChildProcess | None]
@@ -85,9 +87,8 @@ class ReplicaGroup:
         warm = 0
         for rank, environment in enumerate(environments):
             log = self._logs / f"{self.replica_id}.{rank}.log"
-            log.parent.mkdir(parents=True, exist_ok=True)
-            with log.open("a", encoding="utf-8") as file:
-                file.write(f"--- life {self.lives}, incarnation {self.incarnation}\n")
+            with contextlib.closing(LogFile(log, limit_of(environment))) as file:
+                file.append(f"--- life {self.lives}, incarnation {self.incarnation}\n".encode())
             spare = take(environment, log)
             warm += spare is not None
             self._children.append(spare or ChildProcess(command, environment, log))

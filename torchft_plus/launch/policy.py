@@ -15,10 +15,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
-REFUSED_STATUS = 2
-"""Exit status of a trainer whose configuration is wrong: another try would end the same way."""
-DIVERGED_STATUS = 76
-"""Exit status of a trainer whose replicas differ with nobody to say who is right: a restart would mix their states."""
+from torchft_plus import exit_status
+
+ENDS_THE_RUN = {
+    exit_status.REPLICAS_DIFFER: "replicas differ",
+    exit_status.NOT_FINITE: "no group's gradients are finite",
+    exit_status.OUT_OF_DATA: "out of data",
+}
+"""Exit statuses of a trainer after which no restart of any group can help."""
 KILL_DEADLINE_S = 30.0
 """How long a killed process may take to disappear (freeing memory takes about 0.2 s per GB)."""
 
@@ -32,6 +36,7 @@ class Limits:
     restart_delay_max_s: float = 30.0
     stop_grace_s: float = 15.0
     min_replicas: int = 1
+    busy_timeout_s: float = 1800.0
 
 
 class Phase(Enum):
@@ -84,10 +89,8 @@ class End:
 
     finished: bool
     reason: str
-    refused: bool = False
-    """A trainer found its configuration wrong before it did anything."""
-    diverged: bool = False
-    """The sentinel ended it: replicas differ."""
+    status: int = 0
+    """The ``exit_status`` of the trainer that ended the run, if one did."""
 
 
 Effect = Start | Terminate | Kill | Say | End
@@ -104,7 +107,11 @@ class Group:
     failures: int = 0
     """Failures in a row without progress."""
     progressed: bool = False
-    """This life has committed a step."""
+    """This life has contributed to a step that the group had not come to before."""
+    has_trained: bool = False
+    """Some life has: what looks like a wrong configuration later is a passing trouble."""
+    busy_until: float = 0.0
+    """It saves or validates: the end of the run does not cut that short before then."""
     ended_ranks: set[int] = field(default_factory=set[int])
     """Ranks that ended with status 0 in this life."""
     finished: bool = True
@@ -126,7 +133,7 @@ class RestartPolicy:
         self._limits = limits
         self._over = False
         self._ended = False
-        self._refused = self._diverged = False
+        self._status = 0
         self._reason = ""
 
     def begin(self, now: float) -> list[Effect]:
@@ -156,9 +163,9 @@ class RestartPolicy:
             self._count_failure(group, status, injected)
         group.phase, group.deadline = Phase.KILLED, now + KILL_DEADLINE_S
         effects: list[Effect] = [Kill(replica_id)]
-        if status == DIVERGED_STATUS and not self._diverged:
-            self._diverged = True
-            effects += [] if self._over else self.stop(now, "The run ends: replicas differ.")
+        if status in ENDS_THE_RUN and not self._status:
+            self._status = status
+            effects += [] if self._over else self.stop(now, f"The run ends: {ENDS_THE_RUN[status]}.")
         return effects
 
     def group_gone(self, replica_id: str, now: float, *, injected: bool) -> list[Effect]:
@@ -174,18 +181,27 @@ class RestartPolicy:
             self._count_failure(group, 0, injected)
         return [*self._after_death(group, now), *self._maybe_end()]
 
-    def progressed(self, replica_id: str) -> None:
-        """The current life of a group has committed a step."""
+    def progressed(self, replica_id: str, now: float) -> None:
+        """The current life of a group has contributed to a step that the group had not come to before."""
         group = self.groups[replica_id]
         if group.phase is Phase.RUNNING:
-            group.progressed = True
+            group.progressed = group.has_trained = True
             group.failures = 0
+            if self._over and not group.ended_ranks:
+                group.deadline = (
+                    now + self._limits.stop_grace_s
+                )  # Its data may be longer than that of the first.
+
+    def busy(self, replica_id: str, now: float, *, begins: bool) -> None:
+        """A group begins to save or validate, or has done so."""
+        limits = self._limits
+        self.groups[replica_id].busy_until = now + (limits.busy_timeout_s if begins else limits.stop_grace_s)
 
     def tick(self, now: float) -> list[Effect]:
         """Time has passed."""
         effects: list[Effect] = []
         for group in self.groups.values():
-            if now >= group.deadline:
+            if now >= self._deadline(group):
                 effects += self._expired(group, now)
         return [*effects, *self._maybe_end()]
 
@@ -205,8 +221,12 @@ class RestartPolicy:
 
     def next_deadline(self) -> float | None:
         """When ``tick`` has something to do, if at all."""
-        times = [g.deadline for g in self.groups.values() if self._waits(g)]
+        times = [self._deadline(g) for g in self.groups.values() if self._waits(g)]
         return min(times, default=None)
+
+    def _deadline(self, group: Group) -> float:
+        at_work = group.phase in (Phase.RUNNING, Phase.STOPPING)
+        return max(group.deadline, group.busy_until) if at_work else group.deadline
 
     def _waits(self, group: Group) -> bool:
         if group.phase is Phase.RUNNING:
@@ -215,7 +235,7 @@ class RestartPolicy:
 
     def _start(self, group: Group) -> list[Effect]:
         group.phase = Phase.RUNNING
-        group.progressed = False
+        group.progressed, group.busy_until = False, 0.0
         group.ended_ranks = set()
         group.finished = True
         return [Start(group.replica_id)]
@@ -224,18 +244,20 @@ class RestartPolicy:
         if injected:
             return
         group.failures += 1
-        if status == REFUSED_STATUS and not group.progressed:
-            self._refused = True
+        if status == exit_status.REFUSED and not group.has_trained:
+            self._status = self._status or status
 
     def _after_death(self, group: Group, now: float) -> list[Effect]:
         """Every rank is gone and the work was not finished."""
         if self._over:
             group.phase = Phase.STOPPED
             return []
-        if self._refused:
+        if self._status:
             return self._give_up(group, now, "found its configuration wrong")
         if group.failures > self._limits.max_restarts:
-            return self._give_up(group, now, f"failed {_times(group.failures)} without a committed step")
+            return self._give_up(
+                group, now, f"failed {_times(group.failures)} without contributing to a new step"
+            )
         group.phase = Phase.WAITING
         doublings = min(max(group.failures - 1, 0), 40)
         delay_s = min(self._limits.restart_delay_s * 2**doublings, self._limits.restart_delay_max_s)
@@ -247,7 +269,7 @@ class RestartPolicy:
         sentence = f"{group.replica_id} {why} and is not started again; its log says more."
         effects: list[Effect] = [Say(sentence)]
         left = sum(g.phase is not Phase.GIVEN_UP for g in self.groups.values())
-        if not self._over and (self._refused or left < self._limits.min_replicas):
+        if not self._over and (self._status or left < self._limits.min_replicas):
             effects += self.stop(now, f"The run ends: {left} of {len(self.groups)} groups are left.")
         return effects
 
@@ -299,8 +321,8 @@ class RestartPolicy:
         finished = any(g.phase is Phase.FINISHED for g in self.groups.values())
         given_up = [g.replica_id for g in self.groups.values() if g.phase is Phase.GIVEN_UP]
         reason = self._reason or (f"given up: {', '.join(given_up)}" if given_up else "all groups have ended")
-        done = finished and not given_up and not self._diverged
-        return [End(done, reason, self._refused, self._diverged)]
+        done = finished and not given_up and not self._status
+        return [End(done, reason, self._status)]
 
 
 def _times(count: int) -> str:

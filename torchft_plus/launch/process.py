@@ -16,6 +16,9 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from lighthouse.log_file import limit_of
+from torchft_plus.launch.output import Output
+
 PF_EXITING = 0x4
 _FLAGS, _EXIT_CODE = 6, 49  # positions after the command name in /proc/PID/stat (proc(5): fields 9 and 52)
 
@@ -49,8 +52,9 @@ class ChildProcess:
         listens: bool = False,
     ) -> None:
         wrapper = Path(__file__).with_name("exec_child.py")
-        log.parent.mkdir(parents=True, exist_ok=True)
-        with log.open("ab") as output:
+        reading, writing = os.pipe()
+        self.output = Output(reading, log, limit_of(env))
+        with os.fdopen(writing, "wb") as output:
             self._popen = subprocess.Popen(
                 [sys.executable, "-I", "-S", str(wrapper), str(os.getpid()), *command],
                 env=dict(env),
@@ -61,7 +65,6 @@ class ChildProcess:
                 start_new_session=True,
             )
         self.pid = self._popen.pid
-        self.log = log
         self._status: int | None = None
         self._reaped = False
         self._stat = os.open(f"/proc/{self.pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
@@ -87,6 +90,7 @@ class ChildProcess:
         self.signal(signal.SIGKILL)
         self._status = self._popen.wait()
         self._reaped = True
+        self.output.close()
         os.close(self._stat)
         os.close(self.pidfd)
         if self._popen.stdin is not None:
@@ -95,10 +99,13 @@ class ChildProcess:
         return True
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal to the process and everything it started in its session."""
+        """Send a signal to the process and everything it started in its session.
+
+        SIGTERM goes to the process alone: it needs its data loader's workers to finish its step.
+        """
         if not self._reaped:
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.pid, number)
+                (os.kill if number == signal.SIGTERM else os.killpg)(self.pid, number)
 
     def tell(self, line: str) -> bool:
         """Write a line of less than 4 KB, which never blocks, to its input and close that; False if it is gone."""
@@ -115,8 +122,4 @@ class ChildProcess:
 
     def last_lines(self, count: int = 5) -> list[str]:
         """The end of its log, for a message."""
-        with self.log.open("rb") as file:
-            file.seek(0, os.SEEK_END)
-            file.seek(max(0, file.tell() - 8192))
-            text = file.read().decode("utf-8", errors="replace")
-        return [line for line in text.splitlines() if line.strip()][-count:]
+        return self.output.last_lines(count)

@@ -16,6 +16,7 @@ class State(Enum):
     JOINING = "joining"
     BEHIND = "behind"
     TRAINING = "training"
+    BUSY = "busy"
     FROZEN = "frozen"
     RESTARTING = "restarting"
     LEFT = "left"
@@ -38,6 +39,12 @@ class ReplicaProgress:
     """Of the life that wrote to the log last."""
     committed: bool = False
     """The present life has committed a step."""
+    furthest_step: int = 0
+    """The highest applied step to which any of its lives has contributed."""
+    done: bool | None = None
+    """The script of the present life came to its end (True), or was made to leave (False)."""
+    status: int = 0
+    """The exit status that a rank of the present life has announced; the others only follow it."""
 
 
 @dataclass(slots=True)
@@ -46,6 +53,7 @@ class RunProgress:
 
     replicas: dict[str, ReplicaProgress] = field(default_factory=dict[str, ReplicaProgress])
     step: int = 0
+    skips: int = 0
 
     @classmethod
     def of(cls, replica_ids: Sequence[str]) -> RunProgress:
@@ -86,6 +94,13 @@ class RunProgress:
                 replica.state = State.TRAINING
             case "commit":
                 self._commit(replica, event)
+            case "busy" if replica.state in (State.TRAINING, State.BUSY):
+                replica.state = State.BUSY if event.text("activity") else State.JOINING
+            case "end":
+                replica.step, replica.done = event.integer("step"), bool(event.fields.get("done"))
+                self.step = max(self.step, replica.step)
+            case "fatal":
+                replica.status = replica.status or event.integer("status")
             case "left":
                 replica.state = State.LEFT
             case _:
@@ -99,11 +114,13 @@ class RunProgress:
         replica.loss = loss_of(event)
         if event.fields.get("contributed"):
             replica.state = State.TRAINING
+            if not event.fields.get("skipped"):
+                replica.furthest_step = max(replica.furthest_step, replica.step)
+        self.skips += bool(event.fields.get("skipped")) and replica.step > self.step
         self.step = max(self.step, replica.step)
 
     def _apply_launcher(self, event: Event) -> None:
-        target = event.text("replica_id") or event.text("target").partition(".")[0]
-        replica = self.replicas.get(target)
+        replica = self.replicas.get(event.subject)
         if replica is None:
             return
         action = event.text("action")
@@ -111,7 +128,7 @@ class RunProgress:
             replica.state = State.STARTING
             replica.lives += 1
             replica.incarnation = event.text("incarnation")
-            replica.committed = False
+            replica.committed, replica.done, replica.status = False, None, 0
         elif event.kind == "exit" and event.fields.get("first"):
             replica.state = State.RESTARTING
         elif action == "stop":

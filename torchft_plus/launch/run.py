@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import stat
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -14,54 +15,38 @@ from rich.console import Console
 from rich.text import Text
 
 from lighthouse.client import LighthouseRefused, LighthouseUnreachable, fetch_status
+from lighthouse.log_file import LIMIT_VARIABLE
 from lighthouse.security import Security, without_security
 from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.launch.check import check
 from torchft_plus.launch.summary import ExitCode, Summary, summarise
 from torchft_plus.launch.summary_text import summary_lines
 from torchft_plus.launch.supervisor import LighthouseFailed, Outcome, Supervisor
-from torchft_plus.launch.view import View
+from torchft_plus.launch.view import View, standard_console
 
-TITAN = "torchft_plus.titan"
 TOKEN_FILE = "token"
 _GREETING_S = 1.0
-
-
-def check(path: Path, arguments: Sequence[str]) -> RunFile:
-    """Read a run file and check all of it, the trainer's part included, without starting anything.
-
-    Raises:
-        ConfigError: one sentence.
-    """
-    run = RunFile.load(path, arguments)
-    if not run.has_launch:
-        raise ConfigError(f"{path} has no [launch] table: it says how many replica groups to start.")
-    run.security.resolve(os.environ)
-    if run.launch.module == TITAN and not run.launch.command:
-        _check_titan(run)
-    return run
-
-
-def _check_titan(run: RunFile) -> None:
-    # Imported here: a launcher for other trainers needs no torchtitan.
-    from torchft_plus.titan import config, versions
-
-    versions.check_installed()
-    arguments = ["--job.config_file", str(run.path), *run.trainer_arguments]
-    config.read(arguments, {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "REPLICA_ID": run.replica_ids[0]})
 
 
 def make_folder(run: RunFile) -> Path:
     """Make the run folder.
 
     Raises:
-        ConfigError: ``launch.folder`` holds an earlier run, or cannot be made.
+        ConfigError: ``launch.folder`` holds another run, is open to others, or cannot be made.
     """
     stamp = time.strftime("%Y%m%d-%H%M%S")
     folder = Path(run.launch.folder or f"outputs/{run.path.stem}-{stamp}-{os.getpid()}").resolve()
-    if (folder / "events").exists():
-        raise ConfigError(f"launch.folder {folder} holds an earlier run: name another, or remove it.")
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(mode=0o750, parents=True, exist_ok=True)
+        if folder.stat().st_mode & stat.S_IWOTH:
+            raise ConfigError(
+                f"launch.folder {folder} can be written by every user: name a new folder within it."
+            )
+        (folder / "events").mkdir(mode=0o750)  # Of two launchers only one can.
+    except FileExistsError as error:
+        raise ConfigError(
+            f"launch.folder {folder} holds an earlier run: name another, or remove it."
+        ) from error
     except OSError as error:
         raise ConfigError(f"launch.folder {folder} cannot be made: {error.strerror}.") from error
     return folder
@@ -89,8 +74,13 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
         return security
     security = replace(security, token=secrets.token_hex(32))
     path = folder / TOKEN_FILE
-    path.touch(mode=0o600)
-    path.write_text(security.token + "\n", encoding="ascii")
+    try:
+        with os.fdopen(
+            os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600), "w"
+        ) as file:
+            file.write(security.token + "\n")
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be made ({error.strerror}): name another launch.folder.") from error
     return security
 
 
@@ -114,12 +104,23 @@ def run(
     Raises:
         ConfigError: one sentence; nothing was started.
     """
-    console = console or Console()
-    run_file = check(path, arguments)
+    console = console or standard_console()
+    run_file = RunFile.load(path, arguments)
+    if not run_file.has_launch:
+        raise ConfigError(f"{path} has no [launch] table: it says how many replica groups to start.")
+    check(run_file, thorough=False)
     folder = make_folder(run_file)
     console.print(Text(f"run folder: {folder}"), soft_wrap=True)
-    security = make_security(run_file, folder, environment)
-    environment = without_security(environment) | security.environment()
+    try:
+        security = make_security(run_file, folder, environment)
+    except ConfigError:
+        (folder / "events").rmdir()
+        raise
+    environment = (
+        without_security(environment)
+        | security.environment()
+        | {LIMIT_VARIABLE: str(_log_file_bytes(run_file))}
+    )
     try:
         with View(console, run_file.steps, run_file.fault_tolerance.steps_per_commit) as view:
             outcome = Supervisor(run_file, folder, environment, view, security).run()
@@ -129,17 +130,27 @@ def run(
     return _conclude(run_file, folder, outcome, console)
 
 
+def _log_file_bytes(run_file: RunFile) -> int:
+    """Each rank, the Lighthouse and the launcher have a log and an event log, and each of those has two files."""
+    launch = run_file.launch
+    return max(
+        1 << 16, int(launch.log_limit_mb * 1e6) // (4 * (launch.replicas * launch.ranks_per_replica + 2))
+    )
+
+
 def _conclude(run_file: RunFile, folder: Path, outcome: Outcome, console: Console) -> int:
     table = run_file.fault_tolerance
     summary = summarise(
-        outcome.events,
+        outcome.record,
         outcome.end,
         steps_wanted=run_file.commits,
-        steps_per_commit=table.steps_per_commit,
         digests_expected=bool(table.digest_every) and run_file.launch.replicas > 1,
         signal=outcome.signal,
     )
-    write_summary(folder / "summary.json", summary)
+    try:
+        write_summary(folder / "summary.json", summary)
+    except OSError as error:
+        console.print(Text(f"summary.json cannot be written: {error.strerror}."))
     for name, lines in outcome.last_lines.items():
         console.print(
             Text(f"\nlast lines of {name} (all of it: {folder / 'logs' / name}.log):"), soft_wrap=True

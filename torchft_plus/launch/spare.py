@@ -4,7 +4,7 @@
 7-9 s). A spare has done them already. It is no fork: no thread, lock or device context is copied.
 
 MODULE may be a package with a submodule ``preload``, which imports what a rank will need and starts nothing;
-without one only torch is imported. Then the spare reads one line, its order, {"environment": {...}, "log": path},
+without one only torch is imported. Then the spare reads one line, its order, {"environment": {...}},
 and goes on as ``python -m MODULE ARGUMENT...`` in that environment. At the end of its input it ends.
 """
 
@@ -27,7 +27,7 @@ def main(module: str, arguments: list[str]) -> None:
     if not line:
         return
     order: dict[str, Any] = json.loads(line)
-    _take_place(order["environment"], order["log"])
+    _take_place(order["environment"])
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 
@@ -39,16 +39,11 @@ def _preload_of(module: str) -> str:
     return "torch" if found is None else found.name
 
 
-def _take_place(environment: dict[str, str], log: str) -> None:
-    """Environment, output and input of the rank."""
+def _take_place(environment: dict[str, str]) -> None:
+    """Environment and input of the rank."""
     os.environ.update(environment)
-    sys.stdout.flush()
-    sys.stderr.flush()
-    output = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
     empty = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
-    for source, target in ((empty, 0), (output, 1), (output, 2)):
-        os.dup2(source, target)
-    os.close(output)
+    os.dup2(empty, 0)
     os.close(empty)
 
 

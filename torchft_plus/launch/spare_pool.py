@@ -57,11 +57,11 @@ class SparePool:
         difference = {
             name: value for name, value in environment.items() if self._environment.get(name) != value
         }
-        order = json.dumps({"environment": difference, "log": str(log)})
+        order = json.dumps({"environment": difference})
         while self._ready:
             spare = self._ready.pop(0)
+            spare.output.move_to(log)
             if spare.exit_status() is None and spare.tell(order):
-                spare.log = log
                 return spare
             self._dying.append(spare)
         return None

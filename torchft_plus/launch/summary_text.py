@@ -5,11 +5,14 @@ from __future__ import annotations
 import statistics
 from collections.abc import Sequence
 
-from torchft_plus.launch.summary import TOTAL_LOSS, DigestVerdict, Divergence, ExitCode, Summary
+from torchft_plus.launch.digests import DigestVerdict, Divergence
+from torchft_plus.launch.record import TOTAL_LOSS, Incident
+from torchft_plus.launch.summary import ExitCode, Summary
 from torchft_plus.launch.timeline import Failure
 
 _IN_FULL = 8
 """With more failures than this, each gets one line instead of its time line."""
+_ROWS = 40
 _COMMITS = {"step": "commits", "sync": "syncs"}
 _NORMAL = {"step": "a normal step takes", "sync": "a normal window takes"}
 
@@ -27,17 +30,21 @@ def summary_lines(summary: Summary) -> list[str]:
         for number, failure in enumerate(summary.failures, 1):
             lines += _failure_lines(number, failure, unit)
     else:
-        lines += _failure_table(summary.failures, unit)
-    lost = len(summary.lost_steps) * summary.steps_per_commit
+        lines += _failure_table(summary.failures, summary.failure_count, unit)
+    lines += _stall_lines(summary, unit)
+    lines += [_incident_line(incident, unit) for incident in summary.incidents]
+    lost = summary.lost_step_count * summary.steps_per_commit
     lines.append(f"{'Inner steps' if unit == 'sync' else 'Steps'} lost by survivors: {lost}.")
-    lines += [f"  {replica_id}, {unit} {step}: {reason}" for replica_id, step, reason in summary.lost_steps]
+    lines += [
+        f"  {replica_id}, {unit} {step}: {reason}" for replica_id, step, reason in summary.lost_steps[-_ROWS:]
+    ]
     if summary.forked_steps:
         steps = ", ".join(map(str, summary.forked_steps[:10]))
         lines.append(f"TWO LINEAGES: committed under more than one quorum: steps {steps}.")
     for divergence in summary.divergences:
         lines += _divergence_lines(divergence, unit)
     lines.append(_digest_line(summary.digests, unit))
-    lines.append(_verdict_line(summary.exit_code))
+    lines.append(_verdict_line(summary.exit_code, summary.reservations))
     return lines
 
 
@@ -62,10 +69,11 @@ def _failure_lines(number: int, failure: Failure, unit: str) -> list[str]:
     return lines
 
 
-def _failure_table(failures: Sequence[Failure], unit: str) -> list[str]:
+def _failure_table(failures: Sequence[Failure], count: int, unit: str) -> list[str]:
     """One line a failure, times in seconds after it; summary.json has all of it."""
-    lines = [f"{len(failures)} failures (seconds):", "  detected  gap    healed  what"]
-    for failure in failures:
+    last = f", the last {_ROWS}" if count > _ROWS else ""
+    lines = [f"{count} failures{last} (seconds):", "  detected  gap    healed  what"]
+    for failure in failures[-_ROWS:]:
         detected, healed = failure.after("detected"), failure.after("joiner's first commit")
         cells = [_cell(detected), _cell(failure.gap_s), _cell(healed)]
         lines.append(
@@ -79,6 +87,22 @@ def _failure_table(failures: Sequence[Failure], unit: str) -> list[str]:
             f" {_NORMAL[unit]} {statistics.median(normal):.3f} s"
         )
     return lines
+
+
+def _stall_lines(summary: Summary, unit: str) -> list[str]:
+    if not summary.stalls:
+        return []
+    return [f"Stalls of healthy groups: {summary.stall_count}. The longest:"] + [
+        f"  {stall.seconds:.3f} s for {unit} {stall.step} ({_NORMAL[unit]} {stall.normal_step_s:.3f} s):"
+        f" {stall.cause or 'no group was absent'}"
+        for stall in summary.stalls[:_IN_FULL]
+    ]
+
+
+def _incident_line(incident: Incident, unit: str) -> str:
+    first, last = incident.first_step, incident.last_step
+    when = f"{unit} {first}" if first == last else f"{unit}s {first} to {last}"
+    return f"{incident.count} x {incident.text} ({when})."
 
 
 def _cell(seconds: float | None) -> str:
@@ -114,14 +138,19 @@ def _digest_line(digests: DigestVerdict, unit: str) -> str:
     return "Digests: none were compared (fault_tolerance.digest_every)."
 
 
-def _verdict_line(exit_code: int) -> str:
+def _verdict_line(exit_code: int, reservations: Sequence[str]) -> str:
     verdicts = {
-        ExitCode.GOOD: "all promises kept",
+        ExitCode.GOOD: f"the run finished, but {'; '.join(reservations)}"
+        if reservations
+        else "all promises kept",
         ExitCode.NOT_FINISHED: "the run did not finish",
         ExitCode.REFUSED: "the trainer found its configuration wrong",
         ExitCode.REPLICAS_DIFFER: "the replicas are not proved equal",
         ExitCode.STEPS_LOST: "steps were lost",
         ExitCode.DIVERGED: "the replicas differ, and no majority says who is right",
+        ExitCode.NOT_FINITE: "no group's gradients were finite any more",
+        ExitCode.OUT_OF_DATA: "the data ended before the run",
+        ExitCode.NOT_SAVED: "the last checkpoint was not written",
     }
     known = {int(code): text for code, text in verdicts.items()}
     return f"Exit status {exit_code}: {known.get(exit_code, 'ended by a signal')}."

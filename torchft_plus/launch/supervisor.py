@@ -34,6 +34,7 @@ from torchft_plus.launch.rank_environment import (
     rank_command,
     rank_environment,
 )
+from torchft_plus.launch.record import RunRecord
 from torchft_plus.launch.spare_pool import SparePool
 
 POLL_MS = 10
@@ -72,7 +73,7 @@ class Outcome:
     """How a run ended."""
 
     end: End
-    events: list[Event]
+    record: RunRecord
     signal: int = 0
     """The signal that ended it, or 0."""
     last_lines: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
@@ -103,9 +104,9 @@ class Supervisor:
         self._observer = observer
         self._events_folder = folder / "events"
         self._events_folder.mkdir(parents=True, exist_ok=True)
-        self._log = EventLog(self._events_folder / "launcher.jsonl", "launcher")
+        self._log = EventLog(self._events_folder / "launcher.jsonl", "launcher", environment)
         self._follower = EventFollower(self._events_folder)
-        self._events: list[Event] = []
+        self._record = RunRecord(run.fault_tolerance.steps_per_commit)
         self._progress = RunProgress.of(run.replica_ids)
         self._ports = PortPicker()
         self._groups = {
@@ -117,7 +118,8 @@ class Supervisor:
             restart_delay_s=run.launch.restart_delay_ms / 1000,
             restart_delay_max_s=run.launch.restart_delay_max_ms / 1000,
             stop_grace_s=run.launch.stop_grace_s,
-            min_replicas=run.fault_tolerance.min_replica_size,
+            min_replicas=max(run.fault_tolerance.min_replica_size, run.lighthouse.min_replicas),
+            busy_timeout_s=run.fault_tolerance.busy_timeout_ms / 1000,
         )
         self._policy = RestartPolicy(run.replica_ids, run.launch.ranks_per_replica, limits)
         external = run.fault_tolerance.lighthouse
@@ -134,7 +136,7 @@ class Supervisor:
         self._signals: list[int] = []
         self._last_lines: dict[str, list[str]] = {}
         self._end: End | None = None
-        self._reported: set[str] = set()
+        self._reported: dict[str, str] = {}
         self._reporter = ExitReporter(self._lighthouse_address, run.fault_tolerance.job_id, security)
 
     def run(self) -> Outcome:
@@ -143,7 +145,10 @@ class Supervisor:
         Raises:
             LighthouseFailed: the Lighthouse did not come up; nothing else was started.
         """
-        previous = {n: signal.signal(n, self._on_signal) for n in (signal.SIGINT, signal.SIGTERM)}
+        hangup = (
+            () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)
+        )  # nohup is obeyed.
+        previous = {n: signal.signal(n, self._on_signal) for n in (signal.SIGINT, signal.SIGTERM, *hangup)}
         try:
             self._start_lighthouse()
             self._loop()
@@ -156,13 +161,19 @@ class Supervisor:
             for number, handler in previous.items():
                 signal.signal(number, handler)
         end = self._end or End(False, "The run was interrupted before it began.")
-        return Outcome(end, self._events, self._signals[0] if self._signals else 0, self._last_lines)
+        step, steps = self._progress.step, self._run.commits
+        if end.finished and not step:
+            end = End(False, "the program ended without a committed step: does it make a Manager?")
+        elif end.finished and step < (steps or 0):
+            end = End(False, "the program ended before training.steps")
+        return Outcome(end, self._record, self._signals[0] if self._signals else 0, self._last_lines)
 
     def _lighthouse_address(self) -> str:
         return self._keeper.address if self._keeper is not None else self._external
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        self._signals.append(number)
+        if number != signal.SIGHUP or not self._signals:  # A terminal that closes sends it twice.
+            self._signals.append(number)
 
     # --- the loop -------------------------------------------------------------------------------------------
 
@@ -204,14 +215,32 @@ class Supervisor:
 
     def _read_events(self, now: float) -> None:
         for event in self._follower.read():
-            self._events.append(event)
-            self._progress.apply(event)
+            self._record.add(event)
+            self._follow_progress(event, now)
             self._chaos.feed(event, now)
-            if event.kind == "commit" and self._progress.is_current(event):
-                self._policy.progressed(event.replica_id)
             if self._keeper is not None and event.replica_id == "lighthouse":
                 self._keeper.feed(event)
             self._observer.see(event)
+
+    def _follow_progress(self, event: Event, now: float) -> None:
+        replica = self._progress.replicas.get(event.replica_id)
+        furthest_step = 0 if replica is None else replica.furthest_step
+        self._progress.apply(event)
+        if replica is None or not self._progress.is_current(event):
+            return
+        if replica.furthest_step > furthest_step:
+            self._policy.progressed(event.replica_id, now)
+        elif event.kind == "busy":
+            self._policy.busy(event.replica_id, now, begins=bool(event.text("activity")))
+
+    def _is_done(self, group: ReplicaGroup) -> bool:
+        """A rank that ends with status 0 has done its work, and was not only made to leave."""
+        replica, steps = self._progress.replicas[group.replica_id], self._run.commits
+        if steps is not None and replica.step >= steps:
+            return True
+        if group.told_to_leave or group.asked:
+            return False
+        return steps is None if replica.done is None else replica.done
 
     # --- replica groups -------------------------------------------------------------------------------------
 
@@ -228,14 +257,17 @@ class Supervisor:
                 self._carry_out(self._policy.group_gone(replica_id, now, injected=group.injected), now)
 
     def _on_exit(self, group: ReplicaGroup, rank: int, status: int, now: float) -> None:
-        steps = self._run.commits
-        step = self._progress.replicas[group.replica_id].step
-        done = not group.told_to_leave if steps is None else step >= steps
+        announced = self._progress.replicas[group.replica_id].status
         first = not group.failed
         if status != 0:
             group.failed = True
         effects = self._policy.rank_exited(
-            group.replica_id, rank, now, status=status, finished=done, injected=group.injected
+            group.replica_id,
+            rank,
+            now,
+            status=announced or status,
+            finished=self._is_done(group),
+            injected=group.injected,
         )
         self._carry_out(effects, now)  # the rest of the group is killed before it is reported gone
         if status != 0:
@@ -249,13 +281,14 @@ class Supervisor:
             signal=signal.Signals(-status).name if status < 0 else "",
             injected=group.injected,
             first=first and status != 0 and not group.asked,
+            last_line="".join(group.last_lines(rank, 1))[-300:] if status > 0 else "",
         )
         if first and status != 0 and not group.injected and not group.asked:
             self._last_lines[f"{group.replica_id}.{rank}"] = group.last_lines(rank)
 
     def _report(self, group: ReplicaGroup) -> None:
-        if group.incarnation not in self._reported:
-            self._reported.add(group.incarnation)
+        if self._reported.get(group.replica_id) != group.incarnation:
+            self._reported[group.replica_id] = group.incarnation
             self._reporter.report(Process(group.replica_id, group.incarnation))
 
     def _carry_out(self, effects: list[Effect], now: float) -> None:
@@ -264,6 +297,7 @@ class Supervisor:
                 case Start(replica_id):
                     self._start(self._groups[replica_id])
                 case Terminate(replica_id):
+                    self._log.emit("stopping", replica_id=replica_id)
                     self._groups[replica_id].asked = True
                     self._groups[replica_id].signal(signal.SIGTERM)
                     self._groups[replica_id].signal(signal.SIGCONT)  # a frozen one must wake to obey

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import time
 from typing import Any, cast
 
@@ -15,14 +16,8 @@ from torchft_plus.launch.progress import ReplicaProgress, RunProgress, State
 
 _REFRESH_S = 0.5
 _PLAIN_LINE_S = 5.0
-_COUNTER_BITS = 0xFFFF_FFFF
 
 _STYLES = {State.TRAINING: "green", State.FROZEN: "magenta", State.RESTARTING: "red", State.LEFT: "dim"}
-
-
-def short_quorum(quorum_id: int) -> str:
-    """A quorum id for people: its counter, without the Lighthouse's epoch in the upper half."""
-    return f"q{quorum_id & _COUNTER_BITS}" if quorum_id else "-"
 
 
 def sentence_of(event: Event, unit: str = "step") -> str | None:
@@ -44,7 +39,7 @@ def sentence_of(event: Event, unit: str = "step") -> str | None:
         case "formed":
             names = _member_names(event.fields.get("members"))
             reason = event.text("reason")
-            quorum = short_quorum(event.integer("quorum_id"))
+            quorum = event.integer("quorum_id")
             return f"quorum {quorum}: {names}" + (f" ({reason})" if reason else "")
         case "fetched":
             size, seconds = event.number("size_bytes"), event.number("seconds")
@@ -57,6 +52,13 @@ def sentence_of(event: Event, unit: str = "step") -> str | None:
             return f"{who} did not commit {unit} {event.integer('step')}: {event.text('reason')}"
         case "announce" if who == "lighthouse":
             return event.text("text")
+        case "away":
+            return f"{who} is {event.text('activity')}: the others go on without it if they can"
+        case "nonfinite":
+            step, times = event.integer("step"), event.integer("in_a_row")
+            return f"{who}: gradients of {unit} {step} are not finite, its batch is lost ({times} in a row)"
+        case "warning" | "not_saved":
+            return f"{who}: {event.text('text')}"
         case "fatal":
             return f"{who}.{event.group_rank} failed: {event.text('reason')}"
         case _:
@@ -67,9 +69,8 @@ def _exit_sentence(event: Event) -> str | None:
     replica_id, name = event.text("replica_id"), event.text("signal")
     if not event.fields.get("first"):
         return None
-    return (
-        f"{replica_id}.{event.integer('rank')} died ({name or 'exit status ' + str(event.integer('status'))})"
-    )
+    how, said = name or f"exit status {event.integer('status')}", event.text("last_line")
+    return f"{replica_id}.{event.integer('rank')} died ({how})" + (f": {said}" if said else "")
 
 
 def _member_names(members: object) -> str:
@@ -78,6 +79,24 @@ def _member_names(members: object) -> str:
         name = cast(dict[str, Any], member).get("replica_id") if isinstance(member, dict) else member
         names.append(str(name).partition("/")[0])
     return ", ".join(names) or "nobody"
+
+
+def _skips(progress: RunProgress) -> list[str]:
+    return [f"{progress.skips} skipped"] if progress.skips else []
+
+
+class _Forgiving(io.FileIO):
+    def write(self, data: Any, /) -> int:
+        try:
+            return super().write(data) or len(data)
+        except OSError:
+            return len(data)
+
+
+def standard_console() -> Console:
+    """Standard output; a terminal that was closed, or a full disk behind it, ends no run."""
+    raw = io.BufferedWriter(_Forgiving(1, "w", closefd=False))
+    return Console(file=io.TextIOWrapper(raw, errors="replace"))
 
 
 class View:
@@ -128,15 +147,15 @@ class View:
             self._live.update(self._table(progress), refresh=True)
         elif progress.step:
             parts = [f"{r.replica_id} {r.state.value} {self._numbers(r)}" for r in progress.replicas.values()]
-            self._print(time.time(), "; ".join(parts))
+            self._print(time.time(), "; ".join([*parts, *_skips(progress)]))
 
     def _numbers(self, replica: ReplicaProgress) -> str:
         loss = "-" if replica.loss is None else f"{replica.loss:.4f}"
         step = replica.step * self._steps_per_commit
-        return f"step {step} loss {loss} {short_quorum(replica.quorum_id)} of {replica.participants}"
+        return f"step {step} loss {loss} of {replica.participants}"
 
     def _table(self, progress: RunProgress) -> Table:
-        table = Table(box=None, pad_edge=False, header_style="dim")
+        table = Table(box=None, pad_edge=False, header_style="dim", caption="".join(_skips(progress)))
         for name in ("replica", "state", "step", "loss", "quorum", "participants", "life"):
             table.add_column(name, justify="left" if name in ("replica", "state") else "right", min_width=6)
         of = f"/{self._steps}" if self._steps else ""
@@ -146,7 +165,7 @@ class View:
                 Text(replica.state.value, style=_STYLES.get(replica.state, "yellow")),
                 f"{replica.step * self._steps_per_commit}{of}",
                 "-" if replica.loss is None else f"{replica.loss:.4f}",
-                short_quorum(replica.quorum_id),
+                str(replica.quorum_id or "-"),
                 str(replica.participants),
                 str(replica.lives),
             )

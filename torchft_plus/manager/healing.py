@@ -238,7 +238,9 @@ class Healing:
     def fetch_failed(self, reason: str) -> None:
         """The state could not be had, or is of no use: the leader starts over at the next head. Any thread."""
         self._failures[re.sub(r"[0-9a-f]*\d[0-9a-f]*", "#", reason)] += 1
-        self._agent.report(pb.RankFrame(fetch_failed=pb.RankFetchFailed(reason=reason)))
+        self._agent.report(
+            pb.RankFrame(fetch_failed=pb.RankFetchFailed(reason=reason, epoch=self._loop.join_epoch))
+        )
 
     def end_if_it_fails_for_ever(self) -> None:
         """Raise ManagerError if this group has failed to become level too often for one reason."""

@@ -348,7 +348,8 @@ class Manager(TrainingLoops):
         self._healing.end_if_it_fails_for_ever()
         self._pace.step_begins(time.monotonic())
         if self._loop.leaving and self._loop.may_leave(self._settings.timeouts.shutdown_ms):
-            self._leave()
+            self._compare_last_state()
+            raise Left
         if not self._started:
             self._first_start()
         if self._loop.quorum is None:
@@ -541,8 +542,7 @@ class Manager(TrainingLoops):
         self._shut = True
         self._tell_end()
         timeout_ms = self._settings.timeouts.shutdown_ms if wait else 0
-        if self._started and not (self._loop.behind or self._in_step or (self._unapplied and self._wrapped)):
-            self._sentinel.whole(self._loop.head)
+        self._compare_last_state()
         self._sentinel.close()
         if isinstance(self._agent, LeaderAgent):
             self._agent.leave_idle()
@@ -566,6 +566,9 @@ class Manager(TrainingLoops):
         if reason is not None:
             self.events.emit("fatal", reason=reason)
         self._tell_end()
+        self._sentinel.close()
+        if self._loop.ended and reason is None:
+            self._agent.report(pb.RankFrame(bye=pb.RankBye()))
         lane = self._lanes.current()
         if lane is not None:
             lane.abort("the process ends")
@@ -573,6 +576,10 @@ class Manager(TrainingLoops):
         if isinstance(self._agent, LeaderAgent):
             self._agent.report_end(END_MS)
         self._close(END_MS)
+
+    def _compare_last_state(self) -> None:
+        if self._started and not (self._loop.behind or self._in_step or (self._unapplied and self._wrapped)):
+            self._sentinel.whole(self._loop.head)
 
     def _tell_end(self) -> None:
         """Exit status 0 does not tell a launcher whether the script was done, or was made to leave."""
@@ -732,10 +739,6 @@ class Manager(TrainingLoops):
             self._loop.ended = True
             raise Left
         self._agent.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))
-
-    def _leave(self) -> None:
-        self.shutdown(wait=False)
-        raise Left
 
 
 def _to_ms(time: timedelta | None) -> int | None:

@@ -383,7 +383,7 @@ class StepCore:
 
     def rank_fetch_failed(self, rank: int, report: pb.RankFetchFailed) -> list[Effect]:
         """The state could not be fetched: start over at the next head, in the same quorum (rule M6)."""
-        if not self.level:
+        if not self.level and report.epoch == self._joins:
             self._fetch_failed = True
             self._note(f"rank {rank} could not fetch the state: {report.reason}")
             self._answer_boundary()

@@ -120,7 +120,7 @@ class StepLoop:
         self._waits_since_s: float | None = None
         """Since then the script or a reader has been waiting, as far as the retrier has seen."""
         self._reposts = 0
-        self._join_epoch = 0
+        self.join_epoch = 0
         self._visits = 0
         self._round = 0
         self._posted: tuple[int, int] | None = None
@@ -536,7 +536,7 @@ class StepLoop:
         self._server.withdraw()
         self._sentinel.reset()
         self._fetcher.reset()
-        self.behind, self.head, self._join_epoch = True, to_head(word.head), word.epoch
+        self.behind, self.head, self.join_epoch = True, to_head(word.head), word.epoch
         self._catch_up.begin(self.head)
         self._drop_inputs()
         return StepOutcome(head=self.head, refused=True, behind=True)
@@ -589,7 +589,7 @@ class StepLoop:
     def _report_boundary(self, ready: bool, patient: bool, whole: bool) -> None:
         boundary = pb.RankBoundary(
             fetched=ready and (patient or self._catch_up.nearly_level),
-            epoch=self._join_epoch,
+            epoch=self.join_epoch,
             step=self.head.step,
             patient=patient,
             visit=self._visits,

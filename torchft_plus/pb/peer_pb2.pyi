@@ -364,10 +364,12 @@ class RankPoll(_message.Message):
     def __init__(self, count: _Optional[int] = ..., ready: _Optional[bool] = ..., least_peers: _Optional[int] = ..., grace_ms: _Optional[int] = ...) -> None: ...
 
 class RankFetchFailed(_message.Message):
-    __slots__ = ("reason",)
+    __slots__ = ("reason", "epoch")
     REASON_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     reason: str
-    def __init__(self, reason: _Optional[str] = ...) -> None: ...
+    epoch: int
+    def __init__(self, reason: _Optional[str] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class RankBusy(_message.Message):
     __slots__ = ("activity", "ready")

@@ -204,7 +204,7 @@ class Rank:
             self.fetcher.tear()
 
     def _fetch_failed(self, reason: str) -> None:
-        self._report(pb.RankFrame(fetch_failed=pb.RankFetchFailed(reason=reason)))
+        self._report(pb.RankFrame(fetch_failed=pb.RankFetchFailed(reason=reason, epoch=self._join_epoch)))
 
     def _report(self, frame: pb.RankFrame) -> None:
         self.group.report(self.index, frame)

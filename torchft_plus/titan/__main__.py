@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 import sys
+import traceback
 from collections.abc import Sequence
 
+from torchft_plus import exit_status
 from torchft_plus.strict_table import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import load_adapter
+from torchft_plus.titan.check import check_layout
 from torchft_plus.titan.config import read
+from torchft_plus.titan.setup_errors import SetupError
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -17,7 +21,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     Returns:
         Exit status: 0 when training ended, 2 when the run file, the command line, the environment or an installed
-        version is wrong (one sentence on stderr, nothing started).
+        version is wrong (one sentence on stderr, no step taken).
     """
     try:
         version = versions.check_installed()
@@ -25,12 +29,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for variable in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT"):
             if not os.environ.get(variable):
                 raise ConfigError(f"{variable} is not set: start this module with torchrun.")
+        check_layout(config, version, int(os.environ["WORLD_SIZE"]))
         adapter = load_adapter(version)
         settings = adapter.settings(config)
+        for note in config.notes:
+            print(f"torchft_plus.titan: {note}", file=sys.stderr)
+        adapter.train(config, settings)
     except ConfigError as error:
+        if isinstance(error, SetupError):
+            traceback.print_exception(error.__cause__)
         print(f"torchft_plus.titan: {error}", file=sys.stderr)
-        return 2
-    adapter.train(config, settings)
+        return exit_status.REFUSED
     return 0
 
 

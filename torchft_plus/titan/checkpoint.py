@@ -18,6 +18,8 @@ logger = logging.getLogger(__name__)
 
 KEY = "torchft_plus"
 """Our entry in torchtitan's ``train_state``."""
+READERS = "reader_states_of_rank_"
+"""Begins the name of each rank's own entry there: torch saves only one of those that have the same name."""
 OUTER = "torchft_plus_outer"
 """Our entry beside torchtitan's own states, in a run with windows of inner steps."""
 
@@ -95,6 +97,7 @@ class CommittedCheckpoints:
         self._noted = False
         self.expects_head = True
         """Whether the trainer's ``state_dict`` shall ask the checkpoint for our entry."""
+        self.expects_readers = True
         self.outer: OuterState | None = None
         """What a run with windows of inner steps saves, too."""
         self._states: dict[str, Any] = getattr(checkpointer, "states", {})
@@ -134,7 +137,7 @@ class CommittedCheckpoints:
 
     def _when_complete(self, done: Callable[[], None]) -> None:
         upload: Future[Any] | None = getattr(self._checkpointer, "save_future", None)
-        if upload is None or upload.done():
+        if upload is None:
             done()
         else:
             upload.add_done_callback(lambda ended: None if ended.exception() else done())
@@ -160,9 +163,11 @@ class CommittedCheckpoints:
                         del self._states[OUTER]
                     elif self.expects_head and f"train_state.{KEY}" in str(error):
                         self.expects_head = False
+                    elif self.expects_readers and f"train_state.{READERS}" in str(error):
+                        self.expects_readers = False
                     else:
                         raise
         finally:
-            self.expects_head = True
+            self.expects_head = self.expects_readers = True
             if self.outer is not None:
                 self._states[OUTER] = self.outer

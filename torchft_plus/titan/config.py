@@ -5,6 +5,7 @@ Nothing here imports torch or torchtitan; ``config_v02`` and ``config_v03`` make
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -13,7 +14,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from lighthouse.security import Security
-from torchft_plus.config import FaultTolerance, RunFile
+from torchft_plus.config import FaultTolerance, RunFile, check_address
 from torchft_plus.strict_table import ConfigError, load_table, parse_overrides
 from torchft_plus.titan.schema import Tables, check_tables, override
 
@@ -35,6 +36,8 @@ class TitanConfig:
     lighthouse: str = ""
     """host:port."""
     security: Security = field(default_factory=Security)
+    notes: tuple[str, ...] = ()
+    """For the log: where this differs from what the file seems to say."""
 
     @property
     def replica_name(self) -> str:
@@ -71,6 +74,7 @@ def read(arguments: Sequence[str], environment: Mapping[str, str] = os.environ) 
     document, native = override(run.training, theirs)
     custom = bool(document.get("job", {}).get("custom_config_module"))
     tables = check_tables(document, open_ended=custom)
+    _check_finite(tables)
     tables.get("job", {}).pop("config_file", None)
     lighthouse = environment.get("TORCHFT_LIGHTHOUSE", "") or table.lighthouse
     config = TitanConfig(
@@ -83,11 +87,52 @@ def read(arguments: Sequence[str], environment: Mapping[str, str] = os.environ) 
     )
     if not table.enable:
         return config
-    config = replace(config, security=run.security.resolve(environment))
-    _check_enabled(config)
-    return (
-        config if config.group_size == 1 else replace(config, tables=own_folder(tables, config.replica_name))
+    config = replace(
+        config, security=run.security.resolve(environment), notes=_overruled(run.fault_tolerance, config)
     )
+    _check_enabled(config)
+    if config.group_size == 1:
+        return config
+    return _share_batch(replace(config, tables=own_folder(tables, config.replica_name)))
+
+
+def _check_finite(tables: Tables) -> None:
+    for name, table in tables.items():
+        for key, value in table.items():
+            no_clipping = (key, value) == ("max_norm", math.inf)
+            if isinstance(value, float) and not math.isfinite(value) and not no_clipping:
+                raise ConfigError(f"{name}.{key} is {value}, but it must be a finite number.")
+
+
+def _overruled(written: FaultTolerance, config: TitanConfig) -> tuple[str, ...]:
+    notes: list[str] = []
+    if written.lighthouse and config.lighthouse not in written.lighthouse:
+        notes.append(
+            f"TORCHFT_LIGHTHOUSE={config.lighthouse} goes before fault_tolerance.lighthouse = {written.lighthouse!r}"
+        )
+    if written.replica_id and written.replica_name != config.replica_name:
+        notes.append(
+            f"REPLICA_ID={config.replica_name} goes before fault_tolerance.replica_id = {written.replica_id!r}"
+        )
+    return tuple(notes)
+
+
+def _share_batch(config: TitanConfig) -> TitanConfig:
+    """``training.global_batch_size`` counts over all groups; the stock trainer knows only its own."""
+    training, groups = config.tables.get("training", {}), config.group_size
+    size = training.get("global_batch_size", -1)
+    if size <= 0:
+        return config
+    if size % groups:
+        raise ConfigError(
+            f"training.global_batch_size is {size}: it counts over all {groups} groups, so make it a multiple of that."
+        )
+    note = (
+        f"training.global_batch_size = {size} counts over all {groups} groups, {size // groups} each;"
+        f" torchft_plus used to count it for each group: write {size * groups} to train as before"
+    )
+    tables = {**config.tables, "training": {**training, "global_batch_size": size // groups}}
+    return replace(config, tables=tables, notes=(*config.notes, note))
 
 
 def own_folder(tables: Tables, replica_name: str) -> Tables:
@@ -144,8 +189,9 @@ def _check_enabled(config: TitanConfig) -> None:
             "No Lighthouse is named: set TORCHFT_LIGHTHOUSE=host:port or fault_tolerance.lighthouse, "
             "or fault_tolerance.enable = false."
         )
-    if not re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^\s:/\[\]]+):\d+", config.lighthouse):
-        raise ConfigError(f"TORCHFT_LIGHTHOUSE is {config.lighthouse!r}, expected host:port.")
+    check_address("TORCHFT_LIGHTHOUSE", config.lighthouse)
+    if config.fault_tolerance.checkpoint_on_sigterm and not config.tables.get("checkpoint", {}).get("enable"):
+        raise ConfigError("fault_tolerance.checkpoint_on_sigterm needs checkpoint.enable = true.")
     if config.tables.get("optimizer", {}).get("early_step_in_backward"):
         raise ConfigError(
             "optimizer.early_step_in_backward steps before the groups' gradients are averaged: remove it, "

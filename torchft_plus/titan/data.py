@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from torchft_plus.manager.readers import ReaderState
+
 Batch = tuple[dict[str, Any], Any]
 """(inputs by name, labels), as torchtitan's dataloaders give it."""
 
@@ -31,18 +33,21 @@ class CommittedBatches:
     """Batches of one rank's share; what was taken for a step that was not committed is given again.
 
     Args:
-        load: starts to read the share from its beginning.
+        load: starts to read the share at a state, or with None from its beginning.
         prepare: torchtitan's generator around a reader (it counts tokens and loading times).
     """
 
     def __init__(
-        self, load: Callable[[], Iterator[Batch]], prepare: Callable[[Iterable[Batch]], Iterator[Batch]]
+        self,
+        load: Callable[[ReaderState | None], Iterator[Batch]],
+        prepare: Callable[[Iterable[Batch]], Iterator[Batch]],
     ) -> None:
         self._load = load
         self._prepare = prepare
         self._reader: Iterator[Batch] | None = None
         self._batches: Iterator[Batch] | None = None
         self._held: list[Batch] = []
+        self._sample: Batch | None = None
         self._given = 0
         self.committed = 0
         """Batches of this share that were committed up to the position of the reader."""
@@ -57,20 +62,31 @@ class CommittedBatches:
         """The batches of the present step so far."""
         return self._held[: self._given]
 
-    def seek(self, position: int) -> None:
+    @property
+    def taken(self) -> int:
+        """The position of the reader."""
+        return self.committed + len(self._held)
+
+    def is_at(self, position: int) -> bool:
+        """True if the next step starts there."""
+        return self._reader is not None and position == self.committed
+
+    def seek(self, position: int, state: ReaderState | None = None) -> None:
         """Make ``position`` the place where the next step starts; what is held for another place is dropped.
 
-        Reading on costs what loading the skipped batches costs.
+        It reads on from where it is, or from ``state`` if that is nearer.
 
         Raises:
             ValueError: the share is shorter than that.
         """
-        if self._reader is not None and position == self.committed:
+        if self.is_at(position):
             return
-        taken = self.committed + len(self._held)
+        taken = self.taken
+        state = state if state is not None and state.position <= position else None
+        start = 0 if state is None else state.position
         self._held.clear()
-        if self._reader is None or position < taken:
-            self._reader, taken = self._load(), 0
+        if self._reader is None or not start <= taken <= position:
+            self._reader, taken = self._load(state), start
             self._batches = self._prepare(self._reader)
         for count in range(taken, position):
             if next(self._reader, None) is None:
@@ -87,7 +103,15 @@ class CommittedBatches:
     def _fill(self, count: int) -> None:
         assert self._batches is not None, "seek comes first"
         while len(self._held) < count:
-            self._held.append(next(self._batches))
+            self._sample = next(self._batches)
+            self._held.append(self._sample)
+
+    def stand_ins(self) -> Iterator[Batch]:
+        """Batches for a step in which nothing is computed; the reader may be moving meanwhile."""
+        assert self._sample is not None, "a batch is read before the first step"
+        inputs, labels = self._sample
+        while True:
+            yield dict(inputs), labels
 
     def step(self) -> Iterator[Batch]:
         """Batches for one attempt of a step, from the first one that is not committed.

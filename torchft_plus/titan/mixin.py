@@ -8,19 +8,32 @@ step is to the other groups is the business of its ``StepMode``.
 
 from __future__ import annotations
 
+import json
+import logging
 from abc import abstractmethod
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
 
 import torch
+import torch.distributed as dist
+from torchtitan.components.dataloader import DataloaderExhaustedError
 
 from lighthouse.messages import Head
-from torchft_plus.titan.checkpoint import KEY, CommittedCheckpoints, SavedHead
+from torchft_plus import exit_status
+from torchft_plus.manager.manager import Manager
+from torchft_plus.manager.outcome import Ended, Left
+from torchft_plus.titan.checkpoint import KEY, READERS, CommittedCheckpoints, SavedHead
 from torchft_plus.titan.config import TitanConfig
-from torchft_plus.titan.data import Batch, CommittedBatches, Share
-from torchft_plus.titan.seam import StepManager, connect
+from torchft_plus.titan.data import Batch, Share
+from torchft_plus.titan.disk import Disk
+from torchft_plus.titan.reader import ShareReader
+from torchft_plus.titan.seam import connect
 from torchft_plus.titan.semi_sync import Windows
+from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.step_mode import GradientSteps, StepMode
+
+logger = logging.getLogger(__name__)
 
 _Stock: Any = Any if TYPE_CHECKING else object
 
@@ -32,19 +45,24 @@ class FaultTolerantMixin(_Stock):
     """The checked run; set on the class before the trainer is built."""
 
     def __init__(self, config: Any) -> None:
-        super().__init__(config)
+        with setting_up():
+            super().__init__(config)
         self._manager: Any = None
         self._micro_batches = 0
         self._timeouts_lowered = False
         self._saved: SavedHead | None = None
-        self._reader_start: Any = None
+        self._saved_readers: dict[str, Any] = {}
+        self._metrics_failed = False
         self.losses: list[torch.Tensor] = []
         """Of the micro-batches of the present step."""
-        self.batches = CommittedBatches(self._load_data, self.batch_generator)
+        self.reader = ShareReader(self, self.plugin.fault_tolerance.reader_state_every)
+        self.batches = self.reader.batches
         windows = self.plugin.fault_tolerance.semi_sync_method is not None
         self._mode: StepMode = Windows(self) if windows else GradientSteps(self)
         self.checkpoints = CommittedCheckpoints(self.checkpointer)
-        self._mode.prepare()
+        self._disk = Disk(self)
+        with setting_up():
+            self._mode.prepare()
         self._wrap_instances()
 
     # --- where the versions differ -----------------------------------------------------------------------------------
@@ -75,21 +93,24 @@ class FaultTolerantMixin(_Stock):
         """Let the stock trainer's calls pass through us; on the instances, so that nobody else is affected."""
         mode = self._mode
         step_optimizers, step_schedulers = self.optimizers.step, self.lr_schedulers.step
-        load, save, log = self.checkpointer.load, self.checkpointer.save, self.metrics_processor.log
+        save, log = self.checkpointer.save, self.metrics_processor.log
 
         def load_then_join(step: int = -1) -> bool:
-            loaded = self.checkpoints.load(load, step)
-            self._join()
+            with setting_up():
+                loaded = self._disk.load(step, mode.steps_per_commit)
+                self._join()
             return loaded
 
         def save_committed(curr_step: int, last_step: bool = False) -> Any:
             if self._manager is None:  # a seed checkpoint: nothing is trained
                 return save(curr_step, last_step=last_step)
-            head = mode.head_to_save()
-            return self.checkpoints.save(save, curr_step, last_step, head, self.manager.disk_saved)
+            return self._disk.save(curr_step, last_step, mode.head_to_save())
 
         def log_committed(step: int, global_avg_loss: float, *rest: Any, **named: Any) -> None:
-            if mode.counts:
+            if mode.counts and not mode.behind:
+                times = self.metrics_processor.data_loading_times
+                if not times:  # The batches were read before the last line was logged; torchtitan divides by their number.
+                    times.append(0.0)
                 more = {**(named.pop("extra_metrics", None) or {}), **mode.metrics.values()}
                 log(step, mode.mean_loss(global_avg_loss), *rest, extra_metrics=more, **named)
 
@@ -97,11 +118,35 @@ class FaultTolerantMixin(_Stock):
         self.lr_schedulers.step = lambda: mode.step_schedulers(step_schedulers)
         self.checkpointer.load, self.checkpointer.save = load_then_join, save_committed
         self.metrics_processor.log = log_committed
+        self._wrap_metrics_logger()
         if hasattr(self, "validator"):
-            should_validate = self.validator.should_validate
-            self.validator.should_validate = lambda step: (
-                mode.counts and not mode.behind and should_validate(step)
-            )
+            self._wrap_validator()
+
+    def _wrap_metrics_logger(self) -> None:
+        write, close = self.metrics_processor.logger.log, self.metrics_processor.logger.close
+
+        def forgiving(call: Any, *arguments: Any) -> None:
+            try:
+                call(*arguments)
+            except OSError as error:
+                if not self._metrics_failed:
+                    logger.warning("metrics cannot be written, and are dropped: %s", error)
+                self._metrics_failed = True
+
+        self.metrics_processor.logger.log = lambda metrics, step: forgiving(write, metrics, step)
+        self.metrics_processor.logger.close = lambda: forgiving(close)
+
+    def _wrap_validator(self) -> None:
+        mode, should_validate, validate = self._mode, self.validator.should_validate, self.validator.validate
+
+        def validate_busy(*arguments: Any, **named: Any) -> Any:
+            with self.manager.busy("validating"):
+                return validate(*arguments, **named)
+
+        self.validator.should_validate = lambda step: (
+            mode.counts and not mode.behind and should_validate(step)
+        )
+        self.validator.validate = validate_busy
 
     def _join(self) -> None:
         """Called by the stock ``train`` when it has loaded its checkpoint, before the first step."""
@@ -109,11 +154,16 @@ class FaultTolerantMixin(_Stock):
         for part in self.model_parts:
             refuse_unshared_buffers(part, self.plugin.group_size)
         self._mode.join(manager)
-        if self._saved is not None:
-            manager.restore_head(Head(self._saved.step, self._saved.quorum_id), dict(self._saved.positions))
+        manager.add_reader(self.reader)
+        for text in self._disk.warnings if dist.get_rank() == 0 else ():
+            manager.events.emit("warning", text=text)
+        if self._disk.relies_on_peers:
+            manager.rely_on_peers()
+        if (saved := self._saved) is not None:
+            manager.restore_head(Head(saved.step, saved.quorum_id), saved.positions, self._saved_readers)
 
     @property
-    def manager(self) -> StepManager:
+    def manager(self) -> Manager:
         """The Manager of this rank; exists from the moment that training starts."""
         assert self._manager is not None, "the manager is made when training starts"
         return self._manager
@@ -123,14 +173,6 @@ class FaultTolerantMixin(_Stock):
         """This group's part of the data."""
         return Share(self.plugin.replica_index, self.plugin.group_size)
 
-    def _load_data(self) -> Iterator[Batch]:
-        """Read this rank's share from its beginning."""
-        with torch.random.fork_rng(devices=[]):  # taking the state makes a reader, which draws a seed
-            if self._reader_start is None:
-                self._reader_start = self.dataloader.state_dict()
-            self.dataloader.load_state_dict(self._reader_start)
-        return iter(self.dataloader)
-
     # --- a step ------------------------------------------------------------------------------------------------------
 
     def train_step(self, data_iterator: Iterator[Batch]) -> None:
@@ -138,28 +180,54 @@ class FaultTolerantMixin(_Stock):
 
         ``data_iterator`` is not used: the place in the data follows the commits, also those of a predecessor.
         """
-        self._mode.start()
         self._micro_batches = 0
         self.losses.clear()
         try:
-            super().train_step(self.batches.step())
-        finally:
-            self._mode.end()
+            try:
+                self._mode.start()
+                super().train_step(self.batches.stand_ins() if self._mode.behind else self.batches.step())
+            finally:
+                self._mode.end()
+        except DataloaderExhaustedError:
+            self._end_out_of_data()
+        except Left:
+            self._save_before_leaving()
+            raise
         if self._mode.counts and not self._mode.behind and not self._timeouts_lowered:
             self._timeouts_lowered = True
             self.lower_timeouts()
+
+    def _end_out_of_data(self) -> NoReturn:
+        """torchtitan would end with status 0, which a launcher cannot tell from a group that has left."""
+        reason = (
+            f"{self.plugin.replica_name} is out of data at step {self.step} of {self.training_steps}:"
+            " lower training.steps, or give more data"
+        )
+        logger.error("%s", reason)
+        self.manager.events.emit("fatal", reason=reason, status=exit_status.OUT_OF_DATA)
+        raise Ended(reason, exit_status.OUT_OF_DATA)
+
+    def _save_before_leaving(self) -> None:
+        head = self._mode.head()
+        if (
+            self.plugin.fault_tolerance.checkpoint_on_sigterm
+            and head.step
+            and self.manager.is_participating()
+        ):
+            self._disk.save_before_leaving(self.step, head)
 
     def forward_backward_step(self, **arguments: Any) -> torch.Tensor:
         """One micro-batch, without forward and backward while this group is behind; the last one ends the step."""
         if self._mode.behind:
             loss = torch.zeros((), dtype=torch.float32, device=self.device)
         else:
-            loss = cast(torch.Tensor, super().forward_backward_step(**arguments))
+            with nullcontext() if self.step > 1 else setting_up():
+                loss = cast(torch.Tensor, super().forward_backward_step(**arguments))
             self.losses.append(loss.detach().clone())
         self._micro_batches += 1
         if self._micro_batches == self.gradient_accumulation_steps:
             self._mode.backward_ended()
-        # A step that is not finite is skipped by all groups; torchtitan 0.3 would end this process for it.
+        # A group whose step is not finite is left out of it; torchtitan 0.3 would end this process for it.
         return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
 
     @property
@@ -199,6 +267,9 @@ class FaultTolerantMixin(_Stock):
             positions = {} if self._manager is None else dict(self.manager.positions)
             saved = SavedHead(head.step, head.quorum_id, self._shares, positions, self._mode.steps_per_commit)
             state[KEY] = saved.to_text()
+            if self.checkpoints.expects_readers:
+                readers = {} if self._manager is None else self.manager.reader_states
+                state[f"{READERS}{dist.get_rank()}"] = json.dumps([self._layout, readers])
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -215,6 +286,15 @@ class FaultTolerantMixin(_Stock):
         else:
             saved = SavedHead(self.step, 0)
         self._saved = saved.for_shares(self._shares).for_steps_per_commit(self._mode.steps_per_commit)
+        layout, readers = json.loads(state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]"))
+        self._saved_readers = readers if layout == self._layout and self._saved.positions else {}
+
+    @property
+    def _layout(self) -> list[int]:
+        """What decides which data a rank reads: the state of a reader is of no use under another one."""
+        dims = self.parallel_dims
+        workers = getattr(self.dataloader, "num_workers", 0)
+        return [self.share.size, dims.dp_replicate, dims.dp_shard, dims.cp, dims.tp, dims.pp, workers]
 
     @property
     def _shares(self) -> int:

@@ -1,94 +1,19 @@
-"""The one place where the plugin touches the Manager: what it uses of it, and how it makes one."""
+"""How the plugin makes its Manager, and what it asks the Lighthouse before."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from datetime import timedelta
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 
-from lighthouse.messages import Head
+from lighthouse.client import LighthouseRefused, LighthouseUnreachable, fetch_status
 from torchft_plus.titan.config import TitanConfig
 
 
-class Plan(Protocol):
-    """What ``start_step`` says."""
-
-    @property
-    def behind(self) -> bool:
-        """This group has not got the state of the head yet: no forward, no backward, no data."""
-        ...
-
-    @property
-    def caught_up(self) -> bool:
-        """This group has got the state just now."""
-        ...
-
-
-class Outcome(Protocol):
-    """What ``finish_step`` says."""
-
-    @property
-    def head(self) -> Head:
-        """Where this group stands now."""
-        ...
-
-    @property
-    def applied(self) -> bool:
-        """Committed, and the optimizer steps."""
-        ...
-
-    @property
-    def refused(self) -> bool:
-        """Not committed."""
-        ...
-
-    @property
-    def contributors(self) -> int:
-        """Groups whose gradients counted."""
-        ...
-
-    @property
-    def contributed(self) -> bool:
-        """This group's gradient counted."""
-        ...
-
-    @property
-    def scalars(self) -> Mapping[str, float]:
-        """Sums over all ranks of all contributors."""
-        ...
-
-
-class StepManager(Protocol):
-    """The part of ``torchft_plus.Manager`` that the plugin uses; docs/design.md says what each call does."""
-
-    @property
-    def positions(self) -> Mapping[str, int]:
-        """Data positions of all shares."""
-        ...
-
-    def start_step(self) -> Plan: ...
-
-    def finish_step(self, *, scalars: Mapping[str, float], positions: Mapping[str, int]) -> Outcome: ...
-
-    def record_or_step(self, optimizers: list[torch.optim.Optimizer], step: Callable[[], Any]) -> Any: ...
-
-    def set_weight(self, weight: float) -> None: ...
-
-    def current_step(self) -> int: ...
-
-    def participating_rank(self) -> int | None: ...
-
-    def quorum_id(self) -> int: ...
-
-    def disk_saved(self, head: Head) -> None: ...
-
-    def shutdown(self) -> None: ...
-
-
 def gradient_reducer(parameters: Sequence[tuple[str, torch.nn.Parameter]]) -> Any:
-    """What averages the gradients of ``parameters`` over the groups; all skip a step in which one is not finite."""
+    """What averages the gradients of ``parameters`` over the groups; a group whose own are not finite is left out."""
     from torchft_plus.reduce.reducer import GradientReducer
 
     return GradientReducer(parameters, check_finite=True)
@@ -113,6 +38,8 @@ def connect(config: TitanConfig) -> Any:
         min_replica_size=table.min_replica_size,
         timeout=timedelta(milliseconds=table.timeout_ms),
         outage_limit=timedelta(milliseconds=table.outage_limit_ms),
+        busy_timeout=timedelta(milliseconds=table.busy_timeout_ms),
+        max_nonfinite_steps=table.max_nonfinite_steps,
         lighthouse_addr=config.lighthouse,
         replica_id=config.replica_name,
         job_id=table.job_id,
@@ -120,4 +47,22 @@ def connect(config: TitanConfig) -> Any:
         digest_every=table.digest_every,
         on_divergence=table.on_divergence,
         security=config.security,
+    )
+
+
+def peers_hold_state(config: TitanConfig, step: int) -> bool:
+    """True if the Lighthouse knows another group that is there with the state of ``step`` or a later one."""
+    try:
+        reply = fetch_status(
+            config.lighthouse, config.fault_tolerance.job_id, security=config.security, wait=False
+        )
+    except (LighthouseUnreachable, LighthouseRefused):
+        return False
+    return any(
+        peer.connected
+        and peer.process.replica_id != config.replica_name
+        and any(member.contributor and member.process == peer.process for member in job.quorum.members)
+        and max(job.quorum.base.step, peer.position.progress.step) >= step
+        for job in reply.jobs
+        for peer in job.peers
     )

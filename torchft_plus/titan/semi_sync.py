@@ -127,7 +127,8 @@ class Windows:
         """Train on from the global copy: data from the committed position, nothing accounted for yet."""
         trainer = self._trainer
         self._seek = False
-        trainer.batches.seek(trainer.committed_position)
+        if trainer.manager.is_participating():  # The run may have ended while this group was behind.
+            trainer.reader.seek()
         self._partial = self.loop.joined
         self._own_tokens = 0
         self._clear_losses()

@@ -10,9 +10,10 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.messages import Head
+from torchft_plus.manager.outcome import StepOutcome
 from torchft_plus.titan.gradients import IGNORE_INDEX, lay_out_gradient
 from torchft_plus.titan.metrics import FaultToleranceMetrics
-from torchft_plus.titan.seam import Outcome, gradient_reducer
+from torchft_plus.titan.seam import gradient_reducer
 from torchft_plus.titan.training_state import TrainingState
 
 
@@ -89,8 +90,9 @@ class GradientSteps:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._outcome: Outcome | None = None
+        self._outcome: StepOutcome | None = None
         self._behind = False
+        self._head = Head()
         self._state = TrainingState(trainer.lr_schedulers)
         self.metrics = FaultToleranceMetrics()
 
@@ -123,7 +125,8 @@ class GradientSteps:
             plan = manager.start_step()  # over again: only now it is known which batches come
         self._behind = plan.behind
         self.metrics.started(plan.behind, time.monotonic())
-        trainer.batches.seek(trainer.batches.committed if plan.behind else trainer.committed_position)
+        if not plan.behind:
+            trainer.reader.seek()
         trainer.step = manager.current_step() + 1
 
     def _weigh(self) -> bool:
@@ -131,7 +134,7 @@ class GradientSteps:
         trainer = self._trainer
         if trainer.plugin.fault_tolerance.weighting != "tokens":
             return False
-        trainer.batches.seek(trainer.committed_position)
+        trainer.reader.seek()
         batches = trainer.batches.prefetch(trainer.batches_per_step)
         tokens = (
             torch.stack([(labels != IGNORE_INDEX).sum() for _, labels in batches]).sum().to(trainer.device)
@@ -158,6 +161,7 @@ class GradientSteps:
         self.metrics.finished(outcome, trainer.manager.quorum_id())
         if outcome.refused:
             return
+        self._head = outcome.head
         if not self._behind:
             trainer.batches.commit()
         # Every rank of a group moves by the same number, and every group by that of all groups.
@@ -199,7 +203,7 @@ class GradientSteps:
 
     def head(self) -> Head:
         """See ``StepMode``."""
-        return Head() if self._outcome is None else self._outcome.head
+        return self._head
 
     def end_of_training(self) -> None:
         """A group that is behind takes up the state it has fetched."""

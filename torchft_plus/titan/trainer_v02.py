@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+import importlib
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -69,9 +70,27 @@ def settings(config: TitanConfig) -> Any:
         ConfigError: torchtitan refused a value.
     """
     try:
-        return job_config(config)
-    except (ValueError, AssertionError) as error:
+        result = job_config(config)
+        _check_model(result)
+        return result
+    except ConfigError:
+        raise
+    except (ValueError, AssertionError, ImportError) as error:
         raise ConfigError(f"torchtitan refuses the run file: {' '.join(str(error).split())}") from error
+
+
+def _check_model(settings: Any) -> None:
+    if settings.experimental.custom_import:
+        importlib.import_module(settings.experimental.custom_import)
+    name, flavor = settings.model.name, settings.model.flavor
+    try:
+        flavors = stock.train_spec_module.get_train_spec(name).model_args
+    except (ValueError, ImportError) as error:
+        raise ConfigError(
+            f"model.name is {name!r}, which torchtitan 0.2 cannot load here ({error})."
+        ) from error
+    if flavor not in flavors:
+        raise ConfigError(f"model.flavor is {flavor!r}, expected one of {', '.join(flavors)} for {name}.")
 
 
 def train(config: TitanConfig, settings: Any) -> None:

@@ -27,9 +27,18 @@ class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
         """Nothing of our own: what this plugin needs is in ``FaultTolerantTrainer.plugin``."""
 
     def __init__(self, config: Any) -> None:
-        config.dataloader = sharded(config.dataloader, self.share)
         super().__init__(config)
         self._first_step: int | None = None
+
+    @property
+    def tokenizer(self) -> Any:
+        """The stock trainer sets it when overrides have had their say on its config, and builds the dataloader next."""
+        return self._tokenizer
+
+    @tokenizer.setter
+    def tokenizer(self, tokenizer: Any) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        self._tokenizer = tokenizer
+        self.config.dataloader = sharded(self.config.dataloader, self.share)
 
     def tokens_of(self, labels: torch.Tensor) -> int:
         """0.3 counts the labels that are left to a rank when context parallelism has cut them."""

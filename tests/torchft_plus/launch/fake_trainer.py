@@ -67,14 +67,13 @@ def main() -> None:
         leave = True
 
     signal.signal(signal.SIGTERM, signal.SIG_IGN if "ignore_sigterm" in plan else on_term)
-    if "grandchild" in plan:
-        subprocess.Popen(["sleep", "600"])
+    worker = subprocess.Popen(["sleep", "600"]) if "grandchild" in plan else None
     log = EventLog(EVENTS / f"{REPLICA}.{RANK}.jsonl", f"{REPLICA}.{RANK}")
     log.emit("start", pid=os.getpid(), incarnation=os.environ["TORCHFT_PLUS_INCARNATION"], group_rank=RANK)
     if life() == 2:  # the line "start" of this life is written already
         wait_for_the_others()
     time.sleep(float(os.environ.get("FAKE_START_S", "0")) if life() > 2 else 0)
-    step = furthest()
+    step = 0 if "from_0" in plan else furthest()
     first = step
     if RANK == 0:
         log.emit(
@@ -101,7 +100,7 @@ def main() -> None:
             sys.exit(0)
         if "hang_at_end" in plan and step == STEPS:
             time.sleep(600)
-    log.emit("left")
+    log.emit("left", worker_lives=worker is not None and worker.poll() is None)
 
 
 main()

@@ -4,6 +4,7 @@ import random
 from pathlib import Path
 
 from lighthouse.events import EventLog
+from lighthouse.log_file import LIMIT_VARIABLE
 from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.progress import RunProgress, State
 
@@ -86,3 +87,28 @@ def test_progress_knows_an_old_life_from_a_new_one(tmp_path: Path) -> None:
     apply()
     assert progress.training == ["replica_0"]
     follower.close()
+
+
+def test_no_event_is_missed_when_logs_rotate(tmp_path: Path) -> None:
+    log, follower = EventLog(tmp_path / "a.0.jsonl", "a", {LIMIT_VARIABLE: "1000"}), EventFollower(tmp_path)
+    steps: list[int] = []
+    for step in range(200):
+        log.emit("commit", step=step)
+        steps += [event.integer("step") for event in follower.read()] if step % 5 == 4 else []
+    follower.close()
+    assert steps == list(range(200))
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 2000
+
+
+def test_what_cannot_be_written_reaches_the_launcher_and_is_counted(tmp_path: Path) -> None:
+    path = tmp_path / "a.0.jsonl"
+    path.mkdir()
+    log, follower = EventLog(path, "a"), EventFollower(tmp_path)
+    log.emit("commit")
+    log.emit("commit", text="too long for a pipe" * 1000)
+    path.rmdir()
+    log.emit("left")
+    events = {event.kind: event for event in follower.read()}
+    follower.close()
+    assert events.keys() == {"warning", "commit", "dropped", "left"} and events["commit"].replica_id == "a"
+    assert events["dropped"].fields == {"lines": 2, "unseen": 1}

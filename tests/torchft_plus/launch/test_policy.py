@@ -63,7 +63,7 @@ def test_delays_double_and_progress_resets_them() -> None:
         now = deadline
         made.tick(now)
     assert delays == [1.0, 2.0, 4.0, 5.0, 5.0]
-    made.progressed("replica_0")
+    made.progressed("replica_0", 0.0)
     die(made, "replica_0", now)
     assert made.next_deadline() == now + 1.0
 
@@ -102,13 +102,13 @@ def test_a_wrong_configuration_is_not_tried_again() -> None:
     assert Terminate("replica_1") in effects
     die(made, "replica_1", 1.1, status=2)
     *_, end = die(made, "replica_2", 1.1, status=-15)
-    assert isinstance(end, End) and end.refused and not end.finished
+    assert isinstance(end, End) and end.status == 2 and not end.finished
 
 
 def test_the_first_to_finish_ends_the_run_for_late_comers() -> None:
     made = policy()
-    made.progressed("replica_0")
-    made.progressed("replica_1")
+    made.progressed("replica_0", 0.0)
+    made.progressed("replica_1", 0.0)
     assert made.rank_exited("replica_0", 0, 50.0, status=0, finished=True, injected=False) == []
     assert made.group_gone("replica_0", 50.0, injected=False) == [
         Terminate("replica_2")
@@ -125,7 +125,7 @@ def test_the_first_to_finish_ends_the_run_for_late_comers() -> None:
 
 def test_a_group_that_leaves_early_comes_back() -> None:
     made = policy()
-    made.progressed("replica_1")
+    made.progressed("replica_1", 0.0)
     assert made.rank_exited("replica_1", 0, 5.0, status=0, finished=False, injected=False) == []
     assert made.group_gone("replica_1", 5.0, injected=False) == []
     assert made.tick(6.0) == [Start("replica_1")]
@@ -262,7 +262,7 @@ def test_any_schedule(
     world.carry_out(made.begin(0.0))
     for replica_id, rank, status, progress in faults:
         if progress and world.alive.get(replica_id) and world.end is None:
-            made.progressed(replica_id)
+            made.progressed(replica_id, 0.0)
         world.crash(replica_id, rank % ranks, status)
         world.advance(world.now + world.draw.uniform(0, 4), finished=False)
         assert all(g.failures <= max_restarts + 1 for g in made.groups.values())
@@ -288,7 +288,7 @@ def test_replicas_that_differ_end_the_run_and_nothing_is_started_again() -> None
     policy = RestartPolicy(("replica_0", "replica_1"), 1, Limits())
     policy.begin(0.0)
     for replica in ("replica_0", "replica_1"):
-        policy.progressed(replica)
+        policy.progressed(replica, 0.0)
     effects = policy.rank_exited("replica_0", 0, 1.0, status=76, finished=False, injected=False)
     assert effects[0] == Kill("replica_0") and Terminate("replica_1") in effects
     assert policy.rank_exited("replica_1", 0, 1.1, status=76, finished=False, injected=False) == [
@@ -296,4 +296,4 @@ def test_replicas_that_differ_end_the_run_and_nothing_is_started_again() -> None
     ]
     policy.group_gone("replica_0", 1.2, injected=False)
     (end,) = policy.group_gone("replica_1", 1.3, injected=False)
-    assert isinstance(end, End) and end.diverged and not end.finished
+    assert isinstance(end, End) and end.status == 76 and not end.finished

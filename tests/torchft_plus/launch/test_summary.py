@@ -10,7 +10,8 @@ import pytest
 
 from torchft_plus.launch.event_follower import Event
 from torchft_plus.launch.policy import End
-from torchft_plus.launch.summary import Summary, compare_digests, summarise
+from torchft_plus.launch.record import RunRecord
+from torchft_plus.launch.summary import Summary, summarise
 from torchft_plus.launch.summary_text import summary_lines
 
 
@@ -28,9 +29,16 @@ def digest(source: str, step: int, value: str, quorum_id: int = 1) -> Event:
     return event(source, float(step), "digest", step=step, quorum_id=quorum_id, digest=value)
 
 
+def summary_of(events: list[Event], end: End, steps_per_commit: int = 1, **named: Any) -> Summary:
+    record = RunRecord(steps_per_commit)
+    for one in sorted(events, key=lambda one: one.time):
+        record.add(one)
+    return summarise(record, end, **named)
+
+
 def judge(events: list[Event], *, finished: bool = True, expected: bool = False, signal: int = 0) -> Summary:
     end = End(finished, "all groups have ended")
-    return summarise(events, end, steps_wanted=10, digests_expected=expected, signal=signal)
+    return summary_of(events, end, steps_wanted=10, digests_expected=expected, signal=signal)
 
 
 KILLED = [
@@ -96,7 +104,7 @@ def test_the_time_line_of_a_kill() -> None:
 def test_in_a_run_with_windows_the_words_are_about_syncs() -> None:
     end = End(True, "all groups have ended")
     events = [*KILLED, commit("replica_0.0", 9.0, 9, 3, contributed=False, contributors=1)]
-    summary = summarise(events, end, steps_wanted=9, digests_expected=False, steps_per_commit=20)
+    summary = summary_of(events, end, steps_wanted=9, digests_expected=False, steps_per_commit=20)
     assert summary.lost_steps == [("replica_0", 9, "its window did not count")]
     assert summary.exit_code == 4
     text = "\n".join(summary_lines(summary))
@@ -105,12 +113,8 @@ def test_in_a_run_with_windows_the_words_are_about_syncs() -> None:
     assert "longest gap between syncs: 1.400 s; a normal window takes 1.000 s" in text
     assert "Inner steps lost by survivors: 20." in text
     assert "step 4" not in text
-    without = summarise(KILLED, end, steps_wanted=8, digests_expected=False, steps_per_commit=20)
+    without = summary_of(KILLED, end, steps_wanted=8, digests_expected=False, steps_per_commit=20)
     assert (without.lost_steps, without.exit_code) == ([], 0), "a joiner's first window is not lost"
-
-
-def test_the_order_in_which_logs_are_read_does_not_matter() -> None:
-    assert judge(list(reversed(KILLED))).as_json() == judge(KILLED).as_json()
 
 
 def test_a_death_of_its_own_and_one_that_nobody_heals() -> None:
@@ -189,7 +193,7 @@ def test_the_comparison_of_digests(events: list[Event], expected: bool, code: in
 def test_the_first_unequal_step_is_the_smallest() -> None:
     values = [(3, "a", "a"), (9, "x", "y"), (6, "x", "y"), (7, "z", "z")]
     events = [digest(f"replica_{r}.0", v[0], v[1 + r]) for v in values for r in (0, 1)]
-    verdict = compare_digests(events, expected=True)
+    verdict = judge(events, expected=True).digests
     assert (verdict.compared, verdict.unequal, verdict.first_unequal_step) == (4, 2, 6)
 
 
@@ -234,13 +238,13 @@ def test_many_failures_are_a_table() -> None:
     [
         (End(True, ""), 0, 0),
         (End(False, "given up: replica_1"), 0, 1),
-        (End(False, "", refused=True), 0, 2),
+        (End(False, "", status=2), 0, 2),
         (End(False, "SIGINT"), 2, 130),
         (End(False, "SIGTERM"), 15, 143),
     ],
 )
 def test_how_it_ended_decides_the_exit_status(end: End, signal: int, code: int) -> None:
-    summary = summarise([], end, steps_wanted=None, digests_expected=False, signal=signal)
+    summary = summary_of([], end, steps_wanted=None, digests_expected=False, signal=signal)
     assert summary.exit_code == code
 
 
@@ -274,8 +278,8 @@ def test_a_difference_that_was_healed_is_told_and_explains_its_digests() -> None
 
 def test_a_difference_that_nobody_can_decide() -> None:
     ended = [divergence("replica_0.0", 4.5, 4, "end", condemned=[])]
-    end = End(False, "The run ends: replicas differ.", diverged=True)
-    summary = summarise(ended, end, steps_wanted=10, digests_expected=False)
+    end = End(False, "The run ends: replicas differ.", status=76)
+    summary = summary_of(ended, end, steps_wanted=10, digests_expected=False)
     assert summary.exit_code == 5
     assert "REPLICAS DIFFERED: at step 4" in "\n".join(summary_lines(summary))
     warned = judge([divergence("replica_0.0", 4.5, 4, "warn", condemned=[])])

@@ -7,6 +7,7 @@ import signal
 from itertools import pairwise
 from pathlib import Path
 
+import pytest
 from launching import eventually, launch
 
 
@@ -64,7 +65,7 @@ def test_a_group_that_always_crashes_is_given_up(tmp_path: Path) -> None:
     run = launch(tmp_path, table=table, plan=plan, FAKE_TOGETHER="0", FAKE_STEPS="120")
     status, output = run.finish()
     assert status == 1
-    assert "replica_1 failed 3 times in a row without a committed step" in output
+    assert "replica_1 failed 3 times in a row without contributing to a new step" in output
     assert "ValueError: the data is not there" in output
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_1"]) == 3
     assert run.summary()["steps"] == 120  # the other one went on to its end
@@ -135,8 +136,9 @@ def test_nothing_outlives_a_launcher_that_is_killed(tmp_path: Path) -> None:
     eventually(lambda: not run.left_behind(), 10)
 
 
-def test_the_deadline_of_the_run(tmp_path: Path) -> None:
-    run = launch(tmp_path, table="deadline_s = 1.5", FAKE_STEPS="100000")
+@pytest.mark.parametrize("known_steps", [True, False])
+def test_the_deadline_of_the_run(tmp_path: Path, known_steps: bool) -> None:
+    run = launch(tmp_path, table="deadline_s = 1.5", known_steps=known_steps, FAKE_STEPS="100000")
     status, output = run.finish()
     assert status == 1
     assert "launch.deadline_s = 1.5" in output
@@ -155,3 +157,29 @@ def test_without_a_known_number_of_steps_a_frozen_group_can_still_finish(tmp_pat
     status, output = run.finish()
     assert status == 0, output
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_0"]) == 1
+
+
+def test_a_program_without_a_manager_has_kept_no_promise(tmp_path: Path) -> None:
+    status, output = launch(tmp_path, program="true", known_steps=False).finish()
+    assert status == 1 and "does it make a Manager?" in output
+
+
+def test_a_group_that_always_dies_at_the_same_step_is_given_up(tmp_path: Path) -> None:
+    status, output = launch(
+        tmp_path, table="replicas = 1", plan={"*": "die_at_5", "replica_0": "from_0"}
+    ).finish()
+    assert status == 1 and "failed 4 times in a row" in output
+
+
+def test_a_closed_terminal_ends_the_run_in_good_order(tmp_path: Path) -> None:
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
+    run = launch(tmp_path, plan={"*": "grandchild"}, FAKE_STEPS="100000")
+    signal.signal(signal.SIGHUP, before)
+    eventually(lambda: len({event["process"] for event in run.events("commit")}) == 2)
+    assert run.process.stdout is not None
+    run.process.stdout.close()
+    run.process.send_signal(signal.SIGHUP)
+    assert run.process.wait(60) == run.summary()["exit_code"] == 129
+    assert [event["worker_lives"] for event in run.events("left")] == [True, True], (
+        "SIGTERM is for the rank only"
+    )

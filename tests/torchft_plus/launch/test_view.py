@@ -8,7 +8,7 @@ from rich.console import Console
 
 from torchft_plus.launch.event_follower import Event
 from torchft_plus.launch.progress import ReplicaProgress, RunProgress, State
-from torchft_plus.launch.view import View, sentence_of, short_quorum
+from torchft_plus.launch.view import View, sentence_of
 
 
 def event(source: str, kind: str, **fields: Any) -> Event:
@@ -31,7 +31,7 @@ def event(source: str, kind: str, **fields: Any) -> Event:
         (event("launcher", "spawn", replica_id="replica_1", life=2), "replica_1 is started again (life 2)"),
         (
             event("lighthouse", "formed", quorum_id=(7 << 32) + 5, members=["a", {"replica_id": "b"}]),
-            "q5: a, b",
+            ": a, b",
         ),
         (
             event("replica_2.1", "fetched", step=9, size_bytes=2e6, seconds=0.5),
@@ -77,7 +77,7 @@ def test_one_line_a_replica_on_a_terminal_and_in_a_log(terminal: bool) -> None:
         view.refresh(progress())
         view.refresh(progress())  # too soon: not again
     text = output.getvalue()
-    assert "hello" in text and "3.2500" in text and "q4" in text and "training" in text
+    assert "hello" in text and "3.2500" in text and "training" in text
     assert text.count("3.2500") == (2 if terminal else 1)  # a live table is drawn once more at its end
     assert ("7/40" in text) == terminal
     assert ("\x1b[" in text) == terminal
@@ -97,7 +97,3 @@ def test_markup_in_a_message_is_shown_and_not_obeyed() -> None:
     with View(Console(file=output, width=120), steps=None) as view:
         view.say("[rank0] said [red]stop[/red] [/nothing]")
     assert "[rank0] said [red]stop[/red] [/nothing]" in output.getvalue()
-
-
-def test_a_quorum_before_the_first_has_no_number() -> None:
-    assert short_quorum(0) == "-"

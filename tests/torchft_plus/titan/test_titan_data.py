@@ -20,9 +20,9 @@ class Source:
         self.starts = 0
         self.counted = 0
 
-    def load(self) -> Iterator[Batch]:
+    def load(self, state: Any) -> Iterator[Batch]:
         self.starts += 1
-        return (({"input": n}, n) for n in range(self.length))
+        return (({"input": n}, n) for n in range(state.position if state else 0, self.length))
 
     def prepare(self, reader: Iterable[Batch]) -> Iterator[Batch]:
         for batch in reader:

@@ -55,7 +55,7 @@ def test_one_replica_alone_equals_the_stock_trainer_bit_for_bit(runs: Runs) -> N
     assert commits.count(5) == 2  # alone, infinite
     # A step that is not finite is counted, and its batches are gone, but nothing is applied, nobody ends.
     assert [event["step"] for event in runs.events("replica_0", "skip")] == [2]
-    assert (infinite["step"], infinite["tokens"]) == (6, 384)
+    assert (infinite["step"], infinite["tokens"]) == (6, 320)
     assert infinite["parameters"] != stock["parameters"]
     tags = runs.metrics()
     assert {tag for tag in tags if tag.startswith("ft/")} == {
@@ -63,6 +63,7 @@ def test_one_replica_alone_equals_the_stock_trainer_bit_for_bit(runs: Runs) -> N
         "ft/quorum_id",
         "ft/commits",
         "ft/refusals",
+        "ft/skips",
         "ft/heal_seconds",
     }
     assert tags["ft/commits"] == [1, 2, 3, 4, 5]

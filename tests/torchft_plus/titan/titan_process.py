@@ -3,7 +3,8 @@
 ``TITAN_SAVE=1`` saves its parameters beside it, as ``.pt``.
 ``TITAN_INFINITE=3`` spoils the gradients of the 3rd micro-batch. ``TITAN_DIE_IN_SYNC=3`` and ``TITAN_DIE_IN_STEP=25`` kill the
 process when it has posted for the 3rd sync, or when it begins the 25th step. ``TITAN_REFUSE=3,5``
-puts a double in the place of the Manager that refuses its 3rd and 5th attempt.
+puts a double in the place of the Manager that refuses its 3rd and 5th attempt. ``TITAN_READ_S=0.5``: so long each batch
+takes; ``TITAN_BATCHES=7``: the data ends after so many.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import json
 import os
 import signal
 import sys
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import SimpleNamespace
@@ -43,12 +45,15 @@ class RefusingManager:
 
     def __init__(self, refuse: set[int]) -> None:
         self.state = State()
+        self.reader_states: dict[str, Any] = {}
         self.positions: dict[str, int] = {}
         self.parameters: list[torch.nn.Parameter] = []
         self._refuse = refuse
         self._attempt = self._step = 0
 
     def attach(self, reduction: Any) -> None: ...
+
+    def add_reader(self, reader: Any) -> None: ...
 
     def start_step(self) -> Any:
         return SimpleNamespace(behind=False, caught_up=False)
@@ -134,6 +139,20 @@ def die_in_step(trainer: Any, step: int) -> None:
     trainer.forward_backward_step = forward_backward_step
 
 
+def change_data(read_s: float, batches: int) -> None:
+    """Make torchtitan's own data set slow, or finite."""
+    dataset = importlib.import_module("torchtitan.hf_datasets.text_datasets").HuggingFaceTextDataset
+    stock = dataset.__iter__
+
+    def changed(self: Any) -> Any:
+        for _, sample in zip(range(batches), stock(self), strict=False):
+            time.sleep(read_s)
+            print(f"batch {sample[1].tolist()}", flush=True)
+            yield sample
+
+    dataset.__iter__ = changed
+
+
 def local_parameters(part: torch.nn.Module) -> dict[str, torch.Tensor]:
     """By name; of a DTensor the local shard."""
     return {
@@ -175,6 +194,10 @@ if __name__ == "__main__":
     write_result_at_close(stock_trainer(version), Path(os.environ["TITAN_RESULT"]))
     if micro_batch := os.environ.get("TITAN_INFINITE"):
         spoil(stock_trainer(version), int(micro_batch))
+    if {"TITAN_READ_S", "TITAN_BATCHES"} & os.environ.keys():
+        change_data(
+            float(os.environ.get("TITAN_READ_S", "0")), int(os.environ.get("TITAN_BATCHES", "1000000"))
+        )
     if sync := os.environ.get("TITAN_DIE_IN_SYNC"):
         die_in_sync(int(sync))
     if step := os.environ.get("TITAN_DIE_IN_STEP"):

@@ -58,6 +58,7 @@ class Runs:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self.text = RUN
         self.lighthouse_address = f"127.0.0.1:{free_port()}"
         self._processes: list[subprocess.Popen[bytes]] = []
         assets.make(folder, count=400)
@@ -81,7 +82,7 @@ class Runs:
     def start(self, name: str, steps: int, *arguments: str, groups: int = 1, **environment: str) -> Any:
         """One group of one rank, started as torchrun would."""
         file = self.folder / f"{name}.toml"
-        file.write_text(RUN.format(folder=self.folder, steps=steps, groups=groups))
+        file.write_text(self.text.format(folder=self.folder, steps=steps, groups=groups))
         return self._start(
             name,
             [sys.executable, str(PROCESS), "--job.config_file", str(file), *arguments],

@@ -1,0 +1,158 @@
+"""What a long run meets outside the protocol, with real processes and torchdata's loader."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+from attacker import attack
+from cluster import Cluster, MakeCluster, clusters, finish, started, until
+from forked_cluster import ForkedCluster
+from run_security import TOKEN
+
+from lighthouse.security import Security
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
+A, B = GROUPS = ["replica_0", "replica_1"]
+
+
+@pytest.fixture
+def make_cluster(tmp_path: Path) -> Iterator[MakeCluster]:
+    yield from clusters(tmp_path, partial(ForkedCluster, script=Path(__file__).with_name("weeks_trainer.py")))
+
+
+def numbers(cluster: Cluster, group: str, kind: str, after: float = 0.0) -> list[int]:
+    return [event["number"] for event in cluster.events(group, kind) if event["time"] > after]
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_slow_reader_comes_back_from_its_state_while_the_others_train(
+    make_cluster: MakeCluster, ranks: int
+) -> None:
+    cluster = started(make_cluster, GROUPS, ranks, state_every=40)
+    cluster.until_step(B, 60)
+    killed = cluster.kill(B)
+    cluster.start(B, ranks, read_ms=150)
+    first = cluster.until_event(B, "trained", after=killed)
+    position = sum(
+        event["contributors"] == 2 for event in cluster.events(A, "commit") if event["step"] < first["step"]
+    )
+    assert first["number"] == position, "no batch is lost or repeated"
+    again = [
+        event
+        for event in cluster.events(B, "read")
+        if event["time"] > killed and 2 <= event["number"] < position
+    ]
+    assert 2 <= len(again) <= 40
+    assert cluster.events(B, "level")[-1]["time"] > again[-1]["time"]
+    meanwhile = [
+        event for event in cluster.events(A, "commit") if again[0]["time"] < event["time"] < again[-1]["time"]
+    ]
+    assert len(meanwhile) >= len(again) // 4 > 0, "the others stood still"
+    finish(cluster, GROUPS, [A], ranks)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_group_with_nans_is_left_out_and_named(make_cluster: MakeCluster, ranks: int) -> None:
+    cluster = make_cluster(expected=2)
+    cluster.start(A, ranks)
+    cluster.start(B, ranks, nan="5-7")
+    cluster.until_step(B, 10)
+    finish(cluster, GROUPS, [A], ranks)
+    assert [(event["step"], event["in_a_row"]) for event in cluster.events(B, "nonfinite")] == [
+        (5, 1),
+        (6, 2),
+        (7, 3),
+    ]
+    assert [event["start"] for event in cluster.events(B, "samples_skipped")] == [4, 5, 6]
+    assert numbers(cluster, B, "trained")[:6] == [0, 1, 2, 3, 7, 8]
+    assert not cluster.events(A, "skip") and not cluster.events(A, "nonfinite")
+
+
+def test_nans_without_end_end_the_group_or_if_all_have_them_the_run(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(expected=3, nan="30-999")
+    cluster.start(A)
+    cluster.start(B)
+    cluster.start("replica_2", nan="3-999")
+    assert [cluster.wait(group) for group in (A, B, "replica_2")] == [77, 77, 75]
+    assert cluster.step("replica_2") == 12
+    assert [event["step"] for event in cluster.events(A, "skip")] == list(range(30, 40))
+    assert "replica_0, replica_1 were not finite in 10 steps in a row" in cluster.logs()
+
+
+@pytest.mark.parametrize(("least", "ranks"), [(1, 2), (2, 1)])
+def test_a_save_beyond_the_timeout_evicts_nobody(make_cluster: MakeCluster, least: int, ranks: int) -> None:
+    cluster = started(
+        make_cluster, GROUPS, ranks, min_replicas=least, timeout_ms=12_000, save_at=10, save_ms=15_000
+    )
+    away = cluster.until_event(A, "away")
+    back = cluster.until_event(A, "trained", after=away["time"])
+    assert back["number"] == 10
+    assert back["step"] > 30 if least == 1 else back["step"] == 11, "the other trains if it may"
+    assert not cluster.lighthouse_events("lost")
+    assert "timeout_ms is 60000 here and 12000 at the Lighthouse" in str(cluster.events(A, "warning"))
+    finish(cluster, GROUPS, [B], ranks)
+
+
+def test_who_is_away_when_the_run_ends_does_not_train_it_again(make_cluster: MakeCluster) -> None:
+    cluster = started(make_cluster, GROUPS, steps=14, save_at=10, save_ms=6_000)
+    assert [cluster.wait(B), cluster.wait(A)] == [0, 0]
+    assert (cluster.step(A), cluster.step(B)) == (10, 14)
+
+
+def test_a_hung_sole_holder_ends_when_another_waits_for_it(make_cluster: MakeCluster) -> None:
+    cluster = started(make_cluster, [A], timeout_ms=6_000, busy_timeout_ms=6_000, hang_at=4)
+    cluster.start(B)
+    assert cluster.wait(A) == 75
+    assert "standing still after step 3 for 6000 ms" in cluster.events(A, "fatal")[0]["reason"]
+    assert "weeks_trainer.py" in (cluster.folder / f"{A}.0.log").read_text(), "the log says where"
+
+
+@pytest.mark.parametrize(
+    "wait", ["first quorum", "no Lighthouse", "min_replica_size", "min_replicas", "hung peer"]
+)
+def test_a_signal_is_obeyed_wherever_a_group_waits(make_cluster: MakeCluster, wait: str) -> None:
+    if wait in ("first quorum", "no Lighthouse"):
+        cluster = make_cluster(expected=2, timeout_ms=120_000)
+        cluster.start(A)
+        until(lambda: bool(cluster.lighthouse_events("connected")), 60, "it did not come", cluster)
+        if wait == "no Lighthouse":
+            cluster.kill_lighthouse()
+    else:
+        least = {"min_replica_size": {"min_size": 2}, "min_replicas": {"min_replicas": 2}}.get(wait, {})
+        cluster = make_cluster(expected=2, timeout_ms=120_000, **least)
+        cluster.start(A)
+        cluster.start(B, hang_at=4)
+        cluster.until_step(A, 3)
+        if least:
+            cluster.until_event(A, "fault", after=cluster.kill(B) - 5)
+    sent = cluster.signal(A, signal.SIGHUP if wait == "hung peer" else signal.SIGTERM)
+    assert cluster.wait(A, 20) == 0
+    print(f"{wait}: left after {cluster.events(A, 'left')[0]['time'] - sent:.2f} s")
+
+
+@pytest.mark.parametrize("token", [TOKEN, ""], ids=["token", "no token"])
+def test_an_attacker_at_every_port_costs_no_step_and_keeps_no_joiner_out(
+    make_cluster: MakeCluster, token: str
+) -> None:
+    cluster = started(make_cluster, GROUPS, 2, security=Security(token), files=1024, timeout_ms=60_000)
+    assert cluster.lighthouse is not None
+    pids = [cluster.lighthouse.pid, *(process.pid for process in cluster.processes[A])]
+    with attack(pids, cluster.port) as report:
+        killed = cluster.kill(B)
+        cluster.start(B, 2)
+        cluster.until_event(B, "trained", after=killed)
+    print(report)
+    assert report.ports["frames"] == report.ports["http"] == 2 and report.ports["grpc"] == 1
+    assert len(report.wildcards) <= 1, (
+        "only the script's own store, which torch binds, listens beyond loopback"
+    )
+    if token:
+        assert not report.got_through and token.encode() not in report.heard
+    else:
+        assert set(report.got_through) == {"frames", "http", "grpc"}, "the attacks are such that work"
+    finish(cluster, GROUPS, [A], 2)
+    assert (cluster.folder / f"{A}.0.log").read_text().count("refused") < 40

@@ -1,0 +1,111 @@
+"""The last line of a run says "all promises kept" only if that is so, after minutes or after a month."""
+
+from __future__ import annotations
+
+import pickle
+from dataclasses import replace
+
+import pytest
+from test_summary import KILLED, commit, digest, event, judge
+
+from torchft_plus.launch.event_follower import Event
+from torchft_plus.launch.policy import End, Kill, Limits, RestartPolicy, Start
+from torchft_plus.launch.progress import RunProgress
+from torchft_plus.launch.record import RunRecord
+from torchft_plus.launch.summary_text import summary_lines
+
+GOOD = [*KILLED, digest("replica_0.0", 1, "a"), digest("replica_1.0", 1, "a")]
+
+
+def test_a_healed_kill_keeps_all_promises_if_replicas_were_compared() -> None:
+    assert summary_lines(judge(GOOD))[-1] == "Exit status 0: all promises kept."
+    assert "the replicas were not compared" in summary_lines(judge(KILLED))[-1]
+
+
+def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
+    summary = judge([replace(one, time=21.2) if one.time == 8.3 else one for one in GOOD])
+    assert summary.failures[0].gap_s == pytest.approx(14.0)
+    assert (summary.stall_count, summary.stalls[0].cause) == (1, "replica_1 killed")
+    assert "stood still for up to 14.0 s" in summary_lines(summary)[-1]
+
+
+@pytest.mark.parametrize(
+    ("more", "told", "verdict"),
+    [
+        (
+            event("lighthouse", 9, "lost", replica_id="replica_1", reason="overdue"),
+            "counted out (overdue)",
+            "without replica_1",
+        ),
+        (event("replica_1.0", 9, "behind"), "replica_1 was left behind", "without replica_1"),
+        (event("replica_1.0", 9, "end", done=False), "replica_1 was told to leave", "without replica_1"),
+        (event("launcher", 9, "spawn", replica_id="replica_2"), "replica_2", "without replica_2"),
+        (
+            event("replica_0.0", 9, "skip", step=9, reason="NaN"),
+            "1 x skipped: NaN (step 9)",
+            "steps were skipped",
+        ),
+        (event("replica_1.0", 9, "nonfinite", step=9), "replica_1 had gradients", "batches were lost"),
+        (
+            event("replica_0.0", 9, "not_saved", text="disk full"),
+            "disk full",
+            "0: the run finished, but checkpoints",
+        ),
+        (event("replica_0.0", 9, "not_saved", text="disk full", last=True), "disk full", "status 8"),
+        (
+            event("replica_0.0", 9, "dropped", lines=5, unseen=2),
+            "5 x a line is missing",
+            "2 events did not reach",
+        ),
+        (commit("replica_0.0", 30, 9, 3), "no group was absent", "stood still"),
+        (
+            event("replica_0.0", 9, "away", activity="saving"),
+            "left the quorum while it was saving",
+            "all promises kept",
+        ),
+    ],
+)
+def test_what_happened_is_told(more: Event, told: str, verdict: str) -> None:
+    lines = summary_lines(judge([*GOOD, more]))
+    assert told in "\n".join(lines) and verdict in lines[-1]
+
+
+def test_the_record_of_a_month_is_no_larger_than_that_of_two_weeks() -> None:
+    """A kill every six minutes. The record's size is that of all that it refers to."""
+    record, sizes = RunRecord(), []
+    story = sorted(GOOD, key=lambda one: one.time)
+    for turn in range(7_200):
+        for one in story:
+            fields = {**one.fields, "step": one.integer("step") + 8 * turn}
+            record.add(replace(one, time=one.time + 360 * turn, fields=fields))
+        record.add(digest("replica_0.0", 8 * turn + 2, "a"))
+        if turn in (3_360, 7_199):
+            sizes.append(len(pickle.dumps(record)))
+    assert sizes[1] < 1.02 * sizes[0] < 2e6
+    assert record.absences.failure_count == record.digests.verdict(True).compared == 7_200
+
+
+def test_progress_is_a_new_step_with_a_contribution() -> None:
+    progress = RunProgress.of(["replica_0"])
+    for step, fields in [(5, {}), (6, {"contributed": False}), (7, {"skipped": True}), (1, {})]:
+        progress.apply(commit("replica_0.0", 0, step, **fields))
+        assert progress.replicas["replica_0"].furthest_step == 5
+
+
+def test_the_end_of_a_run_waits_for_a_save_but_not_for_ever() -> None:
+    policy = RestartPolicy(("a",), 1, Limits(stop_grace_s=1, busy_timeout_s=100))
+    policy.begin(0)
+    policy.stop(0, "SIGTERM")
+    policy.busy("a", 0.5, begins=True)
+    assert (policy.tick(100), policy.tick(101)) == ([], [Kill("a")])
+
+
+@pytest.mark.parametrize(("status", "ends"), [(2, False), (75, False), (77, True), (78, True)])
+def test_which_statuses_of_a_group_that_has_trained_end_the_run(status: int, ends: bool) -> None:
+    policy = RestartPolicy(("a",), 1, Limits())
+    policy.begin(0)
+    policy.progressed("a", 0)
+    for now, exited in ((0, -9), (100, status)):
+        policy.rank_exited("a", 0, now, status=exited, finished=False, injected=False)
+        last = [*policy.group_gone("a", now, injected=False), *policy.tick(now + 50)][-1]
+    assert (isinstance(last, End) and last.status == status) if ends else last == Start("a")

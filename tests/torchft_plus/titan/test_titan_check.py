@@ -1,0 +1,67 @@
+"""``torchft-plus check`` with the installed torchtitan."""
+
+from __future__ import annotations
+
+import importlib.util
+from pathlib import Path
+
+import pytest
+
+if importlib.util.find_spec("torchtitan") is None:
+    pytest.skip("needs torchtitan", allow_module_level=True)
+
+from titan_runs import ROOT
+
+from torchft_plus.cli import main
+from torchft_plus.titan.config import read
+
+pytestmark = pytest.mark.titan
+DEMO = str(ROOT / "configs" / "llama3_debug_cpu.toml")
+
+
+@pytest.fixture(autouse=True)
+def checkout_with_assets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("tokenizer", "text"):
+        (tmp_path / "outputs" / "assets" / name).mkdir(parents=True)
+    (tmp_path / "docs").symlink_to(ROOT / "docs")
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("file", sorted((ROOT / "configs").glob("*.toml")), ids=lambda file: file.stem)
+def test_every_file_that_we_ship_is_good(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["check", str(file)]) == 0, capsys.readouterr().err
+    assert "Not checked: " in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("mistake", "sentence"),
+    [
+        ("--model.name llama9", "model.name is 'llama9'"),
+        ("--model.flavor 9B", "model.flavor is '9B'"),
+        ("--model.hf_assets_path none", "model.hf_assets_path is 'none'"),
+        ("--training.dataset_path none", "training.dataset_path is 'none'"),
+        ("--launch.gpus_per_rank 512", "1536 GPUs"),
+        ("--launch.gpus_per_rank 512 --fault_tolerance.process_group nccl", "GPU"),
+        ("--parallelism.tensor_parallel_degree 2", "needs 2 ranks in a group (tensor_parallel_degree 2)"),
+        ("--parallelism.pipeline_parallel_degree 2", "pipeline_parallel_degree"),
+        ("--training.global_batch_size 4", "counts over all 3 groups"),
+        ("--training.global_batch_size 9 --training.local_batch_size 2", "a multiple of 6"),
+        ("--optimizer.lr nan", "optimizer.lr is nan"),
+        ("--fault_tolerance.checkpoint_on_sigterm", "needs checkpoint.enable"),
+    ],
+)
+def test_a_mistake_is_found_without_starting(
+    mistake: str, sentence: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["check", DEMO, *mistake.split()]) == 2
+    assert sentence in capsys.readouterr().err
+
+
+def test_the_global_batch_is_shared_and_nothing_is_overruled_silently(tmp_path: Path) -> None:
+    file = tmp_path / "run.toml"
+    file.write_text(
+        "[fault_tolerance]\nenable = true\ngroup_size = 4\nlighthouse = 'a:1'\n[training]\nglobal_batch_size = 64"
+    )
+    config = read(["--job.config_file", str(file)], {"TORCHFT_LIGHTHOUSE": "b:1"})
+    assert config.tables["training"]["global_batch_size"] == 16
+    assert "TORCHFT_LIGHTHOUSE=b:1 goes before" in config.notes[0] and "write 256" in config.notes[1]

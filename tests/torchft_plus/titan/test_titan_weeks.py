@@ -1,0 +1,120 @@
+"""torchtitan's own loaders, savers and validator, meeting what a long run meets."""
+
+from __future__ import annotations
+
+import importlib.util
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+if importlib.util.find_spec("torchtitan") is None:
+    pytest.skip("needs torchtitan", allow_module_level=True)
+
+from titan_runs import Runs
+
+from torchft_plus.titan import versions
+
+pytestmark = [pytest.mark.titan, pytest.mark.timeout(600)]
+A, B = "replica_0", "replica_1"
+
+
+@pytest.fixture
+def runs(tmp_path: Path) -> Iterator[Runs]:
+    started = Runs(tmp_path)
+    yield started
+    started.close()
+
+
+def batches(runs: Runs, name: str) -> list[str]:
+    return re.findall(r"batch (\[[\d, ]+\])", runs.log(name))
+
+
+@pytest.mark.parametrize(("seed", "workers"), [(False, 0), pytest.param(True, 1, marks=pytest.mark.long)])
+def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
+    runs: Runs, seed: bool, workers: int
+) -> None:
+    runs.text = runs.text.replace("seed = 42", "seed = 42" if seed else "")
+    runs.text += "reader_state_every = 10\ncheckpoint_on_sigterm = true\n[checkpoint]\nenable = true\ninterval = 1000\n"
+    runs.text += f"[training.dataloader]\nnum_workers = {workers}\n"
+    runs.start_lighthouse(expected=2)
+    survivor = runs.start(A, 10_000, groups=2)
+    victim = runs.start("first", 10_000, groups=2, REPLICA_ID=B, TITAN_READ_S="0")
+
+    def contributions() -> int:
+        return sum(event["contributed"] for event in runs.events(B, "commit"))
+
+    runs.until(lambda: contributions() >= 15, 200, "fifteen steps")
+    victim.terminate()
+    assert victim.wait(100) == 0, runs.tails()
+    position, behind = contributions(), len(runs.events(B, "commit")) - contributions()
+    (left_behind,) = (runs.folder / "dump" / "checkpoint").glob("step-*/.metadata")
+    left_behind.write_bytes(b"damaged")
+    again = runs.start("second", 10_000, groups=2, REPLICA_ID=B, TITAN_READ_S="1")
+    runs.until(lambda: contributions() > position or again.poll() is not None, 200, "its return")
+    for process in (survivor, again):
+        process.terminate()
+    assert [survivor.wait(100), again.wait(100)] == [0, 0], runs.tails()
+    assert len(runs.events(B, "commit")) - contributions() - behind > 2, (
+        "the survivor trained while the reader moved"
+    )
+    assert "no checkpoint is read" in runs.log("second")
+    first, second = batches(runs, "first"), batches(runs, "second")
+    assert first[9] not in second and second[second.index(first[10]) :][:5] == first[10:15]
+    last = max(runs.events(name, "commit")[-1]["step"] for name in (A, B))
+    assert (runs.folder / "dump" / "checkpoint" / f"step-{last}" / ".metadata").exists()
+
+
+@pytest.mark.parametrize("damaged", ["__0_0.distcp", pytest.param(".metadata", marks=pytest.mark.long)])
+def test_a_damaged_checkpoint_is_passed_over_and_one_of_a_model_only_is_refused(
+    runs: Runs, damaged: str
+) -> None:
+    runs.text += "reader_state_every = 3\n[checkpoint]\nenable = true\ninterval = 4\n"
+    runs.start_lighthouse(expected=1)
+
+    def run(name: str, *arguments: str) -> int:
+        return runs.start(name, 8, "--fault_tolerance.job_id", name, *arguments, TITAN_READ_S="0").wait(200)
+
+    assert run("straight", "--checkpoint.no_last_save_model_only") == 0, runs.tails()
+    file = runs.folder / "dump" / "checkpoint" / "step-8" / damaged
+    file.write_bytes(file.read_bytes()[: file.stat().st_size // 2])
+    assert run("resumed") == 0, runs.tails()
+    assert "step-8 is damaged" in str(runs.events(A, "warning"))
+    assert runs.result("resumed") == runs.result("straight")
+    assert batches(runs, "resumed") == batches(runs, "straight")[3:]
+    assert run("after") == 2, runs.tails()
+    assert "checkpoint.last_save_model_only" in runs.log("after") and "Traceback" not in runs.log("after")
+
+
+@pytest.mark.parametrize("mode", ["disabled", pytest.param("async", marks=pytest.mark.long)])
+def test_a_full_disk_ends_nothing_and_the_end_of_the_data_does(runs: Runs, mode: str) -> None:
+    runs.text += f"[checkpoint]\nenable = true\ninterval = 2\nasync_mode = '{mode}'\n"
+    runs.text += "[validation]\nenable = true\nfreq = 3\nsteps = 1\nlocal_batch_size = 1\nseq_len = 32\n"
+    runs.text += "dataset = 'c4_test'\ndataset_path = '{folder}/text'\n"
+    full = runs.folder / "dump" / "checkpoint" / "step-2"
+    full.mkdir(parents=True)
+    (full / "__0_0.distcp").symlink_to("/dev/full")
+    runs.start_lighthouse(expected=1)
+    assert runs.start(A, 100, TITAN_BATCHES="7").wait(200) == 78, runs.tails()
+    assert "out of data at step 7 of 100" in runs.events(A, "fatal")[0]["reason"]
+    (failure,) = runs.events(A, "not_saved")
+    assert failure["step"] == 2 and "No space left" in failure["text"] and not full.exists()
+    assert (full.with_name("step-6") / ".metadata").exists()
+    assert {event["activity"] for event in runs.events(A, "busy")} == {"saving", "validating", ""}
+
+
+@pytest.mark.long
+def test_what_torchtitan_raises_before_the_first_step_is_status_2(runs: Runs) -> None:
+    assert runs.start(A, 5, "--training.dataset", "none").wait(200) == 2, runs.tails()
+    assert "this configuration cannot be trained: ValueError: Dataset none" in runs.log(A)
+
+
+@pytest.mark.skipif(versions.check_installed() < (0, 3), reason="overrides came with torchtitan 0.3")
+def test_an_override_of_the_loader_keeps_the_share(runs: Runs) -> None:
+    runs.start_lighthouse(expected=2)
+    override = ("--override.imports", "own_loader.fresh")
+    started = [runs.start(name, 2, *override, groups=2, REPLICA_ID=name, TITAN_READ_S="0") for name in (A, B)]
+    assert [process.wait(200) for process in started] == [0, 0], runs.tails()
+    assert "Applied 1 override" in runs.log(A)
+    assert batches(runs, A) and not set(batches(runs, A)) & set(batches(runs, B))

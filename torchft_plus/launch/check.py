@@ -1,0 +1,89 @@
+"""``torchft-plus check``: all that can be found wrong with a run file without starting anything."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+from pathlib import Path
+
+from torchft_plus.config import ConfigError, RunFile
+
+TITAN = "torchft_plus.titan"
+
+
+def check(run: RunFile, *, thorough: bool) -> list[str]:
+    """Check what ``RunFile.load`` has not: the trainer's part and, for a file with [launch], this machine.
+
+    Args:
+        run: the run file.
+        thorough: also what needs torch and torchtitan, whose imports take seconds. ``run`` leaves that to the trainers.
+
+    Returns:
+        What was not checked, for people.
+
+    Raises:
+        ConfigError: one sentence.
+    """
+    unchecked = (
+        ["whether the Lighthouse answers"] if run.fault_tolerance.lighthouse or not run.has_launch else []
+    )
+    if run.has_launch:
+        run.security.resolve(os.environ)
+        _check_program(run)
+    else:
+        unchecked.append("files, GPUs and the number of ranks, since a file without [launch] runs elsewhere")
+    if run.launch.module == TITAN and not run.launch.command:
+        # Imported here: a launcher for other trainers needs no torchtitan.
+        from torchft_plus.titan.check import check_run
+
+        unchecked += check_run(run, thorough=thorough)
+    else:
+        tables = "".join(f", and [{name}], which is left to it" for name in run.training)
+        unchecked.append(f"the program itself{tables}")
+    if (
+        run.has_launch
+        and (run.launch.gpus_per_rank or run.fault_tolerance.process_group != "gloo")
+        and thorough
+    ):
+        _check_gpus(run)
+    return unchecked
+
+
+def _check_program(run: RunFile) -> None:
+    launch = run.launch
+    if not launch.command:
+        folders = [*launch.env.get("PYTHONPATH", "").split(os.pathsep), os.getcwd(), *sys.path]
+        package = launch.module.partition(".")[0]
+        if not package or not (PathFinder.find_spec(package, folders) or find_spec(package)):
+            raise ConfigError(
+                f"launch.module is {launch.module!r}, which cannot be imported: install it, or set PYTHONPATH."
+            )
+        return
+    program, *arguments = launch.command
+    if program != "python" and shutil.which(program, path=launch.env.get("PATH")) is None:
+        raise ConfigError(
+            f"launch.command: {program} cannot be run: there is no such program, or it is not executable."
+        )
+    script = next(iter(arguments), "-")
+    if program == "python" and not script.startswith("-") and not Path(script).exists():
+        raise ConfigError(f"launch.command: there is no {script} (paths count from {os.getcwd()}).")
+
+
+def _check_gpus(run: RunFile) -> None:
+    import torch
+    import torch.distributed as dist
+
+    launch, backend, present = run.launch, run.fault_tolerance.process_group, torch.cuda.device_count()
+    if backend != "gloo" and not (dist.is_nccl_available() and present):
+        raise ConfigError(
+            f'fault_tolerance.process_group is "{backend}", but torch {torch.__version__} finds no GPU here: write "gloo",'
+            " or install a build of torch for your GPUs."
+        )
+    wanted = launch.replicas * launch.ranks_per_replica * launch.gpus_per_rank
+    if wanted > present:
+        raise ConfigError(
+            f"launch.replicas x ranks_per_replica x gpus_per_rank is {wanted} GPUs, and this machine has {present}: lower them."
+        )

@@ -1,0 +1,78 @@
+"""What torchtitan would find wrong only while it builds its trainer, or in its first step."""
+
+from __future__ import annotations
+
+import math
+from importlib.metadata import version as installed
+from pathlib import Path
+from typing import Any
+
+from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.titan import versions
+from torchft_plus.titan.adapters import load_adapter
+from torchft_plus.titan.config import TitanConfig, read
+
+_DEGREES = ("data_parallel_replicate", "context_parallel", "tensor_parallel", "pipeline_parallel")
+
+
+def check_run(run: RunFile, *, thorough: bool) -> list[str]:
+    """TorchTitan's part of ``launch.check.check``."""
+    version = versions.check_installed()
+    environment = {"TORCHFT_LIGHTHOUSE": run.fault_tolerance.lighthouse or "127.0.0.1:1"}
+    config = read(["--job.config_file", str(run.path), *run.trainer_arguments], environment)
+    check_layout(config, version, run.launch.ranks_per_replica if run.has_launch else None)
+    if thorough:
+        load_adapter(version).settings(config)
+    if run.has_launch:
+        _check_files(config)
+    return ["the contents of data, tokenizer and checkpoints", "whether the model fits into memory"]
+
+
+def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | None) -> None:
+    """Degrees of parallelism and batch sizes must fit the ``ranks`` of a group, if those are known. Raises ConfigError."""
+    table: dict[str, Any] = config.tables.get("parallelism", {})
+    degrees = {name: table.get(f"{name}_degree", 1) for name in _DEGREES}
+    if (
+        degrees["pipeline_parallel"] > 1
+        and version >= (0, 3)
+        and versions.numbers(installed("torch")) < (2, 14, 0)
+    ):
+        raise ConfigError(
+            "parallelism.pipeline_parallel_degree is above 1, which torchtitan 0.3 cannot run on a torch before 2.14:"
+            " use torchtitan 0.2.2, or a newer torch."
+        )
+    shard, others = table.get("data_parallel_shard_degree", -1), max(1, math.prod(degrees.values()))
+    if shard < 0:
+        shard = max(1, (ranks or 1) // others)
+    if ranks is not None and shard * others != ranks:
+        degrees["data_parallel_shard"] = shard
+        named = " x ".join(f"{name}_degree {degree}" for name, degree in degrees.items() if degree != 1)
+        raise ConfigError(
+            f"[parallelism] needs {shard * others} ranks in a group ({named or 'all degrees are 1'}), and there are {ranks}:"
+            " change the degrees, or launch.ranks_per_replica."
+        )
+    training: dict[str, Any] = config.tables.get("training", {})
+    own = training.get("global_batch_size", -1)
+    unit = max(1, training.get("local_batch_size", 8) * shard * degrees["data_parallel_replicate"])
+    if own > 0 and own % unit:
+        groups = config.group_size if config.fault_tolerance.enable else 1
+        raise ConfigError(
+            f"training.global_batch_size is {own * groups}: make it a multiple of {unit * groups}, which is"
+            " local_batch_size x data-parallel ranks of a group x groups."
+        )
+
+
+def _check_files(config: TitanConfig) -> None:
+    model, training = config.tables.get("model", {}), config.tables.get("training", {})
+    paths = {
+        "model.hf_assets_path": model.get("tokenizer_path")
+        or model.get("hf_assets_path", "./tests/assets/tokenizer")
+    }
+    if training.get("dataset", "c4_test") == "c4_test":  # The paths of other data sets may be names on a hub.
+        paths["training.dataset_path"] = training.get("dataset_path") or "tests/assets/c4_test"
+    for key, path in paths.items():
+        if not Path(path).exists():
+            raise ConfigError(
+                f"{key} is {path!r}, which does not exist: correct it, or make a small tokenizer and text by"
+                " `python -m torchft_plus.titan.assets --out outputs/assets`."
+            )
