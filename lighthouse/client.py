@@ -17,7 +17,7 @@ import grpc
 
 from lighthouse import wire
 from lighthouse.forks import drop_in_children
-from lighthouse.messages import Beat, Down, Hello, Process, Progress, Up
+from lighthouse.messages import Beat, Down, Hello, Process, Progress, Retired, Up
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import (
     REPORT_EXIT,
@@ -263,6 +263,8 @@ class LighthouseClient:
                     stream.send(wire.encode_up(wire.Pong()))
                 case _:
                     self._on_message(message)
+                    if isinstance(message, Retired) and message.left:
+                        self._closed = True  # The end of this stream is no outage.
 
     async def _beat(self) -> None:
         await self._greeted.wait()

@@ -50,10 +50,13 @@ class Chronicle:
 
     def announce_wait(self) -> None:
         """Whoever has waited for as long as a silent member takes to be lost is told for whom."""
-        if not self.waiting or self.waiting == self._announced:
+        if not self.waiting or self.waiting == self._announced or self._is_idle():
             return
         if self._roster.wakeups.due(
             self._waiting_since_ms + self._roster.config.timeouts.heartbeat_timeout_ms
         ):
             self._announced = self.waiting
             self.announce(f"no new quorum yet: waiting {self.waiting}")
+
+    def _is_idle(self) -> bool:
+        return not self._roster.peers and self._roster.run_has_ended()

@@ -534,7 +534,7 @@ class QuorumCore:
         self._effects.append(Send(peer.process, peer.session, Revoke(self.q_last.id, now, reason)))
 
     def _note_revoke(self, round_: Round) -> None:
-        if self.q_last is None:
+        if self.q_last is None or self._roster.run_has_ended():
             return
         quorum_id, how = self.q_last.id, "now" if round_.now else "at the next step boundary"
         fields = {"quorum_id": quorum_id, "now": round_.now, "reason": round_.reason}

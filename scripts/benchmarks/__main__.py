@@ -115,6 +115,14 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         "windows", parents=[common], help="what a death in a DiLoCo sync costs the other"
     )
     part.add_argument("--kills", type=int, default=3, help="of each system (default 3)")
+    part = commands.add_parser(
+        "absence", parents=[alone], help="what a slow reader or a long save costs the others"
+    )
+    part.set_defaults(systems=[])
+    part.add_argument("--rounds", type=int, default=3, help="returns, and saves (default 3)")
+    part.add_argument(
+        "--position", type=int, default=10_000, help="of the reader at the first kill (default 10000)"
+    )
     part = commands.add_parser("convergence", parents=[alone], help="loss with and without kills, per token")
     part.set_defaults(systems=[])
     part.add_argument("--seed", type=int, default=1, help="the first one (default 1)")

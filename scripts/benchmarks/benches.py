@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from benchmarks import compression, convergence, goodput, lighthouse_load, overhead, recovery, state, windows
+from benchmarks import (
+    absence,
+    compression,
+    convergence,
+    goodput,
+    lighthouse_load,
+    overhead,
+    recovery,
+    state,
+    windows,
+)
 
 BENCHES: dict[str, Any] = {
     "overhead": overhead,
@@ -13,6 +23,7 @@ BENCHES: dict[str, Any] = {
     "lighthouse": lighthouse_load,
     "state": state,
     "windows": windows,
+    "absence": absence,
     "compression": compression,
     "convergence": convergence,
 }

@@ -49,6 +49,9 @@ BUDGETS = {
         ),
     ),
     "windows": Budget(("--kills", "5"), 20 * MINUTE_S, ("--kills", "1")),
+    "absence": Budget(
+        ("--rounds", "3"), 20 * MINUTE_S, ("--rounds", "1", "--position", "200"), torchft=False
+    ),
     "compression": Budget(
         ("--rounds", "20"),
         10 * MINUTE_S,

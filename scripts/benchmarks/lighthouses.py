@@ -14,12 +14,13 @@ LISTEN_DEADLINE_S = 30.0
 
 
 def start_torchft_plus(
-    folder: Path, min_replicas: int, expected_replicas: int, address: str = ""
+    folder: Path, min_replicas: int, expected_replicas: int, address: str = "", options: tuple[str, ...] = ()
 ) -> tuple[Child, str]:
     """Ours, at its defaults, on a port of its own choice. Returns the process and host:port.
 
     Args:
         address: host:port of the one before it, whose store it takes over.
+        options: more of its command line.
 
     Raises:
         ChildFailed: it does not listen.
@@ -27,7 +28,7 @@ def start_torchft_plus(
     events = folder / "events"
     command = [sys.executable, "-m", "lighthouse", "--bind", address or "127.0.0.1:0"]
     command += ["--store", str(folder / "lighthouse.sqlite")]
-    command += ["--min_replicas", str(min_replicas), "--expected_replicas", str(expected_replicas)]
+    command += ["--min_replicas", str(min_replicas), "--expected_replicas", str(expected_replicas), *options]
     env = environment([ROOT], TORCHFT_PLUS_EVENTS=str(events))
     child = Child("the Lighthouse", command, env, folder / "lighthouse.log")
     if address:

@@ -81,7 +81,7 @@ TABLE: tuple[Known, ...] = (
     ),
     Known(
         "replicas differ",
-        r"torchft_plus: replicas .* differ at step \d+ in '.*no majority says who is right",
+        r"torchft_plus: replicas .*differ at step \d+ in '.*(no majority says who is right|again after it was healed)",
         "the script keeps a state of its own that a group that comes back does not receive",
         "the state that is not registered",
         _parts_ways,

@@ -50,3 +50,13 @@ def test_what_could_never_be_received_is_refused_before_the_first_step(manager: 
     manager.state.register_module("model", model)
     with pytest.raises(RegistrationError, match="'model/mask' was expanded"):
         manager.start_step()
+
+
+def test_local_buffers_behind_callables_are_no_difference(manager: Manager) -> None:
+    model = nn.BatchNorm1d(4)
+    manager.set_state_dict_fns(model.load_state_dict, model.state_dict)
+    wrapped = DistributedDataParallel(manager, model, buffers="local")
+    manager.start_step()
+    before = manager.state.digest()
+    wrapped(torch.randn(8, 4))
+    assert manager.state.digest() == before

@@ -6,6 +6,7 @@ from lighthouse.messages import Ask, Head, Member, Process, Quorum
 from lighthouse.timeouts import Timeouts
 from torchft_plus.manager.effects import Effect, SendUp, Tell
 from torchft_plus.manager.step_core import GroupInfo, StepCore
+from torchft_plus.pb import peer_pb2 as pb
 
 ME, OTHER = Process("a", "1"), Process("b", "1")
 START = Head(0, 0, "digest")
@@ -56,3 +57,14 @@ def test_between_steps_it_waits_for_the_boundary() -> None:
     core = core_in(1)
     assert asks(core.leave_wanted(idle=False)) == []
     assert core.in_force()
+
+
+def test_a_signal_that_crosses_a_quorum_of_one_is_not_forgotten() -> None:
+    core = core_in(1)
+    core.revoke(1, now=True, reason="b wants to leave")
+    core.leave_wanted(idle=False)
+    core.form(quorum(2, ME), 0)
+    attempt = pb.Attempt(quorum_id=2, step=1)
+    core.rank_posted(0, pb.RankPosted(attempt=attempt, finite=True, weight=1.0), 0)
+    (ask,) = asks(core.rank_done(0, pb.RankDone(attempt=attempt), 0))
+    assert ask.leaving and ask.position.floor == 2

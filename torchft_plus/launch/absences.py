@@ -88,6 +88,7 @@ class Absences:
             self._fail(
                 event, f"{who} was {'left behind' if kind == 'behind' else 'told to leave'}", runs_on=True
             )
+            self._timelines[who].comes_first = False
         if kind in ("start", "busy", "behind"):
             self._committed_at.pop(who, None)
 

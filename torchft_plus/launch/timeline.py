@@ -60,6 +60,8 @@ class Timeline:
         self.busy = busy
         self.failure = failure
         self.runs_on = runs_on
+        self.comes_first = True
+        """False: the others had gone on without the group before its absence was told."""
         self.healed_step: int | None = None
         self._unit = unit
         self._quorum_id: int | None = None
@@ -72,7 +74,8 @@ class Timeline:
             if event.subject == victim:
                 self._of_launcher(event)
         elif event.replica_id != victim:
-            self._of_others(event)
+            if self.comes_first:
+                self._of_others(event)
         elif self.runs_on or self.has("woken") or self.has("restarted"):
             self._of_victim(event)
 

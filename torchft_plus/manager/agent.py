@@ -450,6 +450,8 @@ class LeaderAgent(Agent):
     # --- events ----------------------------------------------------------------------------------------------
 
     def _on_connected(self, connected: bool) -> None:
+        if self._closing or (self._core is not None and self._core.ended is not None):
+            return
         logger.info(
             "%s the Lighthouse at %s", "reached" if connected else "lost", self._settings.lighthouse_address
         )

@@ -80,7 +80,7 @@ class Settings:
         if not lighthouse_address:
             raise SettingsError(
                 "no Lighthouse: set TORCHFT_LIGHTHOUSE=host:port, or pass lighthouse_addr "
-                "(start one with `torchft-plus lighthouse --min_replicas 1`)"
+                "(start one with `torchft-plus lighthouse --bind 127.0.0.1:29510`)"
             )
         rank = _integer(env, "RANK", 0) if group_rank is None else group_rank
         world_size = _integer(env, "WORLD_SIZE", 1) if group_world_size is None else group_world_size

@@ -189,7 +189,8 @@ class StepCore:
         self._asked = False
         others_hold = any(m.contributor and m.process != self.group.process for m in quorum.members)
         # Who stays because nobody else has the state (F35) lets the joiners fetch it, and does not end each quorum.
-        self._change_wanted = self._leaving and others_hold
+        # Alone it asks again: the quorum may have been formed before the Lighthouse heard that it leaves.
+        self._change_wanted = self._leaving and (others_hold or len(quorum.members) == 1)
         self._hellos, self._configured, self._inbox, self._gone = {}, set(), {}, set()
         self._watch.new_quorum()
         self._attempt = Attempt(self.head.step + 1)

@@ -293,6 +293,10 @@ class TorchftNames:
         self._wrapped[next(one for one in names if one not in self._wrapped)] = optimizer
         self._wrappers += wrappers
 
+    def _local_buffers(self) -> list[torch.Tensor]:
+        """Of models that are wrapped with ``buffers="local"``: a callable has no way to declare them."""
+        return [one for part in self._attached if not part.reduced_buffers() for one in part.kept_buffers()]
+
     def _register_user_state(self) -> None:
         """At the first step, when all that the callables refer to exists."""
         if not self._windowed:
@@ -301,7 +305,12 @@ class TorchftNames:
         for key, (load, save) in self._user_state.items():
             # Between two syncs the model and the inner optimizers are each group's own.
             self.state.register_state_dict(
-                key, save, load, changes_in_forward=self._windowed, shared=not self._windowed
+                key,
+                save,
+                load,
+                changes_in_forward=self._windowed,
+                shared=not self._windowed,
+                local=self._local_buffers,
             )
         if self._windowed:
             return

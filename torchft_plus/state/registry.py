@@ -216,6 +216,7 @@ class StateRegistry:
         *,
         changes_in_forward: bool = False,
         shared: bool = True,
+        local: Callable[[], Iterable[torch.Tensor]] = tuple,
     ) -> None:
         """Register a nested dict of tensors and plain values behind torchft's pair of callables.
 
@@ -227,11 +228,16 @@ class StateRegistry:
                 place.
             changes_in_forward: as in ``register_tensors``.
             shared: False leaves it out of the digest.
+            local: gives the tensors in it that are left out all the same.
 
         Raises:
             StateError: the name is taken or something in it is neither a tensor nor a plain value.
         """
-        self._add(StateDictSource(name, save, load, changes_in_forward=changes_in_forward, shared=shared))
+        self._add(
+            StateDictSource(
+                name, save, load, changes_in_forward=changes_in_forward, shared=shared, local=local
+            )
+        )
 
     def _add(self, source: Source) -> None:
         if not source.name or "/" in source.name or not source.name.isprintable() or len(source.name) > 200:

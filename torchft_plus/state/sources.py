@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import CellType
 from typing import Any, Protocol, cast
@@ -508,17 +508,21 @@ class StateDictSource(_Source):
         *,
         changes_in_forward: bool,
         shared: bool,
+        local: Callable[[], Iterable[torch.Tensor]],
     ) -> None:
         super().__init__(name, shared=shared)
+        self._local = local
         self._save = save
         self._load = load
         self._changes_in_forward = changes_in_forward
 
     def capture(self) -> Captured:
         captured = Captured()
+        local = {tensor.data_ptr() for tensor in self._local()}
 
         def add(path: str, tensor: torch.Tensor) -> Json:
-            return captured.add(path, tensor, shared=self.shared, changes_in_forward=self._changes_in_forward)
+            shared = self.shared and not (local and local_tensor(tensor, path).data_ptr() in local)
+            return captured.add(path, tensor, shared=shared, changes_in_forward=self._changes_in_forward)
 
         captured.tree = encode(self._save(), self.name, add)
         return captured
