@@ -20,7 +20,8 @@ LAYOUT = "the layout of the state"
 _NAMED = 3
 """So many tensors or fields are named in a sentence."""
 CURE = (
-    "the script changes it on each group by itself: average its gradients (DistributedDataParallel, Optimizer), or, if it "
+    "the script changes it on each group by itself: average its gradients (DistributedDataParallel, Optimizer), register "
+    "what else its update depends on (a GradScaler, a counter: manager.state.register_values), or, if it "
     "is to differ, register it with local_buffers=[...] or shared=False"
 )
 Label = tuple[int, int, int, int, int]

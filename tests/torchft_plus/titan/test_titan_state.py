@@ -133,7 +133,7 @@ def test_no_head_is_saved_when_no_checkpoint_was_due() -> None:
 
 
 def outcome(refused: bool) -> Any:
-    return SimpleNamespace(refused=refused, contributors=3, head=Head(9, 2))
+    return SimpleNamespace(applied=not refused, refused=refused, contributors=3, head=Head(9, 2))
 
 
 def test_metrics_count_commits_refusals_and_the_time_of_healing() -> None:
@@ -149,6 +149,7 @@ def test_metrics_count_commits_refusals_and_the_time_of_healing() -> None:
         "ft/quorum_id": 2,
         "ft/commits": 2,
         "ft/refusals": 1,
+        "ft/skips": 0,
         "ft/heal_seconds": 4.5,
     }
 
