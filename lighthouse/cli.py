@@ -23,6 +23,7 @@ from lighthouse.rpc import DEFAULT_PORT, parse_address
 from lighthouse.security import Security
 from lighthouse.status import describe
 from lighthouse.storage import MemoryStorage, SqliteStorage, Storage, StorageError, default_path
+from lighthouse.strangers import raise_descriptor_limit
 from lighthouse.timeouts import DEFAULT_TIMEOUT_MS, Timeouts
 
 PREFIX = "TORCHFT_LIGHTHOUSE_"
@@ -141,6 +142,7 @@ def _serve(arguments: Sequence[str]) -> int:
     logging.basicConfig(level=level, format="%(asctime)s %(levelname)s lighthouse: %(message)s")
     for name in sorted(name for name in os.environ if name.startswith(PREFIX)):
         logging.getLogger(__name__).warning("%s=%s holds where no flag is given", name, os.environ[name])
+    raise_descriptor_limit()
     storage = _open_store(options.store, port)
     events = EventLog.from_environment("lighthouse", "lighthouse")
     try:

@@ -123,7 +123,8 @@ class LighthouseDaemon:
         guard = TokenGuard(security)
         # The store and the logs need descriptors, too, however many call.
         most = ("grpc.max_allowed_incoming_connections", max(8, descriptor_limit() - RESERVED_DESCRIPTORS))
-        server = grpc.aio.server(options=[*SERVER_OPTIONS, most])
+        idle = [("grpc.max_connection_idle_ms", round(1000 * OPENING_DEADLINE_S))] if security.token else []
+        server = grpc.aio.server(options=[*SERVER_OPTIONS, most, *idle])
         handlers = {
             "Challenge": grpc.unary_unary_rpc_method_handler(guard.challenge),
             "Session": grpc.stream_stream_rpc_method_handler(guard.protect(self._session)),

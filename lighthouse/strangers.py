@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import resource
 import threading
@@ -16,9 +17,16 @@ def descriptor_limit() -> int:
     return 1 << 20 if limit == resource.RLIM_INFINITY else min(limit, 1 << 20)
 
 
+def raise_descriptor_limit() -> None:
+    """Take the hard limit: the ports of torch and gRPC cannot drop a stranger's connection for a member's."""
+    with contextlib.suppress(ValueError, OSError):
+        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
 def max_unauthenticated() -> int:
     """Connections that one port keeps before they have proved themselves; the oldest makes room for the next."""
-    return max(4, min(2048, descriptor_limit() // 16))
+    return max(4, min(1024, descriptor_limit() // 16))
 
 
 class Refusals:

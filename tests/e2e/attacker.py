@@ -85,7 +85,8 @@ def try_http(port: int, guess: str, report: Report) -> Iterator[bool]:
             yield b" 200 " in caller.say(request(line, f"Authorization: Bearer {guess}"))[:20]
     with Caller(port, report) as caller:
         challenge = caller.say(request("GET /v1/challenge")).partition(b"\r\n\r\n")[2]
-        caller.say(request(f"POST /v1/login?response={respond(guess, 'state', challenge).text}"))
+        response = respond(guess, f"127.0.0.1:{port}", challenge)
+        caller.say(request(f"POST /v1/login?response={response.text}"))
         yield b" 200 " in caller.say(request("GET /v1/state"))[:20]
 
 

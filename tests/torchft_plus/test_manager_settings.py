@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import socket
+from typing import Any
+
 import pytest
 
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -77,3 +80,16 @@ def test_security_comes_from_the_environment() -> None:
     assert token not in repr(found)
     with pytest.raises(SettingsError, match="TORCHFT_PLUS_TOKEN holds no token"):
         resolve({"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "TORCHFT_PLUS_TOKEN": "short"})
+
+
+def test_a_name_that_does_not_exist_yet_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    real, names = socket.getaddrinfo, iter(["not yet", "127.0.0.1"])
+
+    def look_up(host: str, port: int, **named: Any) -> Any:
+        return real(next(names, "never"), port, flags=socket.AI_NUMERICHOST, **named)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    environment = {"TORCHFT_LIGHTHOUSE": "lighthouse:1"}
+    assert Settings.resolve(min_replica_size=1, environment=environment).bind_host == "127.0.0.1"
+    with pytest.raises(ConnectionError, match="was not known within 1000 ms"):
+        Settings.resolve(min_replica_size=1, timeout_ms=1_000, environment=environment)

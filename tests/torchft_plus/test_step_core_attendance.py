@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from test_step_core_leaving import asks
+from test_step_core_leaving import ME, asks, core_in, quorum
 from test_step_core_shown import block, core_of, posted, told, yes
 
 from lighthouse.messages import AWAY, BUSY, Progress
-from torchft_plus.manager.control_words import MAX_BASES, plan_fetches
+from torchft_plus.manager.control_words import MAX_BASES, plan_fetches, summarise
 from torchft_plus.manager.effects import Exit
 from torchft_plus.manager.step_core import StepCore
 from torchft_plus.pb import peer_pb2 as pb
@@ -91,3 +91,26 @@ def test_every_joiner_has_a_base_that_is_kept_and_the_oldest_goes_on(joiners: li
     for rank, (step, failed) in enumerate(joiners):
         assert (rank in anew) == (failed or step not in [base.step for base in bases])
         assert failed or step != oldest or rank not in anew
+
+
+def test_the_last_holder_that_is_kept_back_has_patience_with_a_slow_lane() -> None:
+    core = core_in(1)
+    core.leave_wanted(idle=False)
+    core.form(quorum(2, ME), 0)
+    assert not told([effect for now_ms in range(0, 5_000, 100) for effect in core.tick(now_ms)], "left")
+
+
+def test_one_waiting_script_brings_all_ranks_back() -> None:
+    core = core_of(ranks=2)
+    block(core, 1)
+    for activity in ("saving", ""):
+        for rank in range(2):
+            core.rank_busy(rank, pb.RankBusy(activity=activity), 0)
+    (ask,) = asks(core.rank_waiting(1, pb.RankWaiting(), 0))
+    assert ask.position.progress.phase != AWAY
+
+
+def test_a_run_is_not_hopeless_while_a_joiner_has_not_tried() -> None:
+    bad = pb.ControlBlock(finite=False, nonfinite_too_often=True)
+    assert summarise([bad]).hopeless
+    assert not summarise([bad, pb.ControlBlock(finite=True, fetching=pb.PeerHead(step=1))]).hopeless

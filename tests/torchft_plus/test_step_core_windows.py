@@ -153,4 +153,4 @@ def test_a_rank_does_not_wait_for_ever_for_the_others_between_two_inner_steps() 
     recorded = RecordedOperations()
     loop = StepLoop(cast(Any, SilentAgent()), Mailbox(), nobody, nobody, nobody, nobody, recorded, nobody)
     with pytest.raises(ManagerError, match="inner step 3 within 50 ms"):
-        loop.poll(3, False, least_peers=1, grace_ms=0, timeout_ms=50)
+        loop.poll(pb.RankPoll(count=3), timeout_ms=50)

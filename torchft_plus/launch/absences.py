@@ -45,13 +45,16 @@ class Absences:
         """Of the groups that are well."""
         self._gaps_s: deque[float] = deque(maxlen=_NORMAL_OF)
         self._contributed: dict[str, bool] = {}
+        self._last_steps: dict[str, int] = {}
         self._ending: set[str] = set()
         self._last_busy = (float("-inf"), "")
 
     @property
     def absent(self) -> list[str]:
-        """Groups that have not contributed since they failed, or never."""
+        """Groups that have not contributed since they failed, or never, or had no part in the last step."""
         failed = {name for name, one in self._timelines.items() if one.healed_step is None and not one.busy}
+        last_step = max(self._last_steps.values(), default=0)
+        failed |= {name for name, step in self._last_steps.items() if step < last_step}
         return sorted(failed | {name for name, ever in self._contributed.items() if not ever})
 
     def add(self, event: Event) -> None:
@@ -70,6 +73,8 @@ class Absences:
             self._contributed.get(who) and self._open(who) is None and who not in self._ending,
         )
         if kind == "spawn":
+            if who in self._ending and self._open(who) is None:
+                self._fail(event, f"{who} ended before its work was done", runs_on=False)
             self._contributed.setdefault(who, False)
             self._ending.discard(who)
         elif kind == "stopping" or (kind == "end" and event.fields.get("done")):
@@ -125,7 +130,7 @@ class Absences:
 
     def _commit(self, event: Event) -> None:
         who, step = event.replica_id, event.integer("step")
-        self._step = step
+        self._step = self._last_steps[who] = step
         self._timelines = {
             name: one for name, one in self._timelines.items() if (one.healed_step or step) >= step
         }

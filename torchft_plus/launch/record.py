@@ -11,6 +11,8 @@ from torchft_plus.launch.event_follower import Event
 
 TOTAL_LOSS = "total loss"
 """Beginning of the Lighthouse's announcement that the chain goes on from an older head (rule L5)."""
+_ALL_HAD_LEFT = "the last run has ended"
+"""The same, when all groups had been preempted and had left in good order."""
 _INCIDENTS = {
     "skip": "skipped: {reason}",
     "nonfinite": "{who} had gradients that were not finite, its batch is lost",
@@ -56,7 +58,7 @@ class RunRecord:
         self.last_words: dict[int, str] = {}
         """The sentence with which a trainer last announced each exit status."""
         self.unsaved = False
-        """The checkpoint of the run's end could not be written."""
+        """The checkpoint of the run's end was begun and not completed."""
         self.unseen_events = 0
         self._began: float | None = None
         self._surviving: set[str] = set()
@@ -74,13 +76,15 @@ class RunRecord:
                 self._commit(event)
             case "end":
                 self.step = max(self.step, event.integer("step"))
-            case "announce" if event.replica_id == "lighthouse" and event.text("text").startswith(TOTAL_LOSS):
+            case "announce" if event.replica_id == "lighthouse" and event.text("text").startswith(
+                (TOTAL_LOSS, _ALL_HAD_LEFT)
+            ):
                 self.total_losses.append(event.text("text"))
                 self.step = 0
             case "fatal":
                 self.last_words[event.integer("status")] = event.text("reason")
-            case "saved" | "not_saved" if event.fields.get("last"):
-                self.unsaved = event.kind == "not_saved"
+            case "saving" | "saved" | "not_saved" if event.fields.get("last"):
+                self.unsaved = event.kind != "saved"
             case "dropped":
                 self.unseen_events += event.integer("unseen")
                 self._count(event, "a line is missing in the event logs on disk", event.integer("lines"))

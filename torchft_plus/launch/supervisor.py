@@ -161,11 +161,8 @@ class Supervisor:
             for number, handler in previous.items():
                 signal.signal(number, handler)
         end = self._end or End(False, "The run was interrupted before it began.")
-        step, steps = self._progress.step, self._run.commits
-        if end.finished and not step:
+        if end.finished and not self._progress.step:
             end = End(False, "the program ended without a committed step: does it make a Manager?")
-        elif end.finished and step < (steps or 0):
-            end = End(False, "the program ended before training.steps")
         return Outcome(end, self._record, self._signals[0] if self._signals else 0, self._last_lines)
 
     def _lighthouse_address(self) -> str:
@@ -236,11 +233,9 @@ class Supervisor:
     def _is_done(self, group: ReplicaGroup) -> bool:
         """A rank that ends with status 0 has done its work, and was not only made to leave."""
         replica, steps = self._progress.replicas[group.replica_id], self._run.commits
-        if steps is not None and replica.step >= steps:
-            return True
-        if group.told_to_leave or group.asked:
-            return False
-        return steps is None if replica.done is None else replica.done
+        if steps is not None:
+            return replica.step >= steps
+        return not (group.told_to_leave or group.asked) and replica.done is not False
 
     # --- replica groups -------------------------------------------------------------------------------------
 

@@ -27,6 +27,7 @@ from lighthouse.events import EventLog
 from lighthouse.messages import Down, Form, Head, Process, Progress, Quorum, Retired, Revoke, Up
 from lighthouse.rpc import is_loopback
 from lighthouse.security import HANDSHAKE_DEADLINE_S, TOKEN_VARIABLE
+from lighthouse.strangers import Refusals
 from lighthouse.wire import Limits
 from torchft_plus import exit_status
 from torchft_plus.manager.desk import Desk
@@ -198,18 +199,16 @@ class RankAgent(Agent):
     async def _open(self) -> None:
         """Find the leader. The store may still name the one of the group's last life, or whom a stranger wrote there."""
         loop, timeout_ms = asyncio.get_running_loop(), self._settings.timeouts.timeout_ms
-        end_s, refused_s = loop.time() + timeout_ms / 1000, None
+        end_s, refusals = loop.time() + timeout_ms / 1000, Refusals(logger, "a leader")
         while True:
             stored = await loop.run_in_executor(None, self._store.get, self._settings.leader_key)
             address = stored[:256].decode(errors="replace")
             try:
                 await self._link.connect(address, round(1000 * HANDSHAKE_DEADLINE_S))
                 return
-            except PeerRefused as error:
-                refused_s = refused_s or loop.time()
-                if loop.time() >= min(end_s, refused_s + HANDSHAKE_DEADLINE_S):
-                    self.refused(f"the leader (rank 0) cannot be talked to: {error}")
             except (OSError, ValueError, OverflowError) as error:
+                if isinstance(error, PeerRefused):
+                    refusals.add(str(error), address)
                 if loop.time() >= end_s:
                     raise TimeoutError(
                         f"no leader (rank 0) answered at {address} within {timeout_ms} ms: {error!r}"

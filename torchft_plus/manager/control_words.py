@@ -33,7 +33,7 @@ class Summary:
     nonfinite: tuple[int, ...] = ()
     """Replica ranks whose batches are dropped, because their gradients were not finite."""
     hopeless: bool = False
-    """Nobody has had finite gradients for as many steps as are allowed."""
+    """Nobody has had finite gradients for as many steps as are allowed, and no joiner is about to try."""
     bases: tuple[Head, ...] = ()
     """Versions that joiners go on fetching."""
     refetching: tuple[int, ...] = ()
@@ -94,7 +94,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         positions=positions,
         digest_slices=agreed_slices([block.digest_slices for block in blocks]),
         nonfinite=nonfinite,
-        hopeless=not contributing
+        hopeless=not (contributing or bases or refetching)
         and bool(nonfinite)
         and all(blocks[r].nonfinite_too_often for r in nonfinite),
         bases=bases,

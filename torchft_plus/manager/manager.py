@@ -21,6 +21,7 @@ from torch.distributed import Store, TCPStore
 from lighthouse.events import EventLog
 from lighthouse.messages import Head, Progress
 from lighthouse.security import Security
+from lighthouse.strangers import raise_descriptor_limit
 from lighthouse.timeouts import Timeouts
 from torchft_plus.manager import process_end
 from torchft_plus.manager.agent import Agent, LeaderAgent, RankAgent
@@ -168,6 +169,7 @@ class Manager(TrainingLoops):
             max_nonfinite_steps=max_nonfinite_steps,
             security=security,
         )
+        raise_descriptor_limit()
         self._settings = settings
         self._pg = pg
         self._counter = 0
@@ -312,8 +314,14 @@ class Manager(TrainingLoops):
         Raises:
             ManagerError: another rank of this group did not come here within ``timeout_ms``.
         """
-        timeout_ms = self._settings.timeouts.timeout_ms
-        return self._loop.poll(inner_steps, ready, least_peers, grace_ms, timeout_ms)
+        poll = pb.RankPoll(count=inner_steps, ready=ready, least_peers=least_peers, grace_ms=grace_ms)
+        return self._loop.poll(poll, self._settings.timeouts.timeout_ms)
+
+    def leave_if_told(self) -> None:
+        """Between two inner steps: after SIGTERM raise ``Left`` here, and not after the sync. Collective as ``window_is_due``."""
+        if self._loop.poll(pb.RankPoll(to_leave=True), self._settings.timeouts.timeout_ms):
+            self._loop.ended = True
+            raise Left
 
     def launch_step(self, weight: float) -> None:
         """The window's inputs are complete: begin to reduce them. ``finish_step`` waits for the result.

@@ -120,7 +120,10 @@ class StepCore:
         self._standing, self._lingering = Stopwatch(), Stopwatch()
         self._look_ms: int | None = None
         """After a signal: when to look next whether this group only waits."""
-        self._nonfinite_steps = 0
+        self._kept_back = False
+        """It wants to leave, and is in a quorum all the same, as the only one with the state."""
+        self._nonfinite_steps = self._nonfinite_skips = 0
+        """Steps in a row in which its gradients were not finite, and in which nobody's were."""
         self._joins = 0
         self._watch = Watch()
         self._pins = Pins()
@@ -188,6 +191,7 @@ class StepCore:
         self.adopted, self.replica_rank = quorum, rank
         self._asked = False
         others_hold = any(m.contributor and m.process != self.group.process for m in quorum.members)
+        self._kept_back = self._leaving and not others_hold
         # Who stays because nobody else has the state (F35) lets the joiners fetch it, and does not end each quorum.
         # Alone it asks again: the quorum may have been formed before the Lighthouse heard that it leaves.
         self._change_wanted = self._leaving and (others_hold or len(quorum.members) == 1)
@@ -335,7 +339,9 @@ class StepCore:
         self._turns += 1
         (self._script_waits.discard if report.over else self._script_waits.add)(rank)
         if not report.over:
-            self._rank_ready(rank)
+            # The other ranks may sit in a collective with this one, and never come to the end of their step.
+            for one in [rank] if self._busy.activity else range(self.group.group_world_size):
+                self._rank_ready(one)
         attempt, ended = self._attempt, None if report.over else report.operations
         if not self._is_current(report.attempt) or not attempt.script_waits(rank, ended, now_ms):
             return self._take()
@@ -378,6 +384,10 @@ class StepCore:
         if len(polls) == self.group.group_world_size:
             due = any(poll.ready for poll in polls)
             due = due or self._awaited_by_peers(max(1, report.least_peers), now_ms - report.grace_ms)
+            if report.to_leave:
+                due = self._leaving and not self._is_donor()
+                if due and self.ended is None:
+                    self._end_left("it was told to leave within a window")
             self._polls = {}
             self._effects.append(Tell(pb.Word(poll=pb.WordPoll(count=report.count, due=due))))
         return self._take()
@@ -485,12 +495,16 @@ class StepCore:
             self._turns += 1
             self._ask_again()
 
+    def _is_donor(self) -> bool:
+        return self.level and (bool(self._pins) or self._kept_back)
+
     def _leave_if_it_only_waits(self, now_ms: int) -> None:
         """Waiting is a boundary, too (rule M10). Not for a donor: it may be the last one that holds the state (F35)."""
-        donor = self.level and bool(self._pins)
+        donor = self._is_donor()
         building = len(self._configured) < self.group.group_world_size
         held_up = building or self._attempt.block_sent or bool(self._script_waits) or not self.level
-        waits = not self.in_force() or (held_up and not donor)
+        too_few = self.adopted is not None and len(self.adopted.members) < self.group.min_replica_size
+        waits = not self.in_force() or too_few or (held_up and not donor)
         patience_ms = self.timeouts.shutdown_ms if donor else LEAVE_PATIENCE_MS
         if self._lingering.look(self.head, waits, now_ms, 2 * LOOK_MS) >= patience_ms:
             self._end_left("it was told to leave while it waited")
@@ -626,7 +640,7 @@ class StepCore:
             weight=reports[0].weight if self.level and not attempt.objects else 0.0,
             stale=outvoted or any(report.stale for report in reports),
             finite=finite,
-            nonfinite_too_often=self._nonfinite_steps + 1 >= self.group.max_nonfinite_steps,
+            nonfinite_too_often=self._nonfinite_skips + 1 >= self.group.max_nonfinite_steps,
             fetching=None if self.level or self._fetch_head is None else from_head(self._fetch_head),
             fetch_failed=self._fetch_failed,
             reader_states=[state for report in reports for state in report.reader_states],
@@ -801,6 +815,7 @@ class StepCore:
         self._effects.append(
             TellEach(words.commits(word, states, ranks)) if states else Tell(pb.Word(commit=word))
         )
+        self._nonfinite_skips = 0 if summary.contributors else self._nonfinite_skips + bool(summary.nonfinite)
         if self.replica_rank in summary.nonfinite:
             self._nonfinite_steps += 1
             self._effects.append(Emit("nonfinite", {"step": head.step, "in_a_row": self._nonfinite_steps}))

@@ -226,20 +226,17 @@ class StepLoop:
                 for reduction in self.reductions:
                     reduction.post(lane)
 
-    def poll(self, count: int, ready: bool, least_peers: int, grace_ms: int, timeout_ms: int) -> bool:
+    def poll(self, poll: pb.RankPoll, timeout_ms: int) -> bool:
         """Between two inner steps: does the window end here? The same answer on every rank of this group.
 
         Args:
-            count: inner steps of this window.
-            ready: this rank wants it to end.
-            least_peers: so many other groups must wait at the sync,
-            grace_ms: for so long, to end it otherwise.
+            poll: the question.
             timeout_ms: in which the group's other ranks have to come to the same inner step.
 
         Raises:
             ManagerError: they did not.
         """
-        poll = pb.RankPoll(count=count, ready=ready, least_peers=least_peers, grace_ms=grace_ms)
+        count = poll.count
         self._agent.report(pb.RankFrame(poll=poll))
         end = time.monotonic() + timeout_ms / 1000
         while True:

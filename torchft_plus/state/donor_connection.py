@@ -18,7 +18,6 @@ from torchft_plus.state.errors import StateError
 from torchft_plus.state.http import (
     CHALLENGE_PATH,
     LOGIN_PATH,
-    SERVICE,
     BrokenOff,
     ProtocolError,
     Response,
@@ -115,7 +114,7 @@ class DonorConnection:
             self._stream.limit(self._stall_s)
         if self._security.token:
             self._stream.write([request_head("GET", CHALLENGE_PATH, self._host)])
-            response = respond(self._security.token, SERVICE, bytes(self._answer(_MAX_SENTENCE_BYTES)))
+            response = respond(self._security.token, self._host, bytes(self._answer(_MAX_SENTENCE_BYTES)))
             self._stream.write([request_head("POST", f"{LOGIN_PATH}?response={response.text}", self._host)])
             if not response.is_proved_by(self._answer(_MAX_SENTENCE_BYTES).decode("latin-1")):
                 raise DonorRefusal(401, WRONG_TOKEN)

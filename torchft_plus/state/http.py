@@ -17,8 +17,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 from torchft_plus.state.memory import CACHE_LINE_BYTES
 
-SERVICE, CHALLENGE_PATH, LOGIN_PATH = "state", "/v1/challenge", "/v1/login"
-"""For the handshake of ``lighthouse.challenge``."""
+CHALLENGE_PATH, LOGIN_PATH = "/v1/challenge", "/v1/login"
+"""For the handshake of ``lighthouse.challenge``, whose service is the address of the donor."""
 MAX_HEAD_BYTES = 16 << 10
 CHECKSUM_HEADER = "Body-XXH3-128"
 LEAST_BYTES_A_TIMEOUT = 1 << 20

@@ -30,7 +30,6 @@ from torchft_plus.state.http import (
     CHALLENGE_PATH,
     CHECKSUM_HEADER,
     LOGIN_PATH,
-    SERVICE,
     HttpError,
     Request,
     Stream,
@@ -132,7 +131,7 @@ class StateServer:
         self._readers: set[Stream] = set()
         self._unproved: dict[Stream, None] = {}
         """The oldest first."""
-        self._challenger = Challenger(self._security.token, SERVICE)
+        self._challenger = Challenger(self._security.token, self.address)
         self._refusals = Refusals(_log, "a reader of state")
         self._closed = threading.Event()
         self._acceptor = threading.Thread(target=self._accept, name="state-server", daemon=True)

@@ -37,8 +37,6 @@ class Disk:
         self._trainer = trainer
         self._checkpointer = trainer.checkpointer
         self._stock_load, self._stock_save = trainer.checkpointer.load, trainer.checkpointer.save
-        self._uploading = 0
-        """The step of the last save, which may still be on its way."""
         self.relies_on_peers = False
         self.warnings: list[str] = []
         """Of loading, for the event log, which exists only later."""
@@ -54,7 +52,8 @@ class Disk:
         steps: list[int] = self._by_leader(self._steps) if self._checkpointer.enable else []
         if not steps:
             return self._trainer.checkpoints.load(self._stock_load, step)
-        steps = steps if step == -1 else [step]
+        # A seed checkpoint holds only a model: it would leave the optimizer with parts of a damaged one.
+        steps = ([one for one in steps if one] or steps) if step == -1 else [step]
         if self._by_leader(lambda: peers_hold_state(self._trainer.plugin, steps[-1] // steps_per_commit)):
             logger.info("other groups hold the state: no checkpoint is read")
             self.relies_on_peers = True
@@ -101,6 +100,8 @@ class Disk:
         if head is None or not self._checkpointer._should_save(step, last_step):
             return False
         manager = self._trainer.manager
+        if dist.get_rank() == 0:
+            manager.events.emit("saving", step=step, last=last_step)
         with manager.busy("saving"):
             self._await_upload()
             try:
@@ -112,14 +113,17 @@ class Disk:
                 if last_step:
                     raise
                 return False
-        self._uploading = step
+        if (upload := getattr(self._checkpointer, "save_future", None)) is not None:
+            upload.add_done_callback(
+                lambda ended: ended.exception() and self._failed(step, ended.exception(), False)
+            )
         manager.events.emit("saved", step=step, last=last_step)
         return result
 
     def save_before_leaving(self, step: int, head: Head) -> None:
-        """Write a checkpoint although none is due, unless another group that leaves has begun the same."""
+        """Write a checkpoint unless it was due anyway, or another group that leaves has begun the same."""
         with self._trainer.manager.busy("saving"):
-            if self._by_leader(lambda: self._claim(step)):
+            if not self._checkpointer._should_save(step) and self._by_leader(lambda: self._claim(step)):
                 self._checkpointer.interval = 1
                 self.save(step, False, head)
             self._await_upload()
@@ -136,10 +140,8 @@ class Disk:
         """torchtitan would raise the failure of an asynchronous save in each later one."""
         upload = getattr(self._checkpointer, "save_future", None)
         if upload is not None:
-            error = upload.exception(self._trainer.plugin.fault_tolerance.busy_timeout_ms / 1000)
+            upload.exception(self._trainer.plugin.fault_tolerance.busy_timeout_ms / 1000)
             self._checkpointer.save_future = None
-            if error is not None:
-                self._failed(self._uploading, error, last_step=False)
 
     def _failed(self, step: int, error: BaseException, last_step: bool) -> None:
         text = f"a checkpoint could not be written ({_cause(error)})"

@@ -214,6 +214,7 @@ class FaultTolerantMixin(_Stock):
             and head.step
             and self.manager.is_participating()
         ):
+            self.step = head.step * self._mode.steps_per_commit
             self._disk.save_before_leaving(self.step, head)
 
     def forward_backward_step(self, **arguments: Any) -> torch.Tensor:

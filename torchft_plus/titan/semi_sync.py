@@ -112,6 +112,8 @@ class Windows:
         trainer = self._trainer
         if self._seek:
             self._enter()
+        if trainer.plugin.fault_tolerance.checkpoint_on_sigterm:
+            trainer.manager.leave_if_told()  # The rest of the window may take longer than a preemption allows.
         trainer.step = self._step() + 1
 
     def _enter(self) -> None:
@@ -127,6 +129,8 @@ class Windows:
         """Train on from the global copy: data from the committed position, nothing accounted for yet."""
         trainer = self._trainer
         self._seek = False
+        if self._head != trainer.manager.head():  # Another group has written the checkpoints meanwhile.
+            self._head, self._writer = trainer.manager.head(), None
         if trainer.manager.is_participating():  # The run may have ended while this group was behind.
             trainer.reader.seek()
         self._partial = self.loop.joined

@@ -124,6 +124,8 @@ class GradientSteps:
         if plan.caught_up and self._weigh():
             plan = manager.start_step()  # over again: only now it is known which batches come
         self._behind = plan.behind
+        if plan.caught_up:
+            self._head = manager.head()
         self.metrics.started(plan.behind, time.monotonic())
         if not plan.behind:
             trainer.reader.seek()

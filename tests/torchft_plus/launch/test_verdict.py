@@ -57,6 +57,13 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
             "5 x a line is missing",
             "2 events did not reach",
         ),
+        (commit("replica_0.0", 9.3, 9, 3), "9 of 10", "without replica_1"),
+        (event("replica_0.0", 9, "saving", last=True), "was not written", "status 8"),
+        (
+            event("lighthouse", 9, "announce", text="the last run has ended; 8 steps are lost"),
+            "TOTAL LOSS",
+            "status 4",
+        ),
         (commit("replica_0.0", 30, 9, 3), "no group was absent", "stood still"),
         (
             event("replica_0.0", 9, "away", activity="saving"),

@@ -118,3 +118,20 @@ def test_an_override_of_the_loader_keeps_the_share(runs: Runs) -> None:
     assert [process.wait(200) for process in started] == [0, 0], runs.tails()
     assert "Applied 1 override" in runs.log(A)
     assert batches(runs, A) and not set(batches(runs, A)) & set(batches(runs, B))
+
+
+@pytest.mark.long
+def test_diloco_leaves_within_a_window_and_goes_on_from_its_last_sync(runs: Runs) -> None:
+    runs.text += (
+        "semi_sync_method = 'diloco'\nsync_steps = 10\nreader_state_every = 5\ncheckpoint_on_sigterm = true\n"
+    )
+    runs.text += "[checkpoint]\nenable = true\n"
+    runs.start_lighthouse(expected=1)
+    first = runs.start("first", 20, TITAN_READ_S="0.5")
+    runs.until(lambda: len(batches(runs, "first")) >= 12, 200, "twelve inner steps")
+    first.terminate()
+    assert first.wait(100) == 0, runs.tails()
+    assert [path.name for path in (runs.folder / "dump" / "checkpoint").iterdir()] == ["step-10"]
+    assert runs.start("second", 20, TITAN_READ_S="0").wait(200) == 0, runs.tails()
+    assert batches(runs, "second")[:2] == batches(runs, "first")[10:12]
+    assert [event["step"] for event in runs.events(A, "commit")] == [1, 2]
