@@ -13,8 +13,9 @@ from pathlib import Path
 from benchmarks.children import ROOT
 
 FOLDER = ROOT / ".venv-torchft"
-PACKAGES = ("torch==2.13.0", "torchft==0.2.0", "numpy")
-"""In this order: torchft by itself would bring whichever torch is newest. Its PGTransport needs NumPy, which neither brings."""
+PACKAGES = ("torch==2.13.0", "opentelemetry-exporter-otlp-proto-http<1.40", "torchft==0.2.0", "numpy")
+"""In this order: torchft by itself would bring whichever torch is newest. Its PGTransport needs NumPy, which neither brings.
+It imports a class that OpenTelemetry's SDK has dropped since; the exporter decides the version of the SDK."""
 VARIABLE = "TORCHFT_PYTHON"
 
 
@@ -41,8 +42,8 @@ def lighthouse_command(python: str) -> str:
 
 
 def _has_torchft(python: str) -> bool:
-    command = [python, "-c", "import importlib.util as u; raise SystemExit(u.find_spec('torchft') is None)"]
-    return subprocess.run(command, check=False).returncode == 0
+    command = [python, "-c", "import torchft"]
+    return subprocess.run(command, check=False, capture_output=True).returncode == 0
 
 
 def _make(python: Path) -> None:
@@ -58,6 +59,8 @@ def _make(python: Path) -> None:
     for command in commands:
         if subprocess.run(command, check=False, env=environment).returncode != 0:
             raise RuntimeError(f"{FOLDER.name} could not be made: {' '.join(command)} failed, see above")
+    if not _has_torchft(str(python)):
+        raise RuntimeError(f"torchft was installed into {FOLDER.name}, and cannot be imported there")
 
 
 if __name__ == "__main__":

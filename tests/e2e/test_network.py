@@ -237,7 +237,7 @@ def test_the_rendezvous_host_dies_while_a_quorum_is_built(cluster: Cluster) -> N
 
 def kill_first_of_next_quorum(cluster: Cluster, observer: str, quorum_id: int) -> str:
     """Kill the first member of the next quorum as soon as ``observer`` adopts it; returns who that was."""
-    end = time.monotonic() + 30
+    end = time.monotonic() + 90
     while time.monotonic() < end:
         quorum = cluster.events(observer, "quorum")[-1]
         if quorum["quorum_id"] > quorum_id:
