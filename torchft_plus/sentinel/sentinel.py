@@ -28,6 +28,7 @@ logger = logging.getLogger(__name__)
 
 KEPT_DIGESTS = 4
 """Each block repeats the last digests: whoever's was not ready in time says it one step later."""
+WISH_EVERY = 16
 DRAIN_S = 30.0
 """For the rest of a digest, before the memory is changed."""
 
@@ -64,6 +65,9 @@ class Sentinel:
         """The optimizer is applying a step, or an exception has left it half applied."""
         self._inspected: pb.RankEvidence | None = None
         self._options = OptionsDigest()
+        self._wish = 0
+        self._evidence: pb.RankEvidence | None = None
+        """Of the digests in ``_said``, which change in few steps."""
 
     # --- at the ends of a step -----------------------------------------------------------------------------------
 
@@ -86,23 +90,28 @@ class Sentinel:
             self._give_up(error)
 
     def evidence(self) -> pb.RankEvidence:
-        """What this rank says in this round. Never waits."""
+        """What this rank says in this round; good until the next call. Never waits."""
         if self._off:
             return pb.RankEvidence()
         self._collect()
         if self._inspected is not None:
             return self._inspected
-        options = self._options.of(self._optimizers())
-        return pb.RankEvidence(digests=[digest for digest, _ in self._said], options=options)
+        if self._evidence is None or not self._said:
+            self._evidence = pb.RankEvidence(digests=[digest for digest, _ in self._said])
+        self._evidence.options = self._options.of(self._optimizers())
+        return self._evidence
 
     def fill(self, report: pb.RankPosted) -> None:
         """Put this rank's words into what it posts."""
         if self._off:
             return
-        layout = self._shared.layout
-        size_bytes, units = (layout.size_bytes, len(layout.units)) if layout is not None else (0, 0)
+        # With the caches cold after a backward, each line of Python counts against a thousandth of the step.
+        if not self._wish or self._cadence.step_seen % WISH_EVERY == 0:
+            layout = self._shared.layout
+            size_bytes, units = (layout.size_bytes, len(layout.units)) if layout is not None else (0, 0)
+            self._wish = self._cadence.wish(size_bytes, units)
         report.evidence.CopyFrom(self.evidence())
-        report.digest_slices = self._cadence.wish(size_bytes, units)
+        report.digest_slices = self._wish
         report.warns = self._warns
 
     def again(self, word: pb.WordAgain) -> None:
@@ -159,8 +168,10 @@ class Sentinel:
     def _begin(self, head: Head, slices: int) -> None:
         self._last = head
         slice_ = slice_of(head.step, slices)
-        started = time.thread_time()
         layout = self._shared.layout
+        if layout is not None and slice_ and slices == self._slices and not units_of(layout, slice_, slices):
+            return
+        started = time.thread_time()
         if layout is None or slice_ == 0 or slices != self._slices:
             # Everybody does so at the same heads: what has come or gone shows there.
             layout = self._lay_out()
@@ -210,6 +221,7 @@ class Sentinel:
             said.CopyFrom(pending.label)
             said.digest = digest
             self._said.append((said, pending))
+            self._evidence = None
             if self._every is not None:
                 self._tell(pending, digest)
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 
 import xxhash
 
-COST_SHARE = 0.001
-"""Of a step's time that the digests may take."""
+COST_SHARE = 0.0005
+"""Of a step's time that the digests may take: half of a thousandth. The other half is for what is said in every step."""
 MAX_SLICES = 1 << 20
 
 

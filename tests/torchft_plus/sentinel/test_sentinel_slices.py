@@ -71,7 +71,7 @@ def test_a_layout_is_known_by_names_kinds_and_cuts() -> None:
 
 
 def test_as_many_slices_as_a_thousandth_of_the_time_needs() -> None:
-    assert wanted_slices(0.01, 0.1) == 100 and wanted_slices(1e-9, 1.0) == 1
+    assert wanted_slices(0.01, 0.1) == 200 and wanted_slices(1e-9, 1.0) == 1
     assert wanted_slices(1.0, 0.0) == 1
     assert agreed_slices([0, 7, 3]) == 7 and agreed_slices([]) == 0 == agreed_slices([0, 0])
 
@@ -87,16 +87,16 @@ def test_a_wish_follows_the_measurement_and_stays() -> None:
         cadence.step_begins(now, step)
         now += 0.1
     assert cadence.wants_measure and cadence.wish(10**9, 100) == 0
-    cadence.digested(10**7, 0.001)  # 10 GB/s: all of it 0.1 s, a step may spend 0.1 ms
-    assert cadence.wish(10**9, 100) == 1_000
+    cadence.digested(10**7, 0.001)  # 10 GB/s: all of it 0.1 s, a step may spend 0.05 ms
+    assert cadence.wish(10**9, 100) == 2_000
     for step in range(20, 60):
         cadence.step_begins(now, step)
         now += 0.08
-    assert cadence.wish(10**9, 100) == 1_000, "a fifth faster is no reason to begin the cycle anew"
+    assert cadence.wish(10**9, 100) == 2_000, "a fifth faster is no reason to begin the cycle anew"
     for step in range(60, 100):
         cadence.step_begins(now, step)
         now += 0.01
-    assert 9_999 <= cadence.wish(10**9, 100) <= 10_001
+    assert 19_999 <= cadence.wish(10**9, 100) <= 20_001
     assert Cadence(7).wish(0, 0) == 7 and Cadence(0).wish(0, 0) == 0
 
 
