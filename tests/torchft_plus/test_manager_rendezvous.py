@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import queue
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from torch.distributed import TCPStore
 
+from lighthouse.timeouts import Timeouts
 from torchft_plus import Manager, ProcessGroupGloo
+from torchft_plus.manager.lanes import LaneBuilder, serve_store
+from torchft_plus.pb import peer_pb2 as pb
 
 
 def test_a_false_address_and_restart_counts_that_differ_decide_nothing(
@@ -31,3 +35,26 @@ def test_a_false_address_and_restart_counts_that_differ_decide_nothing(
             leader = pool.submit(rank, 0)
             for manager in (leader.result(60), follower.result(60)):
                 manager.shutdown()
+
+
+def test_the_store_of_lanes_keeps_only_the_keys_of_the_last_quorum() -> None:
+    store, address = serve_store("127.0.0.1", 60_000)
+    reports: queue.Queue[pb.RankConfigured] = queue.Queue()
+    builders = [
+        LaneBuilder(ProcessGroupGloo().backend(), "job", 0, Timeouts(), reports.put, lambda: None)
+        for _ in range(2)
+    ]
+    first: set[str] = set()
+    for quorum_id in range(1, 11):
+        for rank, builder in enumerate(builders):
+            builder.configure(
+                pb.WordConfigure(
+                    quorum_id=quorum_id, replica_rank=rank, replica_world_size=2, store_address=address
+                )
+            )
+        assert [reports.get(timeout=60).failure for _ in builders] == ["", ""]
+        first = first or set(store.list_keys())
+    for builder in builders:
+        builder.close(60_000)
+    assert len(store.list_keys()) == len(first)
+    assert not any(address.partition("/")[2] in key or "job" in key for key in first)

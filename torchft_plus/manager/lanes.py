@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hmac
 import logging
 import secrets
@@ -72,6 +73,8 @@ class LaneBuilder:
         self._failed = 0
         """The last quorum whose lane could not be built."""
         self._threads: list[threading.Thread] = []
+        self._hosted: dict[int, pb.WordConfigure] = {}
+        """Quorums whose lanes have met in this group's own store."""
 
     def configure(self, word: pb.WordConfigure) -> None:
         """Build the lane of a quorum in the background; the lane before it is retired."""
@@ -130,6 +133,9 @@ class LaneBuilder:
     def _build(self, word: pb.WordConfigure) -> None:
         failure, peer_rank = "", -1
         try:
+            if word.replica_rank == 0 and word.replica_world_size > 1:
+                with self._lock:
+                    self._hosted[word.quorum_id] = word
             lane = self._backend.create(self._spec(word))
             with self._lock:
                 usable = word.quorum_id == self._wanted and word.quorum_id > self._fenced
@@ -149,6 +155,17 @@ class LaneBuilder:
                 self._failed = word.quorum_id
         self._report(pb.RankConfigured(quorum_id=word.quorum_id, failure=failure, peer_rank=peer_rank))
         self._wake()
+        self._delete_keys_before(word.quorum_id)
+
+    def _delete_keys_before(self, quorum_id: int) -> None:
+        """A store keeps every key for ever, and a month has thousands of quorums."""
+        with self._lock:
+            old = [self._hosted.pop(number) for number in list(self._hosted) if number < quorum_id]
+        for word in old:
+            with contextlib.suppress(RuntimeError):  # The leader is ending.
+                store = self._spec(word).store
+                for key in store.list_keys():
+                    store.delete_key(key)
 
     def _spec(self, word: pb.WordConfigure) -> LaneSpec:
         address, _, secret = word.store_address.partition("/")
