@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
 
 import torch
 import torch.distributed as dist
-from torchtitan.components.dataloader import DataloaderExhaustedError
 
 from lighthouse.messages import Head
 from torchft_plus import exit_status
@@ -188,7 +187,7 @@ class FaultTolerantMixin(_Stock):
                 super().train_step(self.batches.stand_ins() if self._mode.behind else self.batches.step())
             finally:
                 self._mode.end()
-        except DataloaderExhaustedError:
+        except self.reader.exhausted:
             self._end_out_of_data()
         except Left:
             self._save_before_leaving()

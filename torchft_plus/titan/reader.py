@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
-from torchtitan.components.dataloader import ParallelAwareDataloader
 
 from torchft_plus.data.reader_state import from_json, to_json
 from torchft_plus.manager.readers import ReaderState
@@ -24,6 +23,11 @@ class ShareReader:
     """
 
     def __init__(self, trainer: Any, state_every: int) -> None:
+        # Not above: torchtitan can be imported only when it has been prepared for this machine (cpu.py).
+        from torchtitan.components.dataloader import DataloaderExhaustedError, ParallelAwareDataloader
+
+        self.exhausted = DataloaderExhaustedError
+        """What is raised at the end of the data."""
         self._trainer = trainer
         loader = self._loader = trainer.dataloader
         # torchtitan's class only pickles what torchdata's gives, and no pickle goes over a wire (P9).
