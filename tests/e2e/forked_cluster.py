@@ -19,9 +19,6 @@ from typing import Any, cast
 from cluster import Cluster
 
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(
-    ["torch", "torch.distributed", "torch.distributed.fsdp", "torch._dynamo", "torchft_plus.manager.manager"]
-)
 
 
 def _main(script: str, environment: dict[str, str], log: str) -> None:

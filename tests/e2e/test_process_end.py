@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, MakeCluster, finish, started
 
+FRESH_PROCESSES = True
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 SCRIPT = Path(__file__).parent / "habits_trainer.py"
 GROUPS = ["replica_0", "replica_1", "replica_2"]

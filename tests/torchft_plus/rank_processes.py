@@ -24,9 +24,6 @@ from torchft_plus.process_group.lane import Lane, LaneSpec, Operation
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(
-    ["torch", "torch.distributed", "torch.distributed.fsdp", "torchft_plus.process_group.gloo"]
-)
 
 
 @dataclass

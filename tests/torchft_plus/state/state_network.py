@@ -39,7 +39,6 @@ def big_registry(size_mb: int, filled: bool) -> tuple[StateRegistry, dict[str, t
 
 # Children are forked from one process that has imported torch: a fresh interpreter each would take seconds.
 _CONTEXT = multiprocessing.get_context("forkserver")
-_CONTEXT.set_forkserver_preload(["torchft_plus.state"])
 
 
 @contextlib.contextmanager
