@@ -69,10 +69,7 @@ def test_an_exception_in_another_thread_ends_nothing(make_cluster: MakeCluster) 
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_an_exception_on_any_rank_ends_its_group(make_cluster: MakeCluster, rank: int) -> None:
-    cluster = started(make_cluster, GROUPS[:2], ranks=2, script=SCRIPT, habit="plain")
-    cluster.start("replica_2", 2)
-    cluster.until_event("replica_2", "level")
-    cluster.kill("replica_2")
+    cluster = started(make_cluster, GROUPS[:2], ranks=2, script=SCRIPT, habit="plain", step_ms=100)
     for how in ("forward", "backward"):
         gap, _ = _end(cluster, "replica_2", how, ranks=2, rank=rank)
         assert gap < 5, gap

@@ -43,9 +43,9 @@ def test_a_run_with_token_and_tls_survives_a_kill_and_keeps_strangers_out(
         assert TOKEN not in path.read_text(errors="replace"), path
 
 
-def test_leaders_do_not_let_in_whom_an_open_lighthouse_did(make_cluster: MakeCluster) -> None:
+def test_who_has_a_token_does_not_join_a_run_without_one(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(expected=1)
-    cluster.start("replica_0", security=Security(TOKEN))
+    cluster.start("replica_0")
     cluster.until_step("replica_0", 3, timeout_s=90)
     when = time.time()
     cluster.start("replica_1", security=Security(OTHER_TOKEN))

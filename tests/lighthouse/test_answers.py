@@ -31,6 +31,7 @@ class RawStream:
         self._words: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._call = channel.stream_stream(SESSION)(iter(self._words.get, None), timeout=30)
         self.send(wire.Open("job", Process(name, "1"), session, Hello(POSITION, "h:1", 1, quorum)))
+        assert isinstance(self.read(), wire.Limits), "the first word of every stream"
 
     def send(self, message: wire.SessionUp) -> None:
         self._words.put(wire.encode_up(message))

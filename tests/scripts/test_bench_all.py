@@ -76,8 +76,8 @@ PARENT = """
 import signal, subprocess, sys, time
 from pathlib import Path
 deaf, pids, seconds = sys.argv[1:]
-if deaf == "deaf":
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+# Both are set, because a job in the background of a shell inherits an ignored SIGINT.
+signal.signal(signal.SIGINT, signal.SIG_IGN if deaf == "deaf" else signal.default_int_handler)
 child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"], start_new_session=True)
 Path(pids).write_text(str(child.pid))
 print("started", flush=True)
