@@ -73,7 +73,9 @@ def main() -> None:
     if life() == 2:  # the line "start" of this life is written already
         wait_for_the_others()
     time.sleep(float(os.environ.get("FAKE_START_S", "0")) if life() > 2 else 0)
-    step = 0 if "from_0" in plan else furthest()
+    # A process that is slow to start in its first life must not miss the step at which it is to misbehave.
+    awaits_5 = life() == 2 and plan & {"die_at_5", "exit_0_at_5", "refused_step"}
+    step = 0 if "from_0" in plan or awaits_5 else furthest()
     first = step
     if RANK == 0:
         log.emit(
