@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import sqlite3
 import threading
@@ -119,12 +120,18 @@ class SqliteStorage:
         self._database.execute("COMMIT")
 
     def _reserve(self) -> None:
-        """Let file and journal grow once: both keep their size, so that quorums can be stored on a disk that has filled up."""
-        if self._path.stat().st_size < RESERVE_BYTES:
-            self._database.executescript(
-                f"CREATE TABLE IF NOT EXISTS reserve (room); INSERT INTO reserve VALUES (zeroblob({RESERVE_BYTES}));"
-                f"UPDATE reserve SET room = randomblob({RESERVE_BYTES}); DELETE FROM reserve;"
-            )
+        """Let file and journal grow: both keep their size, so that quorums can be stored on a disk that has filled up.
+
+        The journal is the measure, because SQLite deletes it when it recovers from a death within a write.
+        """
+        try:
+            if Path(f"{self._path.resolve()}-journal").stat().st_size < RESERVE_BYTES:
+                self._database.executescript(
+                    f"CREATE TABLE IF NOT EXISTS reserve (room); INSERT INTO reserve VALUES (zeroblob({RESERVE_BYTES}));"
+                    f"UPDATE reserve SET room = randomblob({RESERVE_BYTES}); DELETE FROM reserve;"
+                )
+        except (OSError, sqlite3.OperationalError) as error:
+            logging.getLogger(__name__).warning("the store %s has no room in reserve: %s", self._path, error)
 
     def load(self, job_id: str) -> Record | None:
         """See Storage."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,7 +16,14 @@ from lighthouse import wire
 from lighthouse.core.clock import RunningClock
 from lighthouse.core.words import Record
 from lighthouse.messages import Head, Member, Process, Quorum
-from lighthouse.storage import MemoryStorage, SqliteStorage, Storage, StorageError, default_path
+from lighthouse.storage import (
+    RESERVE_BYTES,
+    MemoryStorage,
+    SqliteStorage,
+    Storage,
+    StorageError,
+    default_path,
+)
 
 QUORUM = Quorum(
     (1 << 62) + 5,
@@ -125,3 +134,13 @@ def test_the_clock_counts_only_time_in_which_the_lighthouse_ran(gaps: list[int])
         now += gap
         expected += min(max(gap, 0), 200)
         assert clock.read(now) == (expected, gap > 200)
+
+
+def test_the_room_for_a_full_disk_outlasts_a_death_within_a_write(tmp_path: Path) -> None:
+    path = tmp_path / "store"
+    SqliteStorage(path).close()
+    write = "PRAGMA journal_mode = PERSIST; PRAGMA cache_size = 1; BEGIN; INSERT INTO reserve VALUES (randomblob(500000))"
+    dies = f"import os, sqlite3; store = sqlite3.connect({str(path)!r}); store.executescript({write!r}); os._exit(0)"
+    subprocess.run([sys.executable, "-c", dies], check=True, timeout=60)
+    SqliteStorage(path).close()
+    assert (tmp_path / "store-journal").stat().st_size >= RESERVE_BYTES

@@ -68,10 +68,10 @@ class Absences:
             timeline.add(event)
 
     def _notice(self, event: Event, who: str) -> None:
-        kind, well = (
-            event.kind,
-            self._contributed.get(who) and self._open(who) is None and who not in self._ending,
-        )
+        kind, absence = event.kind, self._open(who)
+        # It is no failure that a busy group falls behind, but it is one that it ends.
+        present = absence is None or (absence.busy and kind == "end")
+        well = self._contributed.get(who) and present and who not in self._ending
         if kind == "spawn":
             if who in self._ending and self._open(who) is None:
                 self._fail(event, f"{who} ended before its work was done", runs_on=False)

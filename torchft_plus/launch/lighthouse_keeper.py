@@ -10,6 +10,7 @@ from pathlib import Path
 from lighthouse.rpc import join_address, parse_address
 from torchft_plus.config import RunFile
 from torchft_plus.launch.event_follower import Event
+from torchft_plus.launch.ports import PortPicker
 from torchft_plus.launch.process import ChildProcess
 
 LISTEN_DEADLINE_S = 30.0
@@ -34,7 +35,9 @@ class LighthouseKeeper:
         self._fault_tolerance = run.fault_tolerance
         self._folder = folder
         self._environment = {**environment, "TORCHFT_PLUS_EVENTS": str(folder / "events")}
-        self._bind = run.lighthouse.bind
+        # A port that the kernel chose could go to anybody between a death and the restart.
+        host, port = parse_address(run.lighthouse.bind)
+        self._bind = join_address(host, port or PortPicker().pick())
         self._child: ChildProcess | None = None
         self._listening = False
         self._restart_at: float | None = None
@@ -77,7 +80,6 @@ class LighthouseKeeper:
             return
         host, port = parse_address(event.text("address"))
         self.address = join_address(_WILDCARDS.get(host, host), port)
-        self._bind = join_address(parse_address(self._bind)[0], port)  # a restart takes the same port
         self._listening = True
         self._delay_s = _FIRST_DELAY_S
 

@@ -17,7 +17,7 @@ from lighthouse.messages import Process
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE
 from torchft_plus.launch.exit_reporter import ExitReporter
-from torchft_plus.launch.ports import PortPicker
+from torchft_plus.launch.ports import PortPicker, ephemeral_start
 
 
 def test_a_lighthouse_that_dies_comes_back_at_the_same_address(tmp_path: Path) -> None:
@@ -27,6 +27,8 @@ def test_a_lighthouse_that_dies_comes_back_at_the_same_address(tmp_path: Path) -
     assert status == 0, output
     listening = [event["address"] for event in run.events("listening")]
     assert len(listening) == 2 and listening[0] == listening[1]
+    if ephemeral_start() > 20_000:
+        assert int(listening[0].rpartition(":")[2]) < ephemeral_start(), "nobody is given the port meanwhile"
     assert "The Lighthouse died and is restarted" in output
     assert [e["replica_id"] for e in run.events("spawn")].count("replica_0") == 1
     assert (run.folder / "lighthouse.sqlite").exists()

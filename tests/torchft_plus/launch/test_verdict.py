@@ -116,3 +116,9 @@ def test_which_statuses_of_a_group_that_has_trained_end_the_run(status: int, end
         policy.rank_exited("a", 0, now, status=exited, finished=False, injected=False)
         last = [*policy.group_gone("a", now, injected=False), *policy.tick(now + 50)][-1]
     assert (isinstance(last, End) and last.status == status) if ends else last == Start("a")
+
+
+def test_a_group_that_is_told_to_leave_while_it_is_busy_is_told_of() -> None:
+    away = event("replica_1.0", 9, "away", activity="validating")
+    summary = judge([*GOOD, away, event("replica_1.0", 9.5, "end", done=False)])
+    assert summary.failures[-1].what == "replica_1 was told to leave"
