@@ -44,7 +44,7 @@ def run_groups(
     run: Callable[[Member], Any], groups: int = 2, ranks: int = 1, timeout_s: float = 40, **options: Any
 ) -> list[list[Any]]:
     """Let all ranks of all groups ``run``; what they return, by group and rank."""
-    lighthouse = LighthouseServer("127.0.0.1:0", groups)
+    lighthouse = LighthouseServer("127.0.0.1:0", groups, timeout_ms=int(1000 * timeout_s))
     stores = [TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False) for _ in range(groups)]
     barriers = [threading.Barrier(ranks) for _ in range(groups)]
 
