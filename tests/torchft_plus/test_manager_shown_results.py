@@ -262,19 +262,21 @@ WAITS: dict[str, Callable[[Any], object]] = {
 @pytest.mark.parametrize("way", list(WAITS))
 def test_who_holds_up_a_script_is_named_by_the_deadline_of_a_step(way: str) -> None:
     """Its agent lives, its training thread stands: not the lane's own deadline ends it, which knows nobody."""
-    stands = threading.Event()
+    managers: list[Manager] = []
     told: list[str] = []
+
+    def is_named() -> bool:
+        told.extend(line for one in managers for line in one.story() if "waited too long" in line)
+        return bool(told)
 
     def run(member: Member) -> int:
         manager = member.manager
+        managers.append(manager)
         manager.start_quorum()
-        if member.group == 2:
-            stands.wait(60)
-        tensor = torch.ones(1)
-        WAITS[way](manager.allreduce(tensor))
-        told.extend(sentence for sentence in manager.story() if "waited too long" in sentence)
-        if member.group == 0:
-            stands.set()
+        deadline = time.monotonic() + 60
+        while member.group == 2 and not is_named() and time.monotonic() < deadline:
+            time.sleep(0.1)
+        WAITS[way](manager.allreduce(torch.ones(1)))
         return int(manager.should_commit())
 
     results = run_groups(run, groups=3, timeout_s=6)

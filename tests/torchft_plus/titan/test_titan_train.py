@@ -149,6 +149,8 @@ def test_one_group_writes_to_disk_and_all_go_on_from_it(runs: Runs) -> None:
 
     def start(run: str, steps: int, *arguments: str) -> list[Any]:
         every = ("--lr_scheduler.total_steps", "8", "--fault_tolerance.job_id", run, *arguments)
+        # Or one would go on alone while the other saves, with other gradients than in the run without a stop.
+        every += ("--fault_tolerance.min_replica_size", "2")
         return [
             runs.start(f"{replica}-{run}", steps, *every, groups=2, REPLICA_ID=replica)
             for replica in replicas
@@ -166,8 +168,8 @@ def test_one_group_writes_to_disk_and_all_go_on_from_it(runs: Runs) -> None:
     end("first", first)
     folders = sorted(path.name for path in (runs.folder / "dump" / "checkpoint").iterdir())
     assert folders == ["step-2", "step-4"]
-    writers = [replica for replica in replicas if "Saving the checkpoint" in runs.log(f"{replica}-first")]
-    assert len(writers) == 1
+    saves = [runs.log(f"{replica}-first").count("Saving the checkpoint") for replica in replicas]
+    assert sum(saves) == len(folders), "each is written by one group"
     # Another job: in the old one the Lighthouse would let the first to arrive go on alone, and heal the other.
     resumed = end("second", start("second", 8, *disk))
     assert (resumed["step"], resumed["tokens"]) == (8, 8 * 2 * 32)
