@@ -35,7 +35,9 @@ class Seat:
         self._life = int(os.environ["FUZZ_LIFE"])
         self.loop = Loop.from_json((self._folder / "loop.json").read_text())
         self._stop = self._folder / "stop"
-        self._file = (self._folder / f"records_{self.group}.jsonl").open("a", buffering=1)
+        records = self._folder / f"records_{self.group}.jsonl"
+        self._file = records.open("a", buffering=1)
+        self._file.truncate(records.read_bytes().rfind(b"\n") + 1)  # A kill may have cut the last line.
         self._used: int | None = None
         self._struck: set[int] = set()
         self._next = time.monotonic()

@@ -211,7 +211,6 @@ class VersionStore:
             self._drop(version, f"it could not be kept when training went on: {error}")
             return 0
         if version.lost:
-            self._keep_from_now_on(version.lost)
             self._drop(
                 version, f"tensor {version.lost[0]!r} was changed within the step, before it was copied"
             )
@@ -409,6 +408,8 @@ class VersionStore:
 
     def _drop(self, version: Version, reason: str) -> None:
         with self.changed:
+            if version.lost:
+                self._keep_from_now_on(version.lost)
             self._forget_memory(version.drop())
             if self._versions.get(version.head) is version:  # else it was withdrawn meanwhile
                 del self._versions[version.head]

@@ -105,6 +105,19 @@ def test_what_is_moved_after_it_was_captured_is_not_sent(donor: tuple[Replica, S
         fetch(make_replica(2).registry, head_at(3), server.address)
 
 
+def test_a_donor_learns_of_a_move_from_a_reader_that_has_given_up(donor: tuple[Replica, StateServer]) -> None:
+    """Nobody needs the version any more when the update comes (seed 1500 of the fuzzer)."""
+    replica, server = donor
+    server.pin(head_at(3), readers=0)
+    server.publish(head_at(3))
+    perturb(replica)
+    version = server._store._versions[head_at(3)]
+    with server._store.changed, pytest.raises(StateError, match="changed within the step"):
+        version.read(0, version.size_bytes, copy=True)
+    server.before_update()
+    assert set(version.lost) <= replica.registry.movement.within_step
+
+
 def test_the_next_base_is_kept_from_the_boundary_on(donor: tuple[Replica, StateServer]) -> None:
     """The first joiner comes in vain; from then on a copy is made at each boundary, before anybody asks."""
     replica, server = donor
