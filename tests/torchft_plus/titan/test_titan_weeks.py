@@ -60,7 +60,8 @@ def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
         "the survivor trained while the reader moved"
     )
     assert "no checkpoint is read" in runs.log("second")
-    first, second = batches(runs, "first"), batches(runs, "second")
+    # A worker may read the first batches twice: it begins when the state of the beginning is taken.
+    first, second = list(dict.fromkeys(batches(runs, "first"))), batches(runs, "second")
     assert first[9] not in second and second[second.index(first[10]) :][:5] == first[10:15]
     last = max(runs.events(name, "commit")[-1]["step"] for name in (A, B))
     assert (runs.folder / "dump" / "checkpoint" / f"step-{last}" / ".metadata").exists()
