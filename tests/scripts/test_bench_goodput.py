@@ -140,7 +140,7 @@ def test_tables_tell_ratios_and_how_it_ended() -> None:
     above, below = goodput.tables(_result(rows, scenarios))
     assert all(len(cells) == len(above[1]) for cells in above[2])
     assert [cells[above[1].index("of ours")] for cells in above[2][:2]] == ["1.00", "0.50"]
-    assert above[2][0][above[1].index("in sync s")] == "4.0"
+    assert above[2][0][above[1].index("in sync s")] == "4.00 (4.00)"
     assert above[2][0][above[1].index("CPU ms a batch")] == "40 / 80"
     assert above[2][2][:2] == ["torchft tuned", "it does not train"]
     assert all(len(cells) == len(below[1]) for cells in below[2])

@@ -11,6 +11,7 @@ from typing import Any
 
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.children import ChildFailed, Worker
+from benchmarks.harness.report import counted
 from benchmarks.harness.stage import Stage
 
 READ_S, COMPUTE_S = 0.06, 0.24
@@ -41,7 +42,7 @@ def measure(options: Namespace) -> Result:
         survivor, other = start("replica_0", slow_from, None), start("replica_1", slow_from, said.update)
         while survivor.receive()["position"] < options.position - CALM_STEPS:
             pass
-        for what in ("return", "save") * options.rounds:
+        for what in counted(("return", "save") * options.rounds, "absence"):
             calm = [survivor.receive() for _ in range(CALM_STEPS)]
             position, evictions = said["position"], _evictions(stage)
             other.process.send_signal(signal.SIGKILL if what == "return" else signal.SIGUSR1)

@@ -6,6 +6,7 @@ from argparse import ArgumentParser, Namespace
 from statistics import median
 
 from benchmarks.harness.bench import Result, Table, option, table_of
+from benchmarks.harness.report import counted
 from benchmarks.harness.stage import Stage
 
 GROUPS, SHARDS, AUDIT_EVERY = 4, 12, 5
@@ -17,7 +18,7 @@ def add_options(parser: ArgumentParser) -> None:
 
 
 def measure(options: Namespace) -> Result:
-    return {"rows": [_kill_one(options, spares) for spares in (0, 1)]}
+    return {"rows": [_kill_one(options, spares) for spares in counted((0, 1), "row")]}
 
 
 def _kill_one(options: Namespace, spares: int) -> Result:

@@ -7,6 +7,7 @@ from typing import Any
 
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.figures import summarize
+from benchmarks.harness.report import counted
 from benchmarks.harness.stage import Stage
 
 DEADLINE_S = 300.0
@@ -26,7 +27,7 @@ def measure(options: Namespace) -> Result:
 
     setup = {name: getattr(options, name) for name in ("modes", "rounds", "width", "layers")}
     groups: Result = {}
-    for size in options.sizes:
+    for size in counted(options.sizes, "size"):
         store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         with Stage(options, str(size)) as stage:
             workers = [stage.worker(f"member-{rank}", "compression.worker") for rank in range(size)]

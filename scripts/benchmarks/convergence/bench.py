@@ -7,13 +7,14 @@ import random
 import time
 from argparse import ArgumentParser, Namespace
 from dataclasses import asdict, dataclass, field
+from itertools import product
 from statistics import mean
 from typing import Any
 
 from benchmarks.harness import plots
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.children import ChildFailed, Worker, wait_until
-from benchmarks.harness.report import progress
+from benchmarks.harness.report import counted, progress
 from benchmarks.harness.stage import Stage
 
 GROUPS = 4
@@ -83,12 +84,12 @@ def measure(options: Namespace) -> Result:
     if options.quick:
         options.seeds, options.batches = 1, options.batches // 20
     runs: list[dict[str, Any]] = []
-    for seed in range(options.seed, options.seed + options.seeds):
-        for name in options.modes:
-            with Stage(options, f"{name}-{seed}") as stage:
-                run = _Job(name, seed, stage, options).run()
-            runs.append({**asdict(run), "final": run.final})
-            progress(*_row(name, runs[-1:]).values())
+    seeds = range(options.seed, options.seed + options.seeds)
+    for seed, name in counted(product(seeds, options.modes), "run"):
+        with Stage(options, f"{name}-{seed}") as stage:
+            run = _Job(name, seed, stage, options).run()
+        runs.append({**asdict(run), "final": run.final})
+        progress(*_row(name, runs[-1:]).values())
     result = {"runs": runs, "batches": options.batches, "kill_every_s": options.kill_every}
     if plots.available():
         plots.save(draw(result), options.out / "convergence.png")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from argparse import ArgumentParser, Namespace
+from itertools import product
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 from benchmarks.harness import plots
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.children import ROOT, Child, ChildFailed, environment
-from benchmarks.harness.report import progress
+from benchmarks.harness.report import counted, progress
 
 KINDS = ["kill_group", "kill_host", "kill_lighthouse", "terminate", "stop", "out_of_memory", "cut", "reset"]
 DEADLINE_S = 1_800
@@ -27,10 +28,9 @@ def add_options(parser: ArgumentParser) -> None:
 
 def measure(options: Namespace) -> Result:
     runs: list[Result] = []
-    for sync_every in options.sync_every:
-        for faults in (False, True):
-            runs.append(_run(options, sync_every, faults))
-            progress(*_cells(runs[-1]).values())
+    for sync_every, faults in counted(product(options.sync_every, (False, True)), "run"):
+        runs.append(_run(options, sync_every, faults))
+        progress(*_cells(runs[-1]).values())
     return {"workers": options.workers, "runs": runs}
 
 

@@ -18,7 +18,7 @@ from benchmarks.goodput.launched import LaunchedGroups
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.children import ChildFailed, wait_until
 from benchmarks.harness.machine import busy_s, own_s
-from benchmarks.harness.report import progress
+from benchmarks.harness.report import counted, progress
 from benchmarks.harness.stage import Stage
 from benchmarks.systems.groups import GROUPS, VARIANTS
 from benchmarks.systems.workload import Workload
@@ -55,7 +55,7 @@ def measure(options: Namespace) -> Result:
     if options.quick:
         options.seconds, options.kill_every, options.undisturbed_seconds = 20.0, 8.0, 5.0
     rows: list[dict[str, Any]] = []
-    for name in options.rows:
+    for name in counted(options.rows, "row"):
         variant = VARIANTS.get(ROWS.get(name, ""))
         if variant is not None and variant.system not in options.systems:
             continue
@@ -199,7 +199,10 @@ def _cells(row: dict[str, Any], rows: list[dict[str, Any]]) -> dict[str, object]
         "share, corrected": f"{row['share_corrected']:.3f}",
         "corrected, restart only": f"{row['share_corrected_restart']:.3f}",
         "kills (skipped)": f"{row['kills']} ({row['kills_skipped']})",
-        **{f"{until.replace('_', ' ')} s": f"{median(s):.1f}" if s else "-" for until, s in waits.items()},
+        **{
+            f"{until.replace('_', ' ')} s": f"{median(s):.2f} ({max(s):.2f})" if s else "-"
+            for until, s in waits.items()
+        },
         "batches lost": row["steps_lost"],
         "own deaths": row["own_deaths"],
         "all lost": row["total_losses"],
@@ -223,14 +226,14 @@ def failures(result: Result) -> list[str]:
     for row in result["goodput"]["rows"]:
         if row["ended_early"]:
             found.append(f"{row['name']}: {row['ended_early']}")
-        elif row["name"] == "torchft_plus":
-            found += [f"torchft_plus: {death}" for death in row["deaths"]]
+        elif (name := row["name"]) in ("torchft_plus", *LAUNCHED):
+            found += [f"{name}: {death}" for death in row["deaths"]]
             if row["digests_differ"]:
-                found.append(f"torchft_plus: parameters differ after {row['digests_differ']} steps")
+                found.append(f"{name}: parameters differ after {row['digests_differ']} steps")
             if not row["digests_compared"]:
-                found.append("torchft_plus: no digests could be compared")
+                found.append(f"{name}: no digests could be compared")
             if row["steps_lost"]:
-                found.append(f"torchft_plus: {row['steps_lost']} batches of survivors were lost")
+                found.append(f"{name}: {row['steps_lost']} batches of survivors were lost")
     return found + scenarios.failures(result["scenarios"])
 
 
@@ -245,6 +248,8 @@ NOTES = [
     " all group-seconds). A group is absent from its SIGKILL to its first commit after that; whom the bench did not kill is"
     " never absent, so a system that lets healthy groups end or wait gets nothing for those. Restart only: absent until the new"
     " process has done its imports and built its model; joining, fetching and waiting are then the system's.",
+    "ready s, in sync s: from the SIGKILL until the new process has built its model, and until its first commit; median (worst).",
+    "the rows named launcher are torchft_plus under `torchft-plus run`, which restarts by its zygote or by a standby.",
     "the two corrections forgive a slow system its own slow victims; raw tokens/s is the figure to rank by.",
     "batches lost: computed by groups that trained, and counted in no commit; of checkpoint-restart those that were rolled back."
     " The one that a killed or ended process was computing is not in it.",

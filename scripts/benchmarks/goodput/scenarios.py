@@ -6,13 +6,14 @@ import time
 from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from itertools import product
 from signal import SIGCONT, SIGSTOP
 from typing import Any
 
 from benchmarks.goodput.account import committed_steps
 from benchmarks.harness.bench import Table
 from benchmarks.harness.children import ChildFailed
-from benchmarks.harness.report import progress
+from benchmarks.harness.report import counted, progress
 from benchmarks.harness.stage import Stage
 from benchmarks.systems.groups import GROUPS, VARIANTS, Groups
 from benchmarks.systems.workload import Workload
@@ -94,18 +95,16 @@ def measure(options: Namespace, workload: Workload) -> list[dict[str, Any]]:
     """Play the chosen scenarios with each system. Returns their outcomes."""
     window_s, watch_s = (10.0, 20.0) if options.quick else (WINDOW_S, WATCH_S)
     outcomes: list[dict[str, Any]] = []
-    for name in options.scenarios:
-        for system, variant in SYSTEMS.items():
-            if VARIANTS[variant].system not in options.systems:
-                continue
-            with Stage(options, f"{name}-{variant}", VARIANTS[variant].system) as stage:
-                groups = Groups(stage, VARIANTS[variant], 1, workload)
-                try:
-                    outcome = _Play(name, system, groups, window_s, watch_s).run()
-                except ChildFailed as error:
-                    outcome = Aftermath(name, system, error=str(error))
-            outcomes.append(asdict(outcome))
-            progress(*_cells(outcomes[-1]))
+    systems = [pair for pair in SYSTEMS.items() if VARIANTS[pair[1]].system in options.systems]
+    for name, (system, variant) in counted(product(options.scenarios, systems), "fault"):
+        with Stage(options, f"{name}-{variant}", VARIANTS[variant].system) as stage:
+            groups = Groups(stage, VARIANTS[variant], 1, workload)
+            try:
+                outcome = _Play(name, system, groups, window_s, watch_s).run()
+            except ChildFailed as error:
+                outcome = Aftermath(name, system, error=str(error))
+        outcomes.append(asdict(outcome))
+        progress(*_cells(outcomes[-1]))
     return outcomes
 
 

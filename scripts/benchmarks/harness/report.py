@@ -5,15 +5,32 @@ from __future__ import annotations
 import json
 import sys
 import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from benchmarks.harness.bench import Result, Table
+from lighthouse.history.units import duration
+
+T = TypeVar("T")
 
 
 def progress(*cells: object) -> None:
     """Show a part of the result while the rest is still measured."""
     print(*cells, sep="  ", file=sys.stderr, flush=True)
+
+
+def counted(items: Iterable[T], what: str) -> Iterator[T]:
+    """The items, with a line before each that tells how far the work is, and what is left at the speed so far."""
+    todo, began_s = list(items), time.monotonic()
+    for done, item in enumerate(todo):
+        left = (
+            f", about {duration((time.monotonic() - began_s) / done * (len(todo) - done))} left"
+            if done
+            else ""
+        )
+        progress(f"{what} {done + 1} of {len(todo)}{left}")
+        yield item
 
 
 def print_tables(tables: list[Table]) -> None:

@@ -15,7 +15,7 @@ from benchmarks.harness.bench import Result, Table, option
 from benchmarks.harness.children import wait_until
 from benchmarks.harness.figures import quantile
 from benchmarks.harness.machine import OtherLoad, process_s
-from benchmarks.harness.report import progress
+from benchmarks.harness.report import counted, progress
 from benchmarks.harness.stage import Stage
 from benchmarks.lighthouse.tap import LighthouseTap
 from benchmarks.lighthouse.watchers import watching
@@ -68,11 +68,10 @@ def measure(options: Namespace) -> Result:
         "torchft": [n for n in TORCHFT_GROUPS if n <= max(options.groups)],
     }
     loads: list[Result] = []
-    for system in options.systems:
-        for groups in sizes[system]:
-            with Stage(options, str(groups), system) as stage:
-                loads.append(asdict(_measure_load(stage, groups, options)))
-            progress(*_round(loads[-1]))
+    for system, groups in counted(((one, n) for one in options.systems for n in sizes[one]), "row"):
+        with Stage(options, str(groups), system) as stage:
+            loads.append(asdict(_measure_load(stage, groups, options)))
+        progress(*_round(loads[-1]))
     steps = _measure_steps(options) if "torchft_plus" in options.systems else None
     return {"loads": loads, "steps": steps, "rest_s": options.rest}
 

@@ -17,6 +17,7 @@ from typing import Any
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.figures import alternate, summarize
 from benchmarks.harness.machine import OtherLoad
+from benchmarks.harness.report import counted
 from benchmarks.harness.stage import Stage
 
 BASE = "plain"
@@ -69,7 +70,7 @@ def add_options(parser: ArgumentParser) -> None:
 
 def measure(options: Namespace) -> Result:
     result: Result = {"rows": [], "sentinel": [], "other_load_cores": {}}
-    for workload in options.workloads:
+    for workload in counted(options.workloads, "workload"):
         with ExitStack() as stack:
             stages = [stack.enter_context(Stage(options, workload, system)) for system in options.systems]
             pairs = [Pair(stage, workload, _start_lighthouses(stage)) for stage in stages]

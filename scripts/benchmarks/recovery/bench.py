@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.children import ChildFailed, wait_until
 from benchmarks.harness.figures import summarize
-from benchmarks.harness.report import progress
+from benchmarks.harness.report import counted, progress
 from benchmarks.harness.stage import Stage
 from benchmarks.systems.groups import GROUPS, VARIANTS, Groups
 from benchmarks.systems.journal import Journal
@@ -52,7 +52,7 @@ def add_options(parser: ArgumentParser) -> None:
 
 def measure(options: Namespace) -> Result:
     names = [name for name in options.variants if VARIANTS[name].system in options.systems]
-    return {"variants": [_run(name, options) for name in names]}
+    return {"variants": [_run(name, options) for name in counted(names, "variant")]}
 
 
 def _run(name: str, options: Namespace) -> Result:

@@ -16,7 +16,7 @@ from statistics import median
 
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.children import ROOT, Child, commits, environment, wait_until
-from benchmarks.harness.report import progress
+from benchmarks.harness.report import counted, progress
 
 GROUPS, CALM_STEPS, FOR_EVER = 3, 6, 10_000_000
 STARTS = {
@@ -50,17 +50,18 @@ def measure(options: Namespace) -> Result:
     ways = [(name, checkout, []) for name, checkout in commits(options).items() if checkout != ROOT]
     ways += [(name, ROOT, STARTS[name]) for name in options.starts]
     rows: list[Result] = []
-    for program in options.programs:
-        arguments, groups = _program(program, scratch)
-        for name, checkout, more in ways:
-            if name in (("cold", "standby") if program in SHARDED else ("rank",)):
-                continue
-            with closing(_Run(checkout, [*arguments, *more], groups, scratch / f"{program}-{name}")) as run:
-                rows.append(
-                    {"program": program, "start": name, **run.measure(options.kills, name == "standby")}
-                )
-            progress(*_cells(rows[-1]).values())
+    programs = {name: _program(name, scratch) for name in options.programs}
+    planned = [(program, *way) for program in programs for way in ways if _applies(way[0], program)]
+    for program, name, checkout, more in counted(planned, "row"):
+        arguments, groups = programs[program]
+        with closing(_Run(checkout, [*arguments, *more], groups, scratch / f"{program}-{name}")) as run:
+            rows.append({"program": program, "start": name, **run.measure(options.kills, name == "standby")})
+        progress(*_cells(rows[-1]).values())
     return {"rows": rows}
+
+
+def _applies(start: str, program: str) -> bool:
+    return start in ("zygote", "rank") if program in SHARDED else start != "rank"
 
 
 def _without_chaos(name: str, scratch: Path) -> str:
@@ -217,5 +218,6 @@ NOTES = [
     " too if the other group has waited.",
     "all processes share this machine's cores, so a start competes with the steps of the survivors.",
     "survivors' longest step: from the kill until the group has contributed again. Building the next standby comes after that.",
+    "torchft and torchrun do not run these programs. `bench goodput` has the same seconds for them, beside ours on one program.",
     "memory: of ranks, standbys, zygote and Lighthouse together, each shared page counted once (PSS).",
 ]

@@ -9,6 +9,7 @@ from typing import Any
 
 from benchmarks.harness.bench import Result, Table, option
 from benchmarks.harness.children import ROOT, commits, run_worker
+from benchmarks.harness.report import counted
 
 ROUNDS = 3
 ON_RIG = (sys.executable, "-m", "fake_cuda")
@@ -22,7 +23,7 @@ def add_options(parser: ArgumentParser) -> None:
 def measure(options: Namespace) -> Result:
     checkouts = commits(options)
     steps: dict[str, list[Any]] = {name: [] for name in checkouts}
-    for name, checkout in [*checkouts.items()] * ROUNDS:
+    for name, checkout in counted([*checkouts.items()] * ROUNDS, "round"):
         steps[name] += run_worker(checkout, "rig", "steps", checkout, prefix=ON_RIG)
     gaps = run_worker(ROOT, "rig", "gaps", options.scratch, options.kills, prefix=ON_RIG)
     return {"gaps": gaps, "steps": steps}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 
 from benchmarks.harness.bench import Result, Table, option
+from benchmarks.harness.report import counted
 from benchmarks.state import faults, steps, transfer
 
 PARTS = {"transfer": transfer, "steps": steps, "faults": faults}
@@ -21,7 +22,7 @@ def add_options(parser: ArgumentParser) -> None:
 
 
 def measure(options: Namespace) -> Result:
-    return {name: PARTS[name].measure(options) for name in options.parts}
+    return {name: PARTS[name].measure(options) for name in counted(options.parts, "part")}
 
 
 def tables(result: Result) -> list[Table]:

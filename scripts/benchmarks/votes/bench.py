@@ -7,6 +7,7 @@ from statistics import median
 
 from benchmarks.harness.bench import Result, Table, option
 from benchmarks.harness.children import commits, run_worker
+from benchmarks.harness.report import counted
 from benchmarks.harness.stage import Stage
 
 
@@ -17,7 +18,7 @@ def add_options(parser: ArgumentParser) -> None:
 
 def measure(options: Namespace) -> Result:
     checkouts, rows = commits(options), []
-    for groups in options.groups:
+    for groups in counted(options.groups, "size"):
         runs: dict[str, list[list[float]]] = {name: [] for name in checkouts}
         for number, name in enumerate([*runs] * (3 if groups <= 32 else 1)):
             with Stage(options, f"{groups}-{number}", checkout=checkouts[name]) as stage:

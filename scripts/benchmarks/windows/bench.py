@@ -10,7 +10,7 @@ from typing import Any
 
 from benchmarks.harness.bench import Result, Table, option
 from benchmarks.harness.children import wait_until
-from benchmarks.harness.report import progress
+from benchmarks.harness.report import counted, progress
 from benchmarks.harness.stage import Stage
 
 SYNC_EVERY = 20
@@ -37,7 +37,7 @@ def add_options(parser: ArgumentParser) -> None:
 def measure(options: Namespace) -> Result:
     results: list[Result] = []
     for system in options.systems:
-        kills = [asdict(_run(options, system, number)) for number in range(options.kills)]
+        kills = [asdict(_run(options, system, number)) for number in counted(range(options.kills), "kill")]
         results.append({"system": system, "kills": kills})
         progress(*_row(results[-1]))
     return {"systems": results}
