@@ -35,7 +35,7 @@ TINY = {
 }
 
 
-def _run(config: str, folder: Path, settings: dict[str, object], **variables: str) -> tuple[dict, str]:
+def _run(config: Path, folder: Path, settings: dict[str, object], **variables: str) -> tuple[dict, str]:
     """Summary and logs."""
     subprocess.run(
         [sys.executable, "-m", "torchft_plus.titan.assets", "--out", folder], check=True, timeout=120
@@ -46,7 +46,7 @@ def _run(config: str, folder: Path, settings: dict[str, object], **variables: st
         "model.hf_assets_path": folder / "tokenizer",
         "training.dataset_path": folder / "text",
     }
-    command = [sys.executable, "-m", "torchft_plus", "run", f"configs/{config}.toml"]
+    command = [sys.executable, "-m", "torchft_plus", "run", str(config)]
     command += [f"--{name}={value}" for name, value in settings.items()]
     ended = subprocess.run(
         command, cwd=ROOT, env=os.environ | variables, capture_output=True, text=True, timeout=560
@@ -73,7 +73,9 @@ def test_a_shipped_gpu_run_takes_its_first_steps(config: str, tmp_path: Path) ->
     if "diloco" in config:
         shape |= {"training.steps": 8, "fault_tolerance.sync_steps": 8}
     libraries = os.environ["LD_LIBRARY_PATH"].replace("/new:", "/new:" if config == "h100" else "/shrink:")
-    summary, logs = _run(f"llama3_8b_{config}", tmp_path, TINY | shape, LD_LIBRARY_PATH=libraries)
+    summary, logs = _run(
+        ROOT / f"configs/llama3_8b_{config}.toml", tmp_path, TINY | shape, LD_LIBRARY_PATH=libraries
+    )
     assert summary["steps"] >= 3 and not summary["failures"]
     assert all(f"fake H100 {device}" in logs for device in range(8))
     assert ("NCCL_NVLS_ENABLE=0" in logs) == (config != "h100")
@@ -84,11 +86,27 @@ def test_d6_d12_a_forked_rank_takes_the_inherited_gpu_of_the_group_that_it_repla
     tmp_path: Path, start: str
 ) -> None:
     settings = TINY | {"training.steps": 30, "launch.standbys": int(start == "standby")}
-    summary, _ = _run("llama3_debug_cpu", tmp_path, settings, CUDA_VISIBLE_DEVICES="6,3,5")
+    summary, _ = _run(
+        ROOT / "configs/llama3_debug_cpu.toml", tmp_path, settings, CUDA_VISIBLE_DEVICES="6,3,5"
+    )
     assert [failure["healed"] for failure in summary["failures"]] == [True]
     starts = re.findall(r'"start": "(\w+)"', (tmp_path / "run/events/launcher.jsonl").read_text())
     second = (tmp_path / "run/logs/replica_1.0.log").read_text().rpartition("--- life 2")[2]
     assert starts == ["zygote", "zygote", start] and "fake H100 3" in second and "fake H100 6" not in second
+
+
+@pytest.mark.long
+def test_a_rank_outlives_its_neighbour_and_builds_its_nccl_groups_again(tmp_path: Path) -> None:
+    file = tmp_path / "run.toml"
+    text = (ROOT / "configs/llama3_debug_cpu_fsdp.toml").read_text()
+    file.write_text(text.replace('at_step = 12\nkill = "replica_1"', 'at_step = 3\nkill = "replica_1.1"'))
+    summary, _ = _run(file, tmp_path, TINY | {"training.steps": 20, "launch.restart": "rank"})
+    assert [failure["healed"] for failure in summary["failures"]] == [True]
+    events = map(json.loads, (tmp_path / "run/events/launcher.jsonl").read_text().splitlines())
+    before, after = (
+        one["pids"] for one in events if (one["kind"], one.get("replica_id")) == ("spawn", "replica_1")
+    )
+    assert before[0] == after[0] and before[1] != after[1]
 
 
 def test_d6_a_zygote_whose_imports_wake_the_driver_forks_nothing(tmp_path: Path) -> None:
