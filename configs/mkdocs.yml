@@ -9,6 +9,10 @@ hooks:
 validation:
   anchors: warn
 
+extra:
+  version:
+    provider: !ENV [DOCS_VERSIONS, none]  # A release has a menu of all versions.
+
 theme:
   name: material
   font: false  # Nothing comes from the network.
