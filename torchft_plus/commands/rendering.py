@@ -18,6 +18,7 @@ from lighthouse.common.command_line import GOOD, Parser, whole
 from lighthouse.tools import Command
 from torchft_plus.commands.running import file_parser
 from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.launch.check import check_for_elsewhere
 from torchft_plus.launch.lighthouse_keeper import quorum_arguments
 from torchft_plus.launch.run import load_for_launch
 from torchft_plus.render import LAUNCHER_PORT, kubernetes, skypilot, slurm
@@ -51,8 +52,8 @@ def _parser(command: str, description: str) -> Parser:
 
 def _load(options: argparse.Namespace, backend: str) -> tuple[RunFile, str]:
     """The run file as the backend will read it, and the run's name."""
-    run = load_for_launch(options.file, [*options.overrides, f"--launch.backend={backend}"])
-    run = replace(run, trainer_arguments=run.trainer_arguments[:-2])
+    as_read = load_for_launch(options.file, [*options.overrides, f"--launch.backend={backend}"])
+    run = replace(as_read, trainer_arguments=as_read.trainer_arguments[:-2])
     overridden = any(word.startswith("--launch.") for word in run.trainer_arguments)
     if not overridden and "launch" not in tomllib.loads(run.path.read_text(encoding="utf-8")):
         raise ConfigError(f"{run.path} has no [launch] table: it says how many replica groups to start.")
@@ -62,6 +63,7 @@ def _load(options: argparse.Namespace, backend: str) -> tuple[RunFile, str]:
             f"the run's name {name!r} is not a letter and up to {kubernetes.MAX_NAME_CHARS - 1} small letters, digits or"
             " dashes: give another by --name."
         )
+    check_for_elsewhere(as_read)
     return run, name
 
 

@@ -9,9 +9,10 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
+from lighthouse.common.command_line import PROGRAM
 from torchft_plus.communicators.backends import BACKENDS
 from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.device.environment import slice_devices
+from torchft_plus.device.environment import VISIBLE, slice_devices
 
 
 def check(run: RunFile, *, thorough: bool) -> list[str]:
@@ -43,13 +44,30 @@ def check(run: RunFile, *, thorough: bool) -> list[str]:
         # Imported here: a launcher for other trainers needs no torchtitan.
         from torchft_plus.titan.check import check_run
 
-        unchecked += check_run(run, thorough=thorough)
+        unchecked += check_run(run, thorough=thorough, with_files=run.has_launch)
     else:
         tables = "".join(f", and [{name}], which is left to it" for name in run.training)
         unchecked.append(f"the program itself{tables}")
-    if run.has_launch and run.launch.is_local and run.uses_gpus and thorough:
+    # A list of visible devices has been counted above, without the seconds that torch's import takes.
+    is_counted = any(name in os.environ or name in run.launch.env for name in VISIBLE)
+    if run.has_launch and run.launch.is_local and run.uses_gpus and (thorough or not is_counted):
         _check_gpus(run)
     return unchecked
+
+
+def check_for_elsewhere(run: RunFile) -> None:
+    """TorchTitan's part of a run that is about to wait in a queue, without its files. Raises ConfigError."""
+    if not run.launch.runs_titan:
+        return
+    if find_spec("torchtitan") is None:
+        print(
+            f"{PROGRAM}: TorchTitan's tables are not checked, since it is not installed here.",
+            file=sys.stderr,
+        )
+        return
+    from torchft_plus.titan.check import check_run
+
+    check_run(run, thorough=True, with_files=False)
 
 
 def _check_program(run: RunFile) -> None:

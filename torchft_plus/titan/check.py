@@ -18,8 +18,8 @@ from torchft_plus.titan.config import TitanConfig, read
 _DEGREES = ("data_parallel_replicate", "context_parallel", "tensor_parallel", "pipeline_parallel")
 
 
-def check_run(run: RunFile, *, thorough: bool) -> list[str]:
-    """TorchTitan's part of ``launch.check.check``."""
+def check_run(run: RunFile, *, thorough: bool, with_files: bool) -> list[str]:
+    """TorchTitan's part of ``launch.check.check``. ``with_files``: tokenizer and data must be on this machine."""
     version = versions.check_installed()
     environment = {"TORCHFT_LIGHTHOUSE": run.fault_tolerance.lighthouse or "127.0.0.1:1"}
     config = read(["--job.config_file", str(run.path), *run.trainer_arguments], environment)
@@ -34,7 +34,7 @@ def check_run(run: RunFile, *, thorough: bool) -> list[str]:
         check_layout(config, version, run.launch.ranks_per_replica if run.has_launch else None)
         if thorough:
             load_adapter(version).settings(config)
-    if run.has_launch:
+    if with_files:
         _check_files(config)
     return ["the contents of data, tokenizer and checkpoints", "whether the model fits into memory"]
 

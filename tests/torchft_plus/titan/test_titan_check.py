@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import importlib.util
+import shutil
 from pathlib import Path
 
 import pytest
 
+from torchft_plus.device.environment import VISIBLE
 from torchft_plus.strict_table import ConfigError
 from torchft_plus.titan import check, versions
 
@@ -36,29 +38,46 @@ def test_every_file_that_we_ship_is_good(file: Path, capsys: pytest.CaptureFixtu
     assert "Not checked: " in capsys.readouterr().out
 
 
+OF_THE_MODEL = {
+    "--model.name llama9": "model.name is 'llama9'",
+    "--model.flavor 9B": "model.flavor is '9B'",
+}
+"""``run`` leaves these to its trainers, which end with the same sentence and status."""
+OF_THE_MACHINE = {
+    "--model.hf_assets_path none": "model.hf_assets_path is 'none'",
+    "--training.dataset_path none": "training.dataset_path is 'none'",
+    "--launch.gpus_per_rank 512": "1536 GPUs",
+    "--launch.gpus_per_rank 512 --fault_tolerance.process_group nccl": "GPU",
+}
+OF_THE_FILE = {
+    "--parallelism.tensor_parallel_degree 2": "needs 2 ranks in a group (tensor_parallel_degree 2)",
+    "--parallelism.pipeline_parallel_degree 2": "needs 2 ranks in a group (pipeline_parallel_degree 2)",
+    "--parallelism.expert_parallel_degree 3": "experts are not spread over groups",
+    "--training.global_batch_size 4": "counts over all 3 groups",
+    "--training.global_batch_size 9 --training.local_batch_size 2": "a multiple of 6",
+    "--optimizer.lr nan": "optimizer.lr is nan",
+    "--fault_tolerance.checkpoint_on_sigterm": "needs checkpoint.enable",
+}
+MISTAKES = OF_THE_MODEL | OF_THE_MACHINE | OF_THE_FILE
+FOUND_BY = {
+    "check": MISTAKES,
+    **dict.fromkeys(("run", "chaos"), OF_THE_MACHINE | OF_THE_FILE),
+    **dict.fromkeys(("slurm", "kubernetes --image image", "skypilot"), OF_THE_MODEL | OF_THE_FILE),
+}
+
+
 @pytest.mark.parametrize(
-    ("mistake", "sentence"),
-    [
-        ("--model.name llama9", "model.name is 'llama9'"),
-        ("--model.flavor 9B", "model.flavor is '9B'"),
-        ("--model.hf_assets_path none", "model.hf_assets_path is 'none'"),
-        ("--training.dataset_path none", "training.dataset_path is 'none'"),
-        ("--launch.gpus_per_rank 512", "1536 GPUs"),
-        ("--launch.gpus_per_rank 512 --fault_tolerance.process_group nccl", "GPU"),
-        ("--parallelism.tensor_parallel_degree 2", "needs 2 ranks in a group (tensor_parallel_degree 2)"),
-        ("--parallelism.pipeline_parallel_degree 2", "needs 2 ranks in a group (pipeline_parallel_degree 2)"),
-        ("--parallelism.expert_parallel_degree 3", "experts are not spread over groups"),
-        ("--training.global_batch_size 4", "counts over all 3 groups"),
-        ("--training.global_batch_size 9 --training.local_batch_size 2", "a multiple of 6"),
-        ("--optimizer.lr nan", "optimizer.lr is nan"),
-        ("--fault_tolerance.checkpoint_on_sigterm", "needs checkpoint.enable"),
-    ],
+    ("command", "mistake"), [(name, one) for name, found in FOUND_BY.items() for one in found]
 )
 def test_a_mistake_is_found_without_starting(
-    mistake: str, sentence: str, capsys: pytest.CaptureFixture[str]
+    command: str, mistake: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert main(["check", DEMO, *mistake.split()]) == 2
-    assert sentence in capsys.readouterr().err
+    for name in VISIBLE:
+        monkeypatch.delenv(name, raising=False)
+    shutil.copy(DEMO, "run.toml")
+    assert main([*command.split(), "run.toml", *mistake.split()]) == 2
+    said = capsys.readouterr()
+    assert MISTAKES[mistake] in said.err and said.err.count("\n") == 1 and not said.out
 
 
 @pytest.mark.parametrize(("torch", "warned"), [("2.14.9+cu130", False), ("2.15.0.dev1", True)])
