@@ -23,6 +23,7 @@ from lighthouse.common.command_line import (
     STATUSES,
     BadUse,
     Parser,
+    called,
     complain,
     hint,
     version,
@@ -58,9 +59,8 @@ def dispatch(words: list[str]) -> int:
         return GOOD
     name, *rest = words if words and not words[0].startswith("-") else ["lighthouse", *words]
     if name not in COMMANDS:
-        raise BadUse(
-            f"{name!r} is no command{hint(name, COMMANDS) or '; see torchft-plus lighthouse --help'}"
-        )
+        near = hint(name, COMMANDS) or f"; see {called('lighthouse')} --help"
+        raise BadUse(f"{name!r} is no command{near}")
     return COMMANDS[name].run(COMMANDS[name].parser().read(rest))
 
 

@@ -8,12 +8,14 @@ import importlib.metadata
 import math
 import sys
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any, NoReturn
 
 from lighthouse.common.addresses import NAME_RULE, is_name
 
 GOOD, FAILED, BAD_USE, INTERRUPTED = 0, 1, 2, 130
 PROGRAM = "torchft-plus"
+_ALONE = f"{PROGRAM}-lighthouse"
 STATUSES = "exit status: 0 done, 1 failed or out of reach, 2 wrong use (nothing was done), 130 Ctrl-C"
 
 
@@ -32,7 +34,7 @@ class Parser(argparse.ArgumentParser):
 
     def __init__(self, command: str, description: str, epilog: str = STATUSES, **more: Any) -> None:
         super().__init__(
-            f"{PROGRAM} {command}".strip(),
+            called(command),
             description=description,
             epilog=epilog,
             formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -64,6 +66,13 @@ class Parser(argparse.ArgumentParser):
         return flag.replace("_", "-") + sign + value if flag.replace("_", "-") in self.flags else word
 
 
+def called(command: str) -> str:
+    """How this user calls a command. A Lighthouse that is installed alone is a program of its own."""
+    if Path(sys.argv[0]).name == _ALONE:
+        return _ALONE if command == "lighthouse" else f"{_ALONE} {command}"
+    return f"{PROGRAM} {command}".strip()
+
+
 def hint(word: str, known: Iterable[str]) -> str:
     """The end of a sentence that names the nearest known word, if one is near."""
     near = difflib.get_close_matches(word.replace("_", "-"), list(known), n=1, cutoff=0.7)
@@ -79,7 +88,7 @@ def complain(error: object, status: int) -> int:
 
 def version() -> str:
     """For ``--version``."""
-    for name in (PROGRAM, f"{PROGRAM}-lighthouse"):
+    for name in (PROGRAM, _ALONE):
         try:
             return f"{name} {importlib.metadata.version(name)}"
         except importlib.metadata.PackageNotFoundError:

@@ -24,5 +24,5 @@ FAILED_AUDIT = 79
 def end_now(sentence: str, status: int = TRY_AGAIN) -> NoReturn:
     """Say why, and end the process without unwinding anything: its other threads may hang in a library."""
     with contextlib.suppress(OSError):
-        print(f"torchft_plus: {sentence}", file=sys.stderr, flush=True)
+        print(f"torchft-plus: {sentence}", file=sys.stderr, flush=True)
     os._exit(status)

@@ -143,7 +143,7 @@ def test_two_groups_that_differ_end_the_run(make_cluster: MakeCluster) -> None:
     for group in groups:
         assert cluster.wait(group, 60) == STATUS, cluster.logs()
         log = (cluster.folder / f"{group}.0.log").read_text()
-        said = [line for line in log.splitlines() if line.startswith("torchft_plus: replicas ")]
+        said = [line for line in log.splitlines() if line.startswith("torchft-plus: replicas ")]
         assert len(said) == 1 and "'model/2.weight'" in said[0] and "equal until step" in said[0]
         assert "replica_0 and replica_1" in said[0]
     event = verdict(cluster)

@@ -3,14 +3,17 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 
 import pytest
+from terminal import terminal
 
 import torchft_plus
+from lighthouse import cli as lighthouse_cli
 from torchft_plus.cli import _commands, main
 
 ROOT = Path(__file__).parents[2]
@@ -160,3 +163,30 @@ def test_bash_completes_commands_and_keys(capsys: pytest.CaptureFixture[str]) ->
         ["bash", "-ec", script], env=environment, capture_output=True, text=True, timeout=110
     )
     assert (done.stderr, done.stdout.splitlines()) == ("", list(offers.values()))
+
+
+@pytest.mark.parametrize("shell", ["zsh", "fish"])
+def test_another_shell_completes_at_its_own_prompt(shell: str, tmp_path: Path) -> None:
+    if not (shutil.which(shell) and shutil.which("tmux")):
+        pytest.skip(f"needs {shell} and tmux")
+    start, load = {
+        "zsh": ("zsh -f", 'autoload -U compinit; compinit -uD; eval "$(torchft-plus completion zsh)"'),
+        "fish": ("fish --no-config", "torchft-plus completion fish | source"),
+    }[shell]
+    with terminal(start, tmp_path) as screen:
+        screen.type(f"{load}; expr 600 + 66", "Enter")
+        screen.await_text("666")
+        screen.type("torchft-plus kub", "Tab")
+        screen.await_text("torchft-plus kubernetes")
+        screen.type("my.toml --launch.ranks", "Tab")
+        screen.await_text("kubernetes my.toml --launch.ranks_per_replica")
+
+
+def test_a_lighthouse_that_is_installed_alone_goes_by_its_own_name(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["bin/torchft-plus-lighthouse"])
+    for words in (["--xyz"], ["xyz"], ["status", "--xyz"]):
+        assert lighthouse_cli.main(words) == 2
+    advice = [line.partition("; see ")[2] for line in capsys.readouterr().err.splitlines()]
+    assert advice == [*["torchft-plus-lighthouse --help."] * 2, "torchft-plus-lighthouse status --help."]

@@ -11,7 +11,7 @@ from torchft_plus.strict_table import keys_of
 
 ASK = "--complete"
 _BASH = f"""\
-_torchft_plus() {{ COMPREPLY=($(torchft-plus {ASK} "${{COMP_WORDS[@]:1:COMP_CWORD}}")); }}
+_torchft_plus() {{ COMPREPLY=($(torchft-plus {ASK} "${{COMP_WORDS[@]:1:$COMP_CWORD}}")); }}
 complete -o default -F _torchft_plus torchft-plus"""
 _SCRIPTS = {
     "bash": _BASH,

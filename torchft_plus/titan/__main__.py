@@ -31,7 +31,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         adapter = load_adapter(version)
         unused = [adapter.settings(config)]
         for note in (*versions.warnings(), *config.notes):
-            print(f"torchft_plus.titan: {note}", file=sys.stderr)
+            print(f"torchft-plus: {note}", file=sys.stderr)
         # These import torch, and mistakes are told before that.
         from torchft_plus.manager import survivor
         from torchft_plus.titan.seam import prepare_backend
@@ -46,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ConfigError as error:
         if isinstance(error, SetupError):
             traceback.print_exception(error.__cause__)
-        print(f"torchft_plus.titan: {error}", file=sys.stderr)
+        print(f"torchft-plus: {error}", file=sys.stderr)
         return exit_status.REFUSED
     return 0
 

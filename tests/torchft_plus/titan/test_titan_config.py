@@ -190,7 +190,7 @@ def test_a_mistake_starts_nothing(
     assert main(["--job.config_file", path]) == 2
     error = capsys.readouterr().err
     assert error.count("\n") == 1
-    assert error.startswith("torchft_plus.titan: ")
+    assert error.startswith("torchft-plus: ")
     assert not [name for name in set(sys.modules) - before if name.startswith("torchtitan")]
 
 

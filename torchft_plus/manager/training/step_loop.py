@@ -459,5 +459,5 @@ def _end(fatal: pb.FatalCommand) -> NoReturn:
     if not fatal.status:
         raise ManagerError(fatal.reason)
     with contextlib.suppress(OSError):
-        print(f"torchft_plus: {fatal.reason}", file=sys.stderr, flush=True)
+        print(f"torchft-plus: {fatal.reason}", file=sys.stderr, flush=True)
     raise Ended(fatal.reason, fatal.status)
