@@ -49,6 +49,8 @@ class Absences:
         self._contributed: dict[str, bool] = {}
         self._last_steps: dict[str, int] = {}
         self._ending: set[str] = set()
+        self._orders: dict[str, str] = {}
+        """What an operator has told the present life of a group: "drain" or "stop"."""
         self._last_busy = (float("-inf"), "")
 
     @property
@@ -64,13 +66,25 @@ class Absences:
         who = event.subject
         if event.kind == "commit":
             self._commit(event)
-        elif who != "lighthouse":
+        elif who != "lighthouse" and not self._obeys(event, who):
             self._notice(event, who)
         for timeline in self._timelines.values():
             was_open = timeline.healed_step is None
             timeline.add(event)
             if was_open and timeline.healed_step is not None and not timeline.busy:
                 self.healed.append(timeline.failure)
+
+    def _obeys(self, event: Event, who: str) -> bool:
+        """Follow an operator's orders. Returns True for the end of a life that was told to leave, which is no failure."""
+        if event.kind == "ordered":
+            self._orders[who] = event.text("order")
+        elif event.kind in ("spawn", "start"):
+            self._orders.pop(who, None)
+        elif event.kind == "end" and who in self._orders:
+            if self._orders[who] == "drain" and self._open(who) is None:
+                self._begin(event, f"{who} was drained", runs_on=True, is_planned=True)
+            return True
+        return False
 
     def _notice(self, event: Event, who: str) -> None:
         kind, absence = event.kind, self._open(who)
@@ -93,7 +107,7 @@ class Absences:
         elif kind == "busy":
             self._last_busy = (event.time, f"{who} was busy")
         elif kind == "away" and well:
-            self._begin(event, f"{who} was {event.text('activity')}", runs_on=True)
+            self._begin(event, f"{who} was {event.text('activity')}", runs_on=True, is_planned=True)
         elif kind == "lost" and well and event.text("reason") != LEFT:
             self._fail(event, f"{who} was counted out ({event.text('reason')})", runs_on=True)
         elif kind in ("catching_up", "end") and well:
@@ -131,14 +145,14 @@ class Absences:
         self.failures.append(self._begin(event, what, runs_on))
         self.failure_count += 1
 
-    def _begin(self, event: Event, what: str, runs_on: bool) -> Failure:
+    def _begin(self, event: Event, what: str, runs_on: bool, is_planned: bool = False) -> Failure:
         who = event.subject
         if (before := self._open(who)) is not None:
             before.failure.failed_again = True
         failure = Failure(
             who, what, self._step, event.time, event.kind == "chaos", normal_step_s=self._normal_s()
         )
-        self._timelines[who] = Timeline(failure, self.unit, runs_on, busy=event.kind == "away")
+        self._timelines[who] = Timeline(failure, self.unit, runs_on, busy=is_planned)
         self._committed_at.pop(who, None)
         return failure
 

@@ -20,8 +20,14 @@ class Activity(Enum):
     BUSY = "busy"
     FROZEN = "frozen"
     RESTARTING = "restarting"
+    SILENT = "silent"
+    """Only in a Lighthouse's report: it does not hear the group, and has not counted it out."""
     LOST = "lost"
     LEFT = "left"
+
+
+CONNECTED = (Activity.JOINING, Activity.CATCHING_UP, Activity.TRAINING, Activity.BUSY)
+"""The states in which a Lighthouse hears a group."""
 
 
 @dataclass(slots=True)
@@ -94,6 +100,8 @@ class RunProgress:
                 replica.state = Activity.TRAINING
             case "commit":
                 self._commit(replica, event)
+            case "loss":
+                replica.loss = event.number("value")
             case "busy" if replica.state in (Activity.TRAINING, Activity.BUSY):
                 replica.state = Activity.BUSY if event.text("activity") else Activity.JOINING
             case "end":
@@ -112,7 +120,7 @@ class RunProgress:
         replica = self.replicas.get(event.subject)
         if replica is None or event.text("incarnation") != replica.logged_incarnation:
             return
-        if replica.state in (Activity.JOINING, Activity.CATCHING_UP, Activity.TRAINING, Activity.BUSY):
+        if replica.state in CONNECTED:
             replica.state = Activity.LEFT if event.text("reason") == LEFT else Activity.LOST
 
     def _commit(self, replica: ReplicaProgress, event: Event) -> None:
@@ -120,7 +128,7 @@ class RunProgress:
         replica.step = event.integer("step")
         replica.quorum_id = event.integer("quorum_id")
         replica.participants = event.integer("contributors")
-        replica.loss = loss_of(event)
+        replica.loss = replica.loss if (loss := loss_of(event)) is None else loss
         if event.did_its_part:
             replica.state = Activity.TRAINING
             if not event.fields.get("skipped"):

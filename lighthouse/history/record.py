@@ -100,6 +100,8 @@ class RunRecord:
                 self._count(event, "the Lighthouse was frozen")
             case "chaos" if (kind := injected_kind(event)) and kind.effect == "passes":
                 self._count(event, f"{event.text('target')} {kind.participle}, injected")
+            case "ordered" if event.text("order") == "drain":
+                self._count(event, f"{event.replica_id} was drained by an operator")
             case "run" if event.fields.get("adopted"):
                 self._count(event, "a new launcher took the run over")
             case "host" if event.text("state") == "lost":

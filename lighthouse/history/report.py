@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 import statistics
-from dataclasses import asdict
+from collections.abc import Container
+from dataclasses import asdict, replace
 from typing import Any
 
 from lighthouse.core.forming import natural
 from lighthouse.history.charts import USEFUL, Charts, GroupChart, Point
-from lighthouse.history.progress import ReplicaProgress
+from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary_text import summary_lines
 from lighthouse.history.timeline import Failure
@@ -19,7 +20,11 @@ LAST_FAILURES = 50
 
 
 def report_of(
-    history: RunHistory, job_id: str = "", now_s: float | None = None, waiting: str = ""
+    history: RunHistory,
+    job_id: str = "",
+    now_s: float | None = None,
+    waiting: str = "",
+    silent: Container[str] = (),
 ) -> dict[str, Any]:
     """The report, of plain and finite values.
 
@@ -28,13 +33,18 @@ def report_of(
         job_id: its name.
         now_s: Unix time, if the run is being watched; by default the time of its last event.
         waiting: for whom or what the Lighthouse waits.
+        silent: the groups that it does not hear. No event tells that, since none of theirs arrives.
     """
     charts, summary, is_over = history.charts, history.summary(), history.end() is not None
     now_s = charts.latest if now_s is None or is_over else now_s
     # Leaving takes seconds, which say nothing about the speed of a run that is over.
     rates = _rates(charts, charts.recent[-1].time if is_over and charts.recent else now_s)
     last_failures = {failure.replica_id: failure for failure in summary.failures}
-    slow, replicas = charts.slow(), history.progress.replicas
+    replicas = {
+        name: replace(one, state=Activity.SILENT) if name in silent and one.state in CONNECTED else one
+        for name, one in history.progress.replicas.items()
+    }
+    slow = charts.slow()
     tokens = charts.recent[-1].tokens / max(1, charts.recent[-1].members) if charts.recent else 0.0
     return {
         "schema": SCHEMA,

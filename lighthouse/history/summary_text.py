@@ -17,12 +17,15 @@ _COMMITS = {"step": "commits", "sync": "syncs"}
 _NORMAL = {"step": "a normal step takes", "sync": "a normal window takes"}
 
 
-def summary_lines(summary: Summary, is_over: bool = True) -> list[str]:
-    """What the launcher prints at the end, line by line. A run that is not over has no verdict yet."""
+def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = True) -> list[str]:
+    """What the launcher prints at the end, line by line.
+
+    A run that is not over has no verdict yet. Without ``with_verdict`` it was not meant to finish, and the caller judges it.
+    """
     of = f" of {summary.steps_wanted}" if summary.steps_wanted is not None else ""
     loss = f", loss {summary.loss:.4f}" if summary.loss is not None else ""
-    state = "finished" if summary.finished else f"NOT FINISHED ({summary.reason})"
-    state = state if is_over else f"so far ({summary.reason})"
+    unfinished = "so far" if not is_over else "NOT FINISHED" if with_verdict else "ended"
+    state = "finished" if is_over and summary.finished else f"{unfinished} ({summary.reason})"
     unit = _unit(summary)
     inner = f" ({summary.steps * summary.steps_per_commit} inner steps)" if unit == "sync" else ""
     lines = [f"Run {state}: {summary.steps}{of} {unit}s committed{inner}{loss}, {summary.seconds:.1f} s."]
@@ -45,7 +48,11 @@ def summary_lines(summary: Summary, is_over: bool = True) -> list[str]:
     for divergence in summary.divergences:
         lines += _divergence_lines(divergence, unit)
     lines.append(_digest_line(summary.digests, unit))
-    return [*lines, _verdict_line(summary.exit_code, summary.reservations)] if is_over else lines
+    return (
+        [*lines, _verdict_line(summary.exit_code, summary.reservations)]
+        if is_over and with_verdict
+        else lines
+    )
 
 
 def _unit(summary: Summary) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from lighthouse.history.event import Event
+from lighthouse.history.units import transfer
 
 HEALED = "joiner's first commit"
 
@@ -53,7 +54,7 @@ class Timeline:
         failure: as it began.
         unit: what a committed step is: "step" or "sync".
         runs_on: its process may come back by itself; else the launcher must wake or restart it first.
-        busy: nothing has failed; the group saves or validates.
+        busy: nothing has failed; the group saves, validates or was drained.
     """
 
     def __init__(self, failure: Failure, unit: str, runs_on: bool, busy: bool) -> None:
@@ -123,9 +124,8 @@ class Timeline:
         step = event.integer("step")
         parts = self._fetched = [*(e for e in self._fetched if e.integer("step") == step), event]
         size, seconds = sum(e.number("size_bytes") for e in parts), max(e.number("seconds") for e in parts)
-        speed = f", {size / seconds / 1e6:.0f} MB/s" if seconds > 0 else ""
         self.failure.moments = [moment for moment in self.failure.moments if moment.name != "state fetched"]
-        self._mark("state fetched", event, f"{self._unit} {step}, {size / 1e6:.1f} MB{speed}")
+        self._mark("state fetched", event, f"{self._unit} {step}, {transfer(size, seconds)}")
 
     def _mark(self, name: str, event: Event, note: str = "") -> None:
         if not self.has(name):

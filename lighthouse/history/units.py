@@ -21,3 +21,10 @@ def percent(share: float | None) -> str:
 def number(value: float | None) -> str:
     """With four digits, or whole and with commas."""
     return "-" if value is None else f"{value:.4g}" if abs(value) < 1_000 else f"{value:,.0f}"
+
+
+def transfer(size_bytes: float, seconds: float) -> str:
+    """As "37.0 MB, 44 MB/s". The speed of less than a megabyte says nothing about the link, and is left out."""
+    if size_bytes < 1e6:
+        return f"{size_bytes / 1e3:.1f} kB"
+    return f"{size_bytes / 1e6:.1f} MB" + (f", {size_bytes / seconds / 1e6:.0f} MB/s" if seconds > 0 else "")

@@ -39,7 +39,7 @@ from lighthouse.server.guard import TokenGuard
 from lighthouse.server.histories import fold_forever
 from lighthouse.server.job import Job, Session, Superseded
 from lighthouse.server.orders import give_order
-from lighthouse.server.status import job_status
+from lighthouse.server.status import job_status, silent_groups
 from lighthouse.server.storage import Storage, StorageError
 from lighthouse.torchft.core import TorchftCore
 from lighthouse.torchft.interface import JOB_ID as TORCHFT_JOB
@@ -194,7 +194,9 @@ class LighthouseDaemon:
     def report(self, job_id: str) -> dict[str, Any]:
         """See ``Source``. Without an id it is of the only job. Raises ValueError."""
         job = self._named(job_id)
-        return report_of(job.history.run, job.job_id, time.time(), job.core.view(self._now_ms()).waiting)
+        view = job.core.view(self._now_ms())
+        silent = silent_groups(view, self._config.timeouts.heartbeat_timeout_ms)
+        return report_of(job.history.run, job.job_id, time.time(), view.waiting, silent)
 
     def takes_actions(self) -> bool:
         """See ``Source``."""

@@ -33,6 +33,13 @@ def _peer_status(peer: PeerView) -> pb.PeerStatus:
     )
 
 
+def silent_groups(view: JobView, limit_ms: int) -> set[str]:
+    """Those of which no process has been heard within the limit. A standby does not speak for its group."""
+    peers = [peer for peer in view.peers if peer.state != "standby"]
+    heard = {peer.process.replica_id for peer in peers if peer.silent_ms <= limit_ms}
+    return {peer.process.replica_id for peer in peers} - heard
+
+
 def describe(reply: pb.StatusReply) -> str:
     """The status as a few lines for people."""
     return "\n".join(line for job in reply.jobs for line in _describe_job(job)) or "no job is known"

@@ -5,6 +5,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
+import shutil
+import signal
 import socket
 import time
 import urllib.error
@@ -16,8 +19,10 @@ from urllib.parse import urlsplit
 
 import jsonschema
 import pytest
-from cluster_run import ROOT, ClusterRun, kill
+from cluster_run import PROGRAM, ROOT, ClusterRun, kill
 from made_up import begin, event, history_of, step, with_a_death
+from run_security import TOKEN, make_tls
+from terminal import terminal
 
 from lighthouse.common.security import Security
 from lighthouse.history.report import report_of
@@ -139,6 +144,7 @@ def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
 
     report = json.loads(run.tool("report", "run", "--json"))
     jsonschema.validate(report, json.loads((ROOT / "docs/report.schema.json").read_text()))
+    assert [one["replica_id"] for one in report["failures"]] == ["replica_1"], "drain and stop are none"
     assert (run.directory / "launcher.out").read_text().splitlines()[-3:] == report["summary"][-3:]
     assert "Goodput" in run.tool("report", "run")
     saved, wrong_offline = visit(browser, (run.folder / "report.html").as_uri(), offline=True)
@@ -181,6 +187,48 @@ def check_strangers(browser: Any, run: ClusterRun, link: str, write_link: str) -
     assert {ask(link, "api/action", write, body, **as_json) for body in junk} == {400}
     with socket.create_connection((urlsplit(link).hostname, urlsplit(link).port), 30) as garbage:
         garbage.sendall(os.urandom(9_999))
+
+
+@pytest.mark.skipif(shutil.which("tmux") is None, reason="tmux not found: install it")
+def test_two_jobs_under_tls_of_which_one_falls_silent(
+    browser: Any, make_run: Callable[..., ClusterRun], tmp_path: Path
+) -> None:
+    run, address, tls = make_run(1), f"127.0.0.1:{PortPicker().pick()}", make_tls(tmp_path / "tls")
+    run.environment |= Security(TOKEN, tls).environment() | {"TORCHFT_LIGHTHOUSE": address, "WORLD_SIZE": "1"}
+    flags = [f"--bind={address}", "--store=memory", "--expected-replicas=1", "--timeout-ms=24000"]
+    run.start("lighthouse", [*PROGRAM, "lighthouse", *flags])
+    script = [PROGRAM[0], str(ROOT / "tests/clusters/stand_in.py")]
+    groups = {job: run.start(job, script, REPLICA_ID=f"of_{job}", TORCHFT_PLUS_JOB_ID=job) for job in "ab"}
+    run.until(lambda: "listening" in (tmp_path / "lighthouse.out").read_text(), "the Lighthouse")
+    link = run.tool("page", "--write").strip()
+    with pytest.raises(Exception, match="net::ERR_"):
+        visit(browser, link, ignore_https_errors=True)
+    own = {"origin": link.partition("/#")[0], "certPath": tls.certificate, "keyPath": tls.key}
+    page, wrong = visit(browser, link, ignore_https_errors=True, client_certificates=[own])
+
+    def await_state(job: str, state: str) -> None:
+        page.get_by_label("Job").select_option(job)
+        page.locator(f'tr[data-key="of_{job}"]', has_text=state).wait_for()
+        assert page.locator("#groups tbody tr").count() == 1
+
+    for job in "ab":
+        await_state(job, "training")
+    with terminal(
+        f"{shlex.join(PROGRAM)} top --job-id b; echo status $?; read _", tmp_path, run.environment
+    ) as top:
+        top.await_text("1 of 1 groups train")
+        kill([groups["b"].pid], signal.SIGSTOP)
+        assert top.await_text("0 of 1 groups train").count("groups train") == 1, "nothing stale"
+        await_state("a", "training")
+        await_state("b", "silent")
+        page.get_by_role("button", name="Declare gone of_b").wait_for()
+        kill([groups["b"].pid], signal.SIGCONT)
+        await_state("b", "training")
+        page.locator("#stop").click()
+        page.locator("#yes").click()
+        groups["b"].wait(60)
+        await_state("a", "training")
+    assert groups["a"].poll() is None and wrong == []
 
 
 @contextlib.contextmanager

@@ -26,7 +26,9 @@ _REPORT = """\
 Print the summary and the verdict of a run, and write its page as one HTML file that needs nothing else.
 The run may be under way, over, or without its launcher. A folder is read as it is. A Lighthouse knows what
 has happened since it was started."""
-_TONES = {"training": "green", "restarting": "red", "lost": "red", "frozen": "red", "left": "dim"}
+_TONES = {"training": "green", "left": "dim"} | dict.fromkeys(
+    ("restarting", "lost", "silent", "frozen"), "red"
+)
 
 
 def _report_parser() -> Parser:
@@ -101,7 +103,7 @@ def _top(options: argparse.Namespace) -> int:
                 report = fetch_report(address, options.job_id, security=security)
             except (LighthouseUnreachable, ValueError):
                 report = None
-                if (Path(options.where) / "summary.json").exists():
+                if options.where and (Path(options.where) / "summary.json").exists():
                     report = report_of(read_history(Path(options.where)))
 
 

@@ -190,7 +190,7 @@ def _conclude(folder: Path, outcome: RunResult, console: Console, with_verdict: 
         for line in lines:
             console.print(Text(f"  {line}"), soft_wrap=True)
     console.print()
-    for line in summary_lines(summary)[: None if with_verdict else -1]:
+    for line in summary_lines(summary, with_verdict=with_verdict):
         console.print(Text(line), soft_wrap=True)
 
 

@@ -14,7 +14,7 @@ from rich.text import Text
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
 from lighthouse.history.run import RunHistory
-from lighthouse.history.units import duration, percent
+from lighthouse.history.units import duration, percent, transfer
 from torchft_plus.launch.launcher_page import LauncherPage
 
 _REFRESH_S = 0.5
@@ -64,10 +64,8 @@ def sentence_of(event: Event, unit: str = "step") -> str | None:
             quorum = event.integer("quorum_id")
             return f"quorum {quorum}: {names}" + (f" ({reason})" if reason else "")
         case "fetched":
-            size, seconds = event.number("size_bytes"), event.number("seconds")
-            speed = f", {size / seconds / 1e6:.0f} MB/s" if seconds > 0 else ""
-            rank, step = event.group_rank, event.integer("step")
-            return f"{who}.{rank} fetched the state of {unit} {step}: {size / 1e6:.1f} MB{speed}"
+            size = transfer(event.number("size_bytes"), event.number("seconds"))
+            return f"{who}.{event.group_rank} fetched the state of {unit} {event.integer('step')}: {size}"
         case "in_sync":
             return f"{who} is in sync again at {unit} {event.integer('step')}"
         case "refused":
@@ -155,6 +153,7 @@ class View:
         self._steps = steps
         self._began = time.time()
         self._shown_at = 0.0
+        self._is_done = False
         self._live = (
             Live(console=console, auto_refresh=False, transient=True) if console.is_terminal else None
         )
@@ -177,7 +176,9 @@ class View:
     def see(self, event: Event) -> None:
         """Print the sentence of an event, if it has one."""
         text = sentence_of(event, "sync" if self._steps_per_commit > 1 else "step")
-        if text is not None:
+        self._is_done |= event.kind == "end" and bool(event.fields.get("done"))
+        # Groups that are done leave one by one, and the quorums of those who are still there would read like failures.
+        if text is not None and not (self._is_done and event.kind == "formed"):
             self._print(event.time, text)
 
     def refresh(self, history: RunHistory) -> None:

@@ -8,7 +8,7 @@ const ACTIONS = {
   stop: ["Stop", "All groups leave after their step. TorchTitan writes a checkpoint first, if it has checkpoints enabled."],
 };
 const view = { report: null, mayWrite: false, rows: ROWS, job: "", stream: null };
-const seemsGone = (group) => ["lost", "frozen", "restarting"].includes(group.state);
+const seemsGone = (group) => ["lost", "silent", "frozen", "restarting"].includes(group.state);
 
 function drawGlance(report) {
   const training = report.groups.filter((group) => group.state === "training").length;

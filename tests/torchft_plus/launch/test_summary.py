@@ -304,3 +304,41 @@ def test_slices_are_compared_slice_by_slice() -> None:
     same = [part("replica_0.0", 0, "a"), part("replica_1.0", 0, "a"), part("replica_1.0", 1, "b")]
     assert judge(same).digests.compared == 1 and judge(same).exit_code == 0
     assert judge([*same, part("replica_0.0", 1, "c")]).exit_code == 3
+
+
+def _told_to_leave(order: str) -> list[Event]:
+    return [
+        event("launcher", 0.0, "spawn", replica_id="replica_1"),
+        *(commit(name, 1.0, 1) for name in ("replica_0.0", "replica_1.0")),
+        event("replica_1.0", 1.5, "ordered", order=order),
+        *(commit(name, 2.0, 2) for name in ("replica_0.0", "replica_1.0")),
+        *(event(f"replica_1.{rank}", 2.1, "end", step=2, done=False) for rank in (0, 1)),
+    ]
+
+
+MOVED = [
+    commit("replica_0.0", 3.0, 3, 2, contributors=1),
+    event("launcher", 3.1, "spawn", replica_id="replica_1", life=2),
+    *(event("replica_1.0", 3.5, kind) for kind in ("start", "quorum", "catching_up", "in_sync")),
+    *(commit(name, 4.0, 4, 3) for name in ("replica_0.0", "replica_1.0")),
+]
+
+
+@pytest.mark.parametrize(("order", "later"), [("stop", []), ("drain", []), ("drain", MOVED)])
+def test_to_leave_by_an_operator_s_order_is_no_failure(order: str, later: list[Event]) -> None:
+    summary = judge([*_told_to_leave(order), *later])
+    assert (summary.failure_count, summary.lost_steps) == (0, [])
+    is_told = "1 x replica_1 was drained by an operator (step 1)." in summary_lines(summary)
+    assert is_told == (order == "drain")
+
+
+@pytest.mark.parametrize(("at_s", "later"), [(1.7, []), (3.3, MOVED[:2]), (5.0, MOVED)])
+def test_a_drain_excuses_no_death(at_s: float, later: list[Event]) -> None:
+    death = event("launcher", at_s, "exit", replica_id="replica_1", rank=0, signal="SIGKILL", first=True)
+    before = [one for one in _told_to_leave("drain") if one.time < at_s]
+    assert [one.what for one in judge([*before, *later, death]).failures] == ["replica_1.0 died (SIGKILL)"]
+
+
+def test_a_run_that_was_not_meant_to_finish_does_not_read_like_a_failure() -> None:
+    text = "\n".join(summary_lines(judge(KILLED, finished=False), with_verdict=False))
+    assert text.startswith("Run ended (") and "NOT FINISHED" not in text and "Exit status" not in text

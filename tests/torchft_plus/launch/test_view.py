@@ -32,11 +32,18 @@ def event(source: str, kind: str, **fields: Any) -> Event:
         (event("launcher", "spawn", replica_id="replica_1", life=2), "replica_1 is started again (life 2)"),
         (
             event("lighthouse", "formed", quorum_id=(7 << 32) + 5, members=["a", {"replica_id": "b"}]),
-            ": a, b",
+            f"quorum {(7 << 32) + 5}: a, b",
         ),
         (
             event("replica_2.1", "fetched", step=9, size_bytes=2e6, seconds=0.5),
-            "replica_2.1 fetched the state of step 9",
+            "replica_2.1 fetched the state of step 9: 2.0 MB, 4 MB/s",
+        ),
+        (event("replica_2.1", "fetched", step=9, size_bytes=80, seconds=0.5), "step 9: 0.1 kB"),
+        (
+            event(
+                "launcher", "exit", replica_id="a", rank=0, status=1, first=True, last_line="OSError: no data"
+            ),
+            "a.0 died (exit status 1): OSError: no data",
         ),
         (event("lighthouse", "announce", text="total loss: all"), "total loss: all"),
         (event("replica_0.0", "fatal", reason="no disk"), "replica_0.0 failed: no disk"),
@@ -100,3 +107,21 @@ def test_markup_in_a_message_is_shown_and_not_obeyed() -> None:
     with View(Console(file=output, width=120), steps=None) as view:
         view.say("[rank0] said [red]stop[/red] [/nothing]")
     assert "[rank0] said [red]stop[/red] [/nothing]" in output.getvalue()
+
+
+@pytest.mark.parametrize("done", [True, False])
+def test_the_quorums_of_groups_that_leave_after_the_last_step_are_not_told(done: bool) -> None:
+    output = io.StringIO()
+    with View(Console(file=output, width=120), steps=None) as view:
+        view.see(event("replica_0.0", "end", step=9, done=done))
+        view.see(event("lighthouse", "formed", quorum_id=2, members=["replica_1"]))
+    assert ("quorum 2" in output.getvalue()) != done
+
+
+def test_a_loss_that_a_script_tells_by_an_event_is_shown() -> None:
+    output, history = io.StringIO(), progress()
+    history.add(event("replica_0.0", "loss", value=1.5))
+    history.add(event("replica_0.0", "commit", step=8, contributors=2))
+    with View(Console(file=output, width=160), steps=None) as view:
+        view.refresh(history)
+    assert "step 8 loss 1.5000" in output.getvalue()
