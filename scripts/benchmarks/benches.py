@@ -45,7 +45,9 @@ class Listing:
 _LISTINGS = (
     Listing("recovery", 45, "--kills 1"),
     Listing(
-        "goodput", 90, "--quick --scenarios lighthouse --rows torchft_plus 'torchft tuned' checkpoint-restart"
+        "goodput",
+        90,
+        "--quick --scenarios lighthouse --rows torchft_plus 'launcher, standby' 'torchft tuned' checkpoint-restart",
     ),
     Listing("restart", 45, "--kills 1", by_default=False, torchft=False),
     Listing("overhead", 20, "--rounds 2"),

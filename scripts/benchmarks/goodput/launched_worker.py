@@ -19,7 +19,7 @@ from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGro
 class _Lines:
     def __init__(self, path: str) -> None:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND)
-        self._own = {"replica_id": f"replica_{os.environ['REPLICA_GROUP_ID']}", "pid": os.getpid()}
+        self._own = {"replica_id": os.environ["REPLICA_ID"], "pid": os.getpid()}
 
     def send(self, **fields: Any) -> None:
         os.write(self._descriptor, json.dumps(self._own | fields).encode() + b"\n")
