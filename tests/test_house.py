@@ -16,7 +16,7 @@ MADE_BY_BENCHES = ("benchmarks.md", "convergence.md")
 
 FLOORS = [
     "lighthouse",
-    "pb fault_orders strict_table compat device",
+    "pb fault_orders strict_table compat device heap",
     "options window_options batch_options restart_options cluster_options chaos_options standby communicators state",
     "config",
     "reduce sentinel",

@@ -15,6 +15,7 @@ from torch.distributed import ReduceOp
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
+from torchft_plus.heap import instances_of
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
@@ -22,7 +23,6 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.codec import Int8Codec
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.joiner.fetch import FetchReport
-from torchft_plus.state.model.schedulers import instances_of
 from torchft_plus.torchft_api.futures import future_timeout
 from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup
 from torchft_plus.torchft_api.script_state import LoadState, SaveState, ScriptState

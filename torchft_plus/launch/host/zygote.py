@@ -11,7 +11,6 @@ with the launcher, and gives the launcher its exit status, as a rank does that w
 from __future__ import annotations
 
 import builtins
-import gc
 import importlib
 import json
 import os
@@ -24,6 +23,7 @@ from importlib.machinery import SourceFileLoader
 from types import ModuleType
 from typing import Any
 
+from torchft_plus import heap
 from torchft_plus.device.environment import driver_is_initialised
 from torchft_plus.launch.host import prctl
 
@@ -53,9 +53,7 @@ def main(launcher_pid: int, preload: list[str], arguments: list[str]) -> None:
     if obstacle := _obstacle():
         print(obstacle, file=sys.stderr, flush=True)
         os._exit(1)  # Python would wait for such a thread.
-    # A collection in a rank would write to every object that was imported, and so copy its page.
-    gc.collect()
-    gc.freeze()
+    heap.freeze()
     channel.send(READY)
     _serve(channel, launcher_pid)
     run(arguments)

@@ -3,19 +3,19 @@
 They are looked for among all objects of the interpreter, once, before the first step. So it does not matter when, from which
 optimizer object or by whose factory a scheduler was made, nor whether its class calls ``LRScheduler.__init__`` (torch's
 own ``SequentialLR``, ``ChainedScheduler`` and ``ReduceLROnPlateau`` do not); and no class of torch is changed, which a hook on
-that method would need, and only schedulers made after it would pass by. What it costs is some milliseconds at the start.
+that method would need, and only schedulers made after it would pass by. It costs a fraction of a second at the start.
 """
 
 from __future__ import annotations
 
-import gc
 import re
 from collections.abc import Collection
-from typing import Any, TypeVar, cast
+from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from torchft_plus.heap import instances_of
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.values import encode
@@ -64,23 +64,6 @@ def register_schedulers(registry: StateRegistry, optimizers: Collection[Optimize
         name = f"scheduler_{index}"
         _refuse_what_is_not_plain(scheduler)
         registry.register_values(name, scheduler.state_dict, scheduler.load_state_dict)
-
-
-T = TypeVar("T")
-
-
-def instances_of(kind: type[T]) -> list[T]:
-    """All objects of the interpreter that are of this class, in no order. What ``gc.freeze`` has put aside is looked at, too."""
-    frozen = gc.get_freeze_count() > 0
-    if frozen:
-        gc.unfreeze()
-    try:
-        objects = gc.get_objects()
-        # By type, and not by isinstance: proxies and lazy objects compute their __class__.
-        return [cast("T", one) for one in objects if issubclass(type(one), kind)]
-    finally:
-        if frozen:
-            gc.freeze()
 
 
 def _children(scheduler: LRScheduler) -> list[LRScheduler]:
