@@ -261,6 +261,11 @@ class RunFile:
         return bool(self.launch.gpus_per_rank or BACKENDS[self.fault_tolerance.process_group].needs_gpu)
 
     @property
+    def gpus_per_host(self) -> int:
+        """What a scheduler is asked for. A backend that needs GPUs takes one for each rank, unless the file says more."""
+        return self.launch.ranks_per_host * max(self.launch.gpus_per_rank, self.uses_gpus)
+
+    @property
     def standby_memory(self) -> str:
         """``launch.standby_memory``. By default a standby takes none of the GPU that its predecessor trains on."""
         return self.launch.restarts.standby_memory or ("none" if self.uses_gpus else "full")

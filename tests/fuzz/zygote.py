@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import ctypes
 import faulthandler
-import gc
 import json
 import os
 import runpy
@@ -39,7 +38,7 @@ def imports() -> None:
     import torch.utils.checkpoint
 
     from fuzz.planted import plant_from_environment
-    from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+    from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo, heap
 
     del DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo  # imported lazily, and so here
 
@@ -48,9 +47,7 @@ def imports() -> None:
     threads = os.listdir("/proc/self/task")
     if len(threads) > 1:
         raise RuntimeError(f"there are {len(threads)} threads before the first fork: a child could hang")
-    # What is imported stays: collections, and those at the end of a child, need not look at it (and copy its pages).
-    gc.collect()
-    gc.freeze()
+    heap.freeze()
 
 
 class Zygote:

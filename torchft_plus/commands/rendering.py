@@ -160,7 +160,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         arguments=list(run.trainer_arguments),
         groups=-(-launch.host_count // size),
         hosts_per_group=size,
-        gpus_per_host=launch.ranks_per_host * max(launch.gpus_per_rank, run.uses_gpus),
+        gpus_per_host=run.gpus_per_host,
         gpu_resource=options.gpu_resource or f"{vendor}.com/gpu",
         lighthouse_arguments=quorum_arguments(run),
         token="" if options.values or options.token_secret else secrets.token_hex(32),

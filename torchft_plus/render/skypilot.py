@@ -39,7 +39,7 @@ def task(run: RunFile, name: str, setup: str, accelerator: str, port: int = LAUN
         port: of the launcher.
     """
     launch, size = run.launch, run.launch.cluster.hosts_per_replica
-    gpus = launch.ranks_per_host * max(1, launch.gpus_per_rank)
+    gpus = run.gpus_per_host or launch.ranks_per_host
     return {
         "name": name,
         "num_nodes": -(-launch.host_count // size) * size,

@@ -78,7 +78,7 @@ def saves(run: RunFile) -> bool:
 def batch_script(run: RunFile, name: str, python: str, directory: Path, options: SlurmOptions) -> str:
     """For ``sbatch``. ``python`` and ``directory`` must be the same on all nodes."""
     launch = run.launch
-    gpus = [f"--gpus-per-node={launch.ranks_per_host * max(1, launch.gpus_per_rank)}"] * run.uses_gpus
+    gpus = [f"--gpus-per-node={run.gpus_per_host}"] * run.uses_gpus
     salloc = ["salloc", "--no-shell", "--no-kill", "--exclusive", f"--nodes={launch.host_count}"]
     salloc += [f"--time={options.minutes}", *gpus, *options.for_hosts]
     launcher = [python, "-m", "torchft_plus", "run", str(run.path), *run.trainer_arguments]
