@@ -178,10 +178,14 @@ def _counts(counts: dict[str, int]) -> str:
 
 
 def failures(result: Result) -> list[str]:
-    """A running quorum that says more than heartbeats to the Lighthouse."""
+    """A running quorum that sends the Lighthouse more than heartbeats and events, both of which go by the clock."""
     steps = result["steps"]
-    said = set() if steps is None else {*steps["up"], *steps["down"]} - {"heartbeat"}
-    return [f"a running quorum exchanged more than heartbeats: {', '.join(sorted(said))}"] if said else []
+    said = set() if steps is None else {*steps["up"], *steps["down"]} - {"heartbeat", "events"}
+    return (
+        [f"a running quorum exchanged more than heartbeats and events: {', '.join(sorted(said))}"]
+        if said
+        else []
+    )
 
 
 NOTES = [

@@ -49,6 +49,8 @@ def main() -> None:
 
 def model_of(workload: Workload) -> tuple[nn.Sequential, torch.optim.Optimizer]:
     """Module and optimizer, the same in every process."""
+    # After 600 steps the moments of dead units are denormal, which triples a step on Intel and would be blamed on the kills.
+    torch.set_flush_denormal(True)
     module = mlp(list(workload.widths))
     return module, torch.optim.AdamW(module.parameters(), lr=LEARNING_RATE) if workload.adam else sgd(module)
 
