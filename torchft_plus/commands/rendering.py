@@ -47,6 +47,11 @@ def _print_yaml(*documents: object) -> int:
 def _parser(command: str, description: str) -> Parser:
     parser = file_parser(command, description)
     parser.add_argument("--name", default="", help="of the run (default: that of the file)")
+    parser.add_argument(
+        "--no-check",
+        action="store_true",
+        help="do not check TorchTitan's tables, as when the model's code is not here",
+    )
     return parser
 
 
@@ -63,7 +68,8 @@ def _load(options: argparse.Namespace, backend: str) -> tuple[RunFile, str]:
             f"the run's name {name!r} is not a letter and up to {kubernetes.MAX_NAME_CHARS - 1} small letters, digits or"
             " dashes: give another by --name."
         )
-    check_for_elsewhere(as_read)
+    if not options.no_check:
+        check_for_elsewhere(as_read)
     return run, name
 
 

@@ -153,7 +153,8 @@ class View:
         self._steps = steps
         self._began = time.time()
         self._shown_at = 0.0
-        self._is_done = False
+        self._done_step: int | None = None
+        """The step at which a script has come to its end, until a later one is committed."""
         self._live = (
             Live(console=console, auto_refresh=False, transient=True) if console.is_terminal else None
         )
@@ -176,9 +177,12 @@ class View:
     def see(self, event: Event) -> None:
         """Print the sentence of an event, if it has one."""
         text = sentence_of(event, "sync" if self._steps_per_commit > 1 else "step")
-        self._is_done |= event.kind == "end" and bool(event.fields.get("done"))
+        if event.kind == "end" and event.fields.get("done"):
+            self._done_step = event.integer("step")
+        elif event.kind == "commit" and event.integer("step") > (self._done_step or 0):
+            self._done_step = None
         # Groups that are done leave one by one, and the quorums of those who are still there would read like failures.
-        if text is not None and not (self._is_done and event.kind == "formed"):
+        if text is not None and (self._done_step is None or event.kind != "formed"):
             self._print(event.time, text)
 
     def refresh(self, history: RunHistory) -> None:

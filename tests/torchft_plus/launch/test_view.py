@@ -115,7 +115,9 @@ def test_the_quorums_of_groups_that_leave_after_the_last_step_are_not_told(done:
     with View(Console(file=output, width=120), steps=None) as view:
         view.see(event("replica_0.0", "end", step=9, done=done))
         view.see(event("lighthouse", "formed", quorum_id=2, members=["replica_1"]))
-    assert ("quorum 2" in output.getvalue()) != done
+        view.see(event("replica_1.0", "commit", step=10))
+        view.see(event("lighthouse", "formed", quorum_id=3, members=["replica_1"]))
+    assert ("quorum 2" in output.getvalue()) != done and "quorum 3" in output.getvalue()
 
 
 def test_a_loss_that_a_script_tells_by_an_event_is_shown() -> None:

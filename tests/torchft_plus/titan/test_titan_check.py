@@ -80,6 +80,10 @@ def test_a_mistake_is_found_without_starting(
     assert MISTAKES[mistake] in said.err and said.err.count("\n") == 1 and not said.out
 
 
+def test_a_job_can_be_made_for_a_model_that_only_the_cluster_has() -> None:
+    assert main(["kubernetes", DEMO, "--image", "image", "--model.name", "ours", "--no-check"]) == 0
+
+
 @pytest.mark.parametrize(("torch", "warned"), [("2.14.9+cu130", False), ("2.15.0.dev1", True)])
 def test_a_newer_torch_is_a_warning(
     torch: str, warned: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
