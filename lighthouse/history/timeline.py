@@ -110,7 +110,9 @@ class Timeline:
 
     def _of_victim(self, event: Event) -> None:
         names = {"start": "program up", "quorum": "in a quorum", "in_sync": "in sync"}
-        is_back = not self.runs_on or self.has("in a quorum")
+        # A group that wakes may first learn that a step of its old quorum was committed, which the others have long left.
+        is_belated = event.integer("quorum_id") < (self._quorum_id or 0)
+        is_back = not is_belated and (not self.runs_on or self.has("in a quorum"))
         if event.kind in names:
             self._mark(names[event.kind], event)
         elif event.kind == "fetched":

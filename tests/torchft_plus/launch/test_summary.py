@@ -342,3 +342,18 @@ def test_a_drain_excuses_no_death(at_s: float, later: list[Event]) -> None:
 def test_a_run_that_was_not_meant_to_finish_does_not_read_like_a_failure() -> None:
     text = "\n".join(summary_lines(judge(KILLED, finished=False), with_verdict=False))
     assert text.startswith("Run ended (") and "NOT FINISHED" not in text and "Exit status" not in text
+
+
+def test_a_commit_that_a_woken_group_makes_up_for_is_not_its_return() -> None:
+    events = [
+        *(commit(name, 1.0, 1) for name in ("replica_0.0", "replica_1.0")),
+        event("launcher", 1.5, "chaos", action="stop", target="replica_1"),
+        event("replica_0.0", 3.0, "quorum", quorum_id=2),
+        commit("replica_0.0", 4.0, 3, 2, contributors=1),
+        event("launcher", 4.5, "chaos", action="resume", target="replica_1"),
+        commit("replica_1.0", 4.6, 2),
+        event("replica_1.0", 4.7, "catching_up"),
+        *(commit(name, 5.5, 5, 3) for name in ("replica_0.0", "replica_1.0")),
+    ]
+    (failure,) = judge(events).failures
+    assert failure.after("joiner's first commit") == 4.0
