@@ -213,9 +213,7 @@ def test_two_jobs_under_tls_of_which_one_falls_silent(
 
     for job in "ab":
         await_state(job, "training")
-    with terminal(
-        f"{shlex.join(PROGRAM)} top --job-id b; echo status $?; read _", tmp_path, run.environment
-    ) as top:
+    with terminal(f"{shlex.join(PROGRAM)} top --job-id b", tmp_path, run.environment) as top:
         top.await_text("1 of 1 groups train")
         kill([groups["b"].pid], signal.SIGSTOP)
         assert top.await_text("0 of 1 groups train").count("groups train") == 1, "nothing stale"

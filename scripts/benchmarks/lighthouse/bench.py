@@ -27,6 +27,8 @@ TORCHFT_GROUPS = (16, 128, 512)
 """Its client needs two threads and connections a member."""
 STEPS = 2000
 WATCHERS = 20
+MOST_BATCHES_PER_S = 20
+"""Twice what the two members send, each of them one batch of events every 0.2 s."""
 COMMAND_DEADLINE_S = 400.0
 TORCHFT_LOSSES = 3
 """Each takes its heartbeat timeout of 5 s, whatever else happens."""
@@ -178,11 +180,14 @@ def _counts(counts: dict[str, int]) -> str:
 
 
 def failures(result: Result) -> list[str]:
-    """A running quorum that sends the Lighthouse more than heartbeats and events, both of which go by the clock."""
-    steps = result["steps"]
-    said = set() if steps is None else {*steps["up"], *steps["down"]} - {"heartbeat", "events"}
+    """A running quorum may send the Lighthouse heartbeats and batches of events, by the clock and not by the step (P8)."""
+    if (steps := result["steps"]) is None:
+        return []
+    said = {*steps["up"], *steps["down"]} - {"heartbeat"}
+    if steps["up"].get("events", 0) <= MOST_BATCHES_PER_S * steps["wall_s"]:
+        said.discard("events")
     return (
-        [f"a running quorum exchanged more than heartbeats and events: {', '.join(sorted(said))}"]
+        [f"a running quorum exchanged more than its clock explains: {', '.join(sorted(said))}"]
         if said
         else []
     )
