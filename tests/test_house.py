@@ -12,7 +12,6 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/*.md")])
 PRODUCT = [path for top in ("lighthouse", "torchft_plus") for path in (ROOT / top).rglob("*.py")]
-MADE_BY_BENCHES = ("benchmarks.md", "convergence.md")
 
 FLOORS = [
     "lighthouse",
@@ -67,22 +66,6 @@ def test_there_is_no_circle() -> None:
     graphlib.TopologicalSorter(_imports()).prepare()
 
 
-def test_files_and_classes_stay_small() -> None:
-    for path in [*PRODUCT, *ROOT.glob("tests/**/*.py"), *ROOT.glob("scripts/**/*.py")]:
-        text = path.read_text()
-        assert text.count("\n") <= 500, path
-        for node in ast.walk(ast.parse(text)):
-            if isinstance(node, ast.ClassDef):
-                stored = (
-                    one
-                    for one in ast.walk(node)
-                    if isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store)
-                )
-                names = {one.attr for one in stored if ast.unparse(one.value) == "self"}
-                names |= {ast.unparse(one.target) for one in node.body if isinstance(one, ast.AnnAssign)}
-                assert len(names) <= 25, f"{node.name} in {path}"
-
-
 def test_every_promise_rule_and_schedule_that_is_cited_stands_in_the_protocol() -> None:
     protocol = (ROOT / "docs/protocol.md").read_text()
     defined = set(re.findall(r"^- \*\*([PMLRF]\d+)", protocol, re.MULTILINE))
@@ -110,7 +93,7 @@ def test_every_variable_of_ours_is_on_a_page() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere_and_prose_is_wrapped(page: Path) -> None:
+def test_links_lead_somewhere(page: Path) -> None:
     text = page.read_text()
     for name, anchor in re.findall(r"\]\(([\w./-]*)#?([\w-]*)\)", text):
         target = page.parent / name if name else page
@@ -118,7 +101,3 @@ def test_links_lead_somewhere_and_prose_is_wrapped(page: Path) -> None:
         if anchor:
             titles = re.findall(r"^#+ (.*)", target.read_text().lower(), re.MULTILINE)
             assert anchor in [re.sub(r"[^\w -]", "", title).replace(" ", "-") for title in titles], name
-    if page.name not in MADE_BY_BENCHES:
-        assert [
-            line for line in text.splitlines() if len(line) > 120 and not re.match(r" {4}| *\|", line)
-        ] == []

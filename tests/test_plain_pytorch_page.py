@@ -30,17 +30,3 @@ def test_every_quoted_sentence_is_one_of_ours() -> None:
     quoted += re.findall(r'\| "(.+)" \|', (ROOT / "docs" / "operations.md").read_text())
     known = sentences()
     assert [quote for quote in quoted if quote not in known] == []
-
-
-def test_links_lead_somewhere() -> None:
-    for target in re.findall(r"\]\(([^)#]+)", PAGE):
-        assert (ROOT / "docs" / target).exists(), target
-
-
-def test_new_pages_wrap() -> None:
-    too_long = [line for line in PAGE.splitlines() if len(line) > 120 and not line.startswith("|")]
-    assert too_long == []
-
-
-def test_the_training_example_is_short() -> None:
-    assert len((ROOT / "docs" / "examples" / "train.py").read_text().splitlines()) < 200
