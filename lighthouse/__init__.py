@@ -2,6 +2,9 @@
 
 import os
 
+__version__ = "0.2.0"
+"""The version of both distributions. The Helm chart repeats it, which a test checks."""
+
 # Read when grpc is imported. Processes forked by a trainer (data loaders) never use its channels; without this grpc
 # tries to stop its threads around every fork, and complains when it cannot.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")

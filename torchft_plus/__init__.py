@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from lighthouse import __version__ as __version__
 from torchft_plus.compat.alias import answer_for
 from torchft_plus.compat.names import HOMES, look_up
 
@@ -31,8 +32,6 @@ if TYPE_CHECKING:
     from torchft_plus.torchft_api.process_group import ProcessGroupDummy as ProcessGroupDummy
     from torchft_plus.torchft_api.process_group import ProcessGroupGloo as ProcessGroupGloo
     from torchft_plus.torchft_api.process_group import ProcessGroupNCCL as ProcessGroupNCCL
-
-__version__ = "0.1.0"
 
 __all__ = [*HOMES, "__version__"]  # pyright: ignore[reportUnsupportedDunderAll]
 

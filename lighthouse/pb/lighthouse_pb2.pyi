@@ -1,8 +1,7 @@
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from collections.abc import Iterable as _Iterable, Mapping as _Mapping
-from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -50,7 +49,7 @@ class Member(_message.Message):
     process: Process
     address: str
     contributor: bool
-    def __init__(self, process: _Optional[_Union[Process, _Mapping]] = ..., address: _Optional[str] = ..., contributor: _Optional[bool] = ...) -> None: ...
+    def __init__(self, process: _Optional[_Union[Process, _Mapping]] = ..., address: _Optional[str] = ..., contributor: bool = ...) -> None: ...
 
 class Quorum(_message.Message):
     __slots__ = ("id", "members", "base", "reload", "reason")
@@ -64,7 +63,7 @@ class Quorum(_message.Message):
     base: Head
     reload: bool
     reason: str
-    def __init__(self, id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., base: _Optional[_Union[Head, _Mapping]] = ..., reload: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., base: _Optional[_Union[Head, _Mapping]] = ..., reload: bool = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Progress(_message.Message):
     __slots__ = ("step", "phase", "counter")
@@ -90,7 +89,7 @@ class Position(_message.Message):
     in_sync: bool
     disk_head: Head
     progress: Progress
-    def __init__(self, fenced_id: _Optional[int] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., voted: _Optional[_Union[Vote, _Mapping]] = ..., in_sync: _Optional[bool] = ..., disk_head: _Optional[_Union[Head, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
+    def __init__(self, fenced_id: _Optional[int] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., voted: _Optional[_Union[Vote, _Mapping]] = ..., in_sync: bool = ..., disk_head: _Optional[_Union[Head, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("position", "address", "group_world_size", "quorum")
@@ -110,7 +109,7 @@ class QuorumRequest(_message.Message):
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     position: Position
     leaving: bool
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., leaving: _Optional[bool] = ...) -> None: ...
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., leaving: bool = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("progress", "quiet")
@@ -118,7 +117,7 @@ class Heartbeat(_message.Message):
     QUIET_FIELD_NUMBER: _ClassVar[int]
     progress: Progress
     quiet: bool
-    def __init__(self, progress: _Optional[_Union[Progress, _Mapping]] = ..., quiet: _Optional[bool] = ...) -> None: ...
+    def __init__(self, progress: _Optional[_Union[Progress, _Mapping]] = ..., quiet: bool = ...) -> None: ...
 
 class Fault(_message.Message):
     __slots__ = ("quorum_id", "peer", "reason")
@@ -182,7 +181,7 @@ class Revoke(_message.Message):
     quorum_id: int
     now: bool
     reason: str
-    def __init__(self, quorum_id: _Optional[int] = ..., now: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, quorum_id: _Optional[int] = ..., now: bool = ..., reason: _Optional[str] = ...) -> None: ...
 
 class QuorumFormed(_message.Message):
     __slots__ = ("quorum",)
@@ -196,7 +195,7 @@ class Retired(_message.Message):
     LEFT_FIELD_NUMBER: _ClassVar[int]
     reason: str
     left: bool
-    def __init__(self, reason: _Optional[str] = ..., left: _Optional[bool] = ...) -> None: ...
+    def __init__(self, reason: _Optional[str] = ..., left: bool = ...) -> None: ...
 
 class Announce(_message.Message):
     __slots__ = ("text",)
@@ -224,7 +223,7 @@ class Order(_message.Message):
     __slots__ = ("stop",)
     STOP_FIELD_NUMBER: _ClassVar[int]
     stop: bool
-    def __init__(self, stop: _Optional[bool] = ...) -> None: ...
+    def __init__(self, stop: bool = ...) -> None: ...
 
 class SessionDown(_message.Message):
     __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order")
@@ -294,7 +293,7 @@ class PeerStatus(_message.Message):
     position: Position
     address: str
     silent_ms: int
-    def __init__(self, process: _Optional[_Union[Process, _Mapping]] = ..., connected: _Optional[bool] = ..., asked: _Optional[bool] = ..., state: _Optional[str] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., silent_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, process: _Optional[_Union[Process, _Mapping]] = ..., connected: bool = ..., asked: bool = ..., state: _Optional[str] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., silent_ms: _Optional[int] = ...) -> None: ...
 
 class ReportExitRequest(_message.Message):
     __slots__ = ("job_id", "process")
@@ -308,7 +307,7 @@ class ReportExitReply(_message.Message):
     __slots__ = ("known",)
     KNOWN_FIELD_NUMBER: _ClassVar[int]
     known: bool
-    def __init__(self, known: _Optional[bool] = ...) -> None: ...
+    def __init__(self, known: bool = ...) -> None: ...
 
 class TellRequest(_message.Message):
     __slots__ = ("job_id", "events")

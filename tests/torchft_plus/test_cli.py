@@ -10,6 +10,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import yaml
 from terminal import terminal
 
 import torchft_plus
@@ -86,9 +87,14 @@ def test_there_is_one_version(words: list[str], capsys: pytest.CaptureFixture[st
     assert capsys.readouterr().out == f"torchft-plus {torchft_plus.__version__}\n"
 
 
+def test_the_helm_chart_has_the_package_version() -> None:
+    chart = yaml.safe_load((ROOT / "configs/helm/Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == torchft_plus.__version__
+
+
 def test_the_lighthouse_s_own_distribution_follows_the_main_one() -> None:
     whole, part = (tomllib.loads((at / "pyproject.toml").read_text()) for at in (ROOT, ROOT / "lighthouse"))
-    assert whole["project"]["version"] == part["project"]["version"] == torchft_plus.__version__
+    assert whole["tool"]["setuptools"]["dynamic"] == part["tool"]["setuptools"]["dynamic"]
     assert set(part["project"]["dependencies"]) < set(whole["project"]["dependencies"])
     assert sorted(part["tool"]["setuptools"]["packages"]) == sorted(
         ".".join(path.parent.relative_to(ROOT).parts)

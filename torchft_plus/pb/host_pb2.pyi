@@ -1,8 +1,7 @@
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from collections.abc import Iterable as _Iterable, Mapping as _Mapping
-from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -48,7 +47,7 @@ class LifeState(_message.Message):
     exits: _containers.RepeatedCompositeFieldContainer[RankExit]
     over: bool
     gone: bool
-    def __init__(self, incarnation: _Optional[str] = ..., pids: _Optional[_Iterable[int]] = ..., master_port: _Optional[int] = ..., forked: _Optional[bool] = ..., ready: _Optional[bool] = ..., exits: _Optional[_Iterable[_Union[RankExit, _Mapping]]] = ..., over: _Optional[bool] = ..., gone: _Optional[bool] = ...) -> None: ...
+    def __init__(self, incarnation: _Optional[str] = ..., pids: _Optional[_Iterable[int]] = ..., master_port: _Optional[int] = ..., forked: bool = ..., ready: bool = ..., exits: _Optional[_Iterable[_Union[RankExit, _Mapping]]] = ..., over: bool = ..., gone: bool = ...) -> None: ...
 
 class EventLine(_message.Message):
     __slots__ = ("log", "line")
@@ -72,7 +71,7 @@ class HostReport(_message.Message):
     lives: _containers.RepeatedCompositeFieldContainer[LifeState]
     all_lives: bool
     sent_s: float
-    def __init__(self, hello: _Optional[_Union[HostHello, _Mapping]] = ..., lines: _Optional[_Iterable[_Union[EventLine, _Mapping]]] = ..., first_line: _Optional[int] = ..., lives: _Optional[_Iterable[_Union[LifeState, _Mapping]]] = ..., all_lives: _Optional[bool] = ..., sent_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[HostHello, _Mapping]] = ..., lines: _Optional[_Iterable[_Union[EventLine, _Mapping]]] = ..., first_line: _Optional[int] = ..., lives: _Optional[_Iterable[_Union[LifeState, _Mapping]]] = ..., all_lives: bool = ..., sent_s: _Optional[float] = ...) -> None: ...
 
 class StartLife(_message.Message):
     __slots__ = ("incarnation", "replica_index", "host_rank", "slot", "master_host", "master_port", "number", "predecessor", "dead_rank")
@@ -134,7 +133,7 @@ class LauncherState(_message.Message):
     lighthouse: str
     calm: bool
     lines_taken: int
-    def __init__(self, lighthouse: _Optional[str] = ..., calm: _Optional[bool] = ..., lines_taken: _Optional[int] = ...) -> None: ...
+    def __init__(self, lighthouse: _Optional[str] = ..., calm: bool = ..., lines_taken: _Optional[int] = ...) -> None: ...
 
 class HostOrder(_message.Message):
     __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave")

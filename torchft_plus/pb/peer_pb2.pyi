@@ -1,8 +1,7 @@
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from collections.abc import Iterable as _Iterable, Mapping as _Mapping
-from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -86,7 +85,7 @@ class PeerProgress(_message.Message):
     watched: bool
     posted: bytes
     working: bytes
-    def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: _Optional[bool] = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
     __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight")
@@ -213,7 +212,7 @@ class ControlBlock(_message.Message):
     ranks: _containers.RepeatedScalarFieldContainer[int]
     heaviest: float
     work: _containers.RepeatedCompositeFieldContainer[ShardWork]
-    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: _Optional[bool] = ..., finite: _Optional[bool] = ..., change_wanted: _Optional[bool] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: _Optional[bool] = ..., abstains: _Optional[bool] = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: _Optional[bool] = ..., warned: _Optional[bool] = ..., healed: _Optional[_Iterable[str]] = ..., inspects: _Optional[bool] = ..., nonfinite_too_often: _Optional[bool] = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: _Optional[bool] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ...) -> None: ...
+    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ...) -> None: ...
 
 class BatchPolicy(_message.Message):
     __slots__ = ("shards", "top_up", "max_micro_batches", "active_groups", "audit_every", "audit_tolerance")
@@ -229,7 +228,7 @@ class BatchPolicy(_message.Message):
     active_groups: int
     audit_every: int
     audit_tolerance: float
-    def __init__(self, shards: _Optional[int] = ..., top_up: _Optional[bool] = ..., max_micro_batches: _Optional[int] = ..., active_groups: _Optional[int] = ..., audit_every: _Optional[int] = ..., audit_tolerance: _Optional[float] = ...) -> None: ...
+    def __init__(self, shards: _Optional[int] = ..., top_up: bool = ..., max_micro_batches: _Optional[int] = ..., active_groups: _Optional[int] = ..., audit_every: _Optional[int] = ..., audit_tolerance: _Optional[float] = ...) -> None: ...
 
 class ShardWork(_message.Message):
     __slots__ = ("replica_rank", "shards", "abstains", "dropped", "fingerprints")
@@ -243,7 +242,7 @@ class ShardWork(_message.Message):
     abstains: bool
     dropped: bool
     fingerprints: _containers.RepeatedCompositeFieldContainer[Fingerprint]
-    def __init__(self, replica_rank: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., abstains: _Optional[bool] = ..., dropped: _Optional[bool] = ..., fingerprints: _Optional[_Iterable[_Union[Fingerprint, _Mapping]]] = ...) -> None: ...
+    def __init__(self, replica_rank: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., abstains: bool = ..., dropped: bool = ..., fingerprints: _Optional[_Iterable[_Union[Fingerprint, _Mapping]]] = ...) -> None: ...
 
 class Fingerprint(_message.Message):
     __slots__ = ("digest", "norm", "sketch")
@@ -329,7 +328,7 @@ class NcclOffer(_message.Message):
     parent_size: int
     can_shrink: bool
     can_grow: bool
-    def __init__(self, name: _Optional[str] = ..., parent: _Optional[str] = ..., parent_rank: _Optional[int] = ..., parent_size: _Optional[int] = ..., can_shrink: _Optional[bool] = ..., can_grow: _Optional[bool] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., parent: _Optional[str] = ..., parent_rank: _Optional[int] = ..., parent_size: _Optional[int] = ..., can_shrink: bool = ..., can_grow: bool = ...) -> None: ...
 
 class Attempt(_message.Message):
     __slots__ = ("quorum_id", "step", "round")
@@ -405,7 +404,7 @@ class RankReady(_message.Message):
     state_address: str
     windowed: bool
     batch: BatchPolicy
-    def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: _Optional[bool] = ..., batch: _Optional[_Union[BatchPolicy, _Mapping]] = ...) -> None: ...
+    def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: bool = ..., batch: _Optional[_Union[BatchPolicy, _Mapping]] = ...) -> None: ...
 
 class RankPosted(_message.Message):
     __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint")
@@ -453,7 +452,7 @@ class RankPosted(_message.Message):
     reader_states: _containers.RepeatedCompositeFieldContainer[ReaderState]
     shards: _containers.RepeatedScalarFieldContainer[int]
     fingerprint: Fingerprint
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: _Optional[bool] = ..., finite: _Optional[bool] = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: _Optional[bool] = ..., replaced: _Optional[bool] = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: _Optional[bool] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ...) -> None: ...
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ...) -> None: ...
 
 class RankWaiting(_message.Message):
     __slots__ = ("attempt", "operations", "over")
@@ -463,7 +462,7 @@ class RankWaiting(_message.Message):
     attempt: Attempt
     operations: int
     over: bool
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., operations: _Optional[int] = ..., over: _Optional[bool] = ...) -> None: ...
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., operations: _Optional[int] = ..., over: bool = ...) -> None: ...
 
 class RankDone(_message.Message):
     __slots__ = ("attempt", "failure", "peer_rank")
@@ -499,7 +498,7 @@ class RankBoundary(_message.Message):
     patient: bool
     visit: int
     whole: bool
-    def __init__(self, fetched: _Optional[bool] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., patient: _Optional[bool] = ..., visit: _Optional[int] = ..., whole: _Optional[bool] = ...) -> None: ...
+    def __init__(self, fetched: bool = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., patient: bool = ..., visit: _Optional[int] = ..., whole: bool = ...) -> None: ...
 
 class RankPoll(_message.Message):
     __slots__ = ("count", "ready", "least_peers", "grace_ms", "to_leave")
@@ -513,7 +512,7 @@ class RankPoll(_message.Message):
     least_peers: int
     grace_ms: int
     to_leave: bool
-    def __init__(self, count: _Optional[int] = ..., ready: _Optional[bool] = ..., least_peers: _Optional[int] = ..., grace_ms: _Optional[int] = ..., to_leave: _Optional[bool] = ...) -> None: ...
+    def __init__(self, count: _Optional[int] = ..., ready: bool = ..., least_peers: _Optional[int] = ..., grace_ms: _Optional[int] = ..., to_leave: bool = ...) -> None: ...
 
 class RankFetchFailed(_message.Message):
     __slots__ = ("reason", "epoch")
@@ -529,7 +528,7 @@ class RankBusy(_message.Message):
     READY_FIELD_NUMBER: _ClassVar[int]
     activity: str
     ready: bool
-    def __init__(self, activity: _Optional[str] = ..., ready: _Optional[bool] = ...) -> None: ...
+    def __init__(self, activity: _Optional[str] = ..., ready: bool = ...) -> None: ...
 
 class RankLeaveWanted(_message.Message):
     __slots__ = ()
@@ -625,7 +624,7 @@ class RetryCommand(_message.Message):
     keep_recorded: bool
     inspect: SliceDigest
     top_up: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., abstains: _Optional[bool] = ..., scale_exponent: _Optional[int] = ..., keep_recorded: _Optional[bool] = ..., inspect: _Optional[_Union[SliceDigest, _Mapping]] = ..., top_up: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., abstains: bool = ..., scale_exponent: _Optional[int] = ..., keep_recorded: bool = ..., inspect: _Optional[_Union[SliceDigest, _Mapping]] = ..., top_up: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CommitCommand(_message.Message):
     __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards")
@@ -671,7 +670,7 @@ class CommitCommand(_message.Message):
     reader_states: _containers.RepeatedCompositeFieldContainer[ReaderState]
     micro_batches: int
     shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: _Optional[bool] = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: _Optional[bool] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: _Optional[bool] = ..., retries: _Optional[int] = ..., replaced: _Optional[bool] = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class JoinCommand(_message.Message):
     __slots__ = ("head", "epoch")
@@ -693,7 +692,7 @@ class BoundaryCommand(_message.Message):
     __slots__ = ("replay",)
     REPLAY_FIELD_NUMBER: _ClassVar[int]
     replay: bool
-    def __init__(self, replay: _Optional[bool] = ...) -> None: ...
+    def __init__(self, replay: bool = ...) -> None: ...
 
 class PollCommand(_message.Message):
     __slots__ = ("count", "due")
@@ -701,7 +700,7 @@ class PollCommand(_message.Message):
     DUE_FIELD_NUMBER: _ClassVar[int]
     count: int
     due: bool
-    def __init__(self, count: _Optional[int] = ..., due: _Optional[bool] = ...) -> None: ...
+    def __init__(self, count: _Optional[int] = ..., due: bool = ...) -> None: ...
 
 class PinCommand(_message.Message):
     __slots__ = ("head", "on", "readers")
@@ -711,7 +710,7 @@ class PinCommand(_message.Message):
     head: PeerHead
     on: bool
     readers: int
-    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., on: _Optional[bool] = ..., readers: _Optional[int] = ...) -> None: ...
+    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., on: bool = ..., readers: _Optional[int] = ...) -> None: ...
 
 class TimeoutCommand(_message.Message):
     __slots__ = ("timeout_ms",)
