@@ -1,0 +1,42 @@
+"""The sources of earlier releases, for tests that run them beside today's code."""
+
+import io
+import subprocess
+import tarfile
+import tempfile
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[1]
+CACHE = ROOT / ".releases"
+RELEASES = ("5e2441e", "bf1a26e")
+
+
+def checkout(commit: str) -> Path:
+    """Return a folder with the sources of ``commit``. Treat it as read-only, and put it first on PYTHONPATH.
+
+    Run its programs from another directory than the repository root, which ``python -m`` would search first.
+    """
+    folder = CACHE / commit
+    if folder.is_dir():
+        return folder
+    try:
+        archive = subprocess.run(
+            ["git", "-C", ROOT, "archive", commit], capture_output=True, check=True, timeout=60
+        ).stdout
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        pytest.skip(
+            f"git cannot read the release {commit} here; in a shallow clone, run git fetch --unshallow"
+        )
+    CACHE.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
+        with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+            tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 and later
+            tar.extractall(Path(scratch, commit))
+        try:
+            Path(scratch, commit).rename(folder)
+        except OSError:
+            if not folder.is_dir():  # Otherwise another test worker finished first.
+                raise
+    return folder
