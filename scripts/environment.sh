@@ -18,6 +18,11 @@ find_python() {
     return 1
 }
 
+# from_pyproject EXPRESSION: print a list from pyproject.toml, one item a line. `project` is its main table.
+from_pyproject() {
+    "$(find_python)" -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; print(*$1, sep='\n')"
+}
+
 # make_environment FOLDER TORCHTITAN_VERSION EXTRA...
 # An environment that is good already, with these extras or more, is left as it is.
 make_environment() {

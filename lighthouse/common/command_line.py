@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
+from lighthouse import __version__
 from lighthouse.common.addresses import NAME_RULE, is_name
 
 GOOD, FAILED, BAD_USE, INTERRUPTED = 0, 1, 2, 130
@@ -88,12 +89,8 @@ def complain(error: object, status: int) -> int:
 
 def version() -> str:
     """For ``--version``."""
-    for name in (PROGRAM, _ALONE):
-        try:
-            return f"{name} {importlib.metadata.version(name)}"
-        except importlib.metadata.PackageNotFoundError:
-            continue
-    return f"{PROGRAM} (not installed)"
+    alone = next(iter(importlib.metadata.distributions(name=_ALONE)), None) is not None
+    return f"{_ALONE if alone else PROGRAM} {__version__}"
 
 
 def whole(text: str) -> int:
