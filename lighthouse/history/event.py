@@ -8,6 +8,8 @@ import re
 from dataclasses import dataclass, field
 from typing import Any, cast
 
+from lighthouse.compat.events import upgrade
+
 
 @dataclass(frozen=True, slots=True)
 class Event:
@@ -66,6 +68,7 @@ def parse_event(replica_id: str, group_rank: int, line: bytes) -> Event | None:
     moment, kind, process = fields.pop("time", None), fields.pop("kind", None), fields.pop("process", "")
     if not (isinstance(moment, int | float) and abs(moment) < math.inf and isinstance(kind, str)):
         return None
+    kind, fields = upgrade(replica_id, kind, fields)
     return Event(replica_id, group_rank, float(moment), kind, str(process), fields)
 
 

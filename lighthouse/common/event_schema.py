@@ -1,0 +1,166 @@
+"""The kinds of events and the types of their fields. docs/events.md says what they mean.
+
+A field whose type allows None may be absent. Fields named ``reason``, ``text``, ``sentence`` and ``last_line`` are messages
+for people: they are shown, and nothing is decided from them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import UnionType
+
+FORMAT = 2
+"""The version in the ``format`` field of each line. A line without one has format 1. New kinds and fields do not change it."""
+
+Fields = Mapping[str, type | UnionType]
+_NUMBER = int | float
+
+RANK_EVENTS: Mapping[str, Fields] = {
+    "start": {"pid": int, "group_rank": int, "group_world_size": int, "incarnation": str, "hosts": list},
+    "quorum": {
+        "quorum_id": int,
+        "replica_rank": int,
+        "members": list,
+        "base_step": int,
+        "in_sync": bool,
+        "reload": bool | None,
+        "reason": str,
+    },
+    "revoked": {"quorum_id": int, "now": bool, "reason": str},
+    "fault": {"quorum_id": int, "peer": str, "reason": str},
+    "commit": {
+        "step": int,
+        "quorum_id": int,
+        "contributors": int,
+        "contributed": bool,
+        "skipped": bool,
+        "retries": int,
+        "scalars": dict,
+        "waited_s": _NUMBER | None,
+        "micro_batches": int | None,
+        "spare": bool | None,
+    },
+    "top_up": {"step": int, "shards": list},
+    "audit": {"step": int, "groups": int, "distrusted": list},
+    "skip": {"step": int, "reason": str},
+    "samples_skipped": {"step": int, "data": str, "start": int, "end": int},
+    "refused": {"step": int, "reason": str, "waited_s": _NUMBER | None},
+    "catching_up": {"base_step": int},
+    "fetch_started": {"step": int, "donors": list},
+    "fetching": {"step": int, "done_bytes": int, "size_bytes": int, "seconds": _NUMBER},
+    "fetched": {"step": int, "size_bytes": int, "seconds": _NUMBER, "refetched_bytes": int, "notes": list},
+    "caught_up": {"step": int, "recorded_steps": int, "size_bytes": int},
+    "in_sync": {"step": int},
+    "digest": {"step": int, "quorum_id": int, "digest": str, "slice": int | None, "slices": int | None},
+    "checked": {"step": int, "commits": int, "slices": int},
+    "divergence": {
+        "step": int,
+        "outcome": str,
+        "condemned": list,
+        "items": list,
+        "equal_until": int | None,
+        "reason": str,
+    },
+    "not_compared": {"reason": str},
+    "ordered": {"order": str},
+    "left": {"reason": str},
+    "fatal": {"reason": str, "status": int | None},
+    "nonfinite": {"step": int, "in_a_row": int},
+    "busy": {"step": int, "activity": str},
+    "away": {"step": int, "activity": str},
+    "saving": {"step": int, "last": bool},
+    "saved": {"step": int, "last": bool},
+    "not_saved": {"step": int, "last": bool, "text": str},
+    "warning": {"text": str},
+    "dropped": {"lines": int, "unseen": int},
+    "end": {"step": int, "done": bool},
+    "crashed": {"incarnation": str, "status": int, "reason": str},
+    "announce": {"text": str},
+    "loss": {"value": _NUMBER},
+}
+
+_DECISION: Fields = {"job_id": str, "sentence": str}
+_OF_ANY_LOG: Mapping[str, Fields] = {kind: RANK_EVENTS[kind] for kind in ("warning", "dropped")}
+
+LIGHTHOUSE_EVENTS: Mapping[str, Fields] = {
+    "listening": {"address": str},
+    "connected": {**_DECISION, "replica_id": str, "incarnation": str, "reason": str},
+    "lost": {**_DECISION, "replica_id": str, "incarnation": str, "left": bool, "reason": str},
+    "revoke": {**_DECISION, "quorum_id": int, "now": bool, "reason": str},
+    "formed": {**_DECISION, "quorum_id": int, "members": list, "base_step": int, "reason": str},
+    "announce": {
+        **_DECISION,
+        "text": str,
+        "cause": str | None,
+        "lost_steps": int | None,
+        "replica_id": str | None,
+    },
+    "decided": _DECISION,
+    **_OF_ANY_LOG,
+}
+
+LAUNCHER_EVENTS: Mapping[str, Fields] = {
+    "run": {
+        "groups": list,
+        "hosts": list,
+        "backend": str,
+        "steps_wanted": int | None,
+        "steps_per_commit": int,
+        "digests_expected": bool,
+        "adopted": bool,
+        "chaos": list | None,
+    },
+    "host": {
+        "host": str,
+        "state": str,
+        "pid": int | None,
+        "certain": bool | None,
+        "reason": str | None,
+        "replica_id": str | None,
+    },
+    "spawn": {
+        "replica_id": str,
+        "pids": list,
+        "incarnation": str | None,
+        "life": int | None,
+        "hosts": list | None,
+        "start": str | None,
+    },
+    "standby": {"replica_id": str, "pids": list, "state": str, "reason": str | None},
+    "zygote": {"pid": int | None, "state": str, "reason": str},
+    "moved": {"replica_id": str, "left": str, "host": str, "reason": str},
+    "exit": {
+        "replica_id": str,
+        "status": int,
+        "signal": str,
+        "rank": int | None,
+        "incarnation": str | None,
+        "host": str | None,
+        "injected": bool | None,
+        "first": bool | None,
+        "last_line": str | None,
+    },
+    "stopping": {"replica_id": str},
+    "chaos": {"action": str, "target": str, "step": int, "entry": int | None},
+    "over": {"finished": bool, "reason": str, "status": int, "signal": int, "exit_code": int},
+    **_OF_ANY_LOG,
+}
+
+
+def events_of(writer: str) -> Mapping[str, Fields]:
+    """Return the kinds in the log of ``writer``: "lighthouse", "launcher", "agent" or the name of a replica group."""
+    if writer == "lighthouse":
+        return LIGHTHOUSE_EVENTS
+    return LAUNCHER_EVENTS if writer in ("launcher", "agent") else RANK_EVENTS
+
+
+def violations(writer: str, kind: str, fields: Mapping[str, object]) -> list[str]:
+    """Return the ways in which an event differs from the schema."""
+    types = events_of(writer).get(kind)
+    if types is None:
+        return [f"{writer} has no event {kind!r}"]
+    return [f"{kind} has no field {name!r}" for name in fields if name not in types] + [
+        f"{kind}.{name} is {fields.get(name)!r}, expected {expected}"
+        for name, expected in types.items()
+        if not isinstance(fields.get(name), expected)
+    ]

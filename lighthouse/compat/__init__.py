@@ -1,0 +1,1 @@
+"""Reads what earlier releases wrote (docs/events.md)."""
