@@ -18,6 +18,8 @@ from lighthouse.common.addresses import IN_FILE, candidates, join_address, parse
 from lighthouse.common.command_line import GOOD, STATUSES, BadUse, Parser, identifier, seconds
 from lighthouse.common.messages import Process
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security
+from lighthouse.compat.deprecation import warn
+from lighthouse.compat.gone import begins_with_job
 from lighthouse.page.access import page_token
 from lighthouse.rpc import DEFAULT_PORT
 from lighthouse.server.status import describe
@@ -137,6 +139,9 @@ def _action_parser(command: str, description: str, of_group: bool) -> Parser:
         parser.add_argument("replica_id", type=identifier, help="the group, such as replica_1")
     if command == "gone":
         parser.add_argument("incarnation", nargs="?", default="", help="default: the one in the last quorum")
+        parser.add_argument(
+            "third_word", nargs="?", default="", help=argparse.SUPPRESS
+        )  # See compat/gone.py.
     parser.add_argument("--yes", "-y", action="store_true", help="do not ask at a terminal")
     return parser
 
@@ -159,14 +164,19 @@ def _order(options: argparse.Namespace, order: str, question: str) -> int:
 
 def _gone(options: argparse.Namespace) -> int:
     address, security = locate(options.where)
-    jobs = [job.job_id for job in fetch_status(address, options.job_id, security=security, wait=False).jobs]
-    if not options.job_id and len(jobs) != 1:
+    jobs = fetch_status(address, options.job_id, security=security, wait=False).jobs
+    job_id, words = options.job_id, [options.replica_id, options.incarnation, options.third_word]
+    if not job_id and begins_with_job([word for word in words if word], jobs):
+        warn("gone JOB REPLICA", "use gone --job-id JOB REPLICA")
+        job_id = words.pop(0)  # This form never asked for confirmation.
+    elif options.third_word:
+        raise BadUse("there are too many arguments: give --job-id JOB REPLICA [INCARNATION]")
+    elif not job_id and len(jobs) != 1:
         raise BadUse(f"the Lighthouse has {len(jobs)} open jobs: name one by --job-id")
-    _confirm(
-        options, f"Is {options.replica_id} certainly dead? One that is only cut off could go on by itself."
-    )
-    process = Process(options.replica_id, options.incarnation)
-    known = report_exit(address, options.job_id or jobs[0], process, security=security, wait=False)
+    else:
+        _confirm(options, f"Is {words[0]} certainly dead? One that is only cut off could go on by itself.")
+    process = Process(words[0], words[1])
+    known = report_exit(address, job_id or jobs[0].job_id, process, security=security, wait=False)
     print("noted" if known else "no such process is known; noted all the same")
     return GOOD
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from lighthouse import __version__ as __version__
 from torchft_plus.compat.alias import answer_for
 from torchft_plus.compat.names import HOMES, look_up
+from torchft_plus.compat.old_names import MOVED
 
 if TYPE_CHECKING:
     from torchft_plus.data import CommittedDataLoader as CommittedDataLoader
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 __all__ = [*HOMES, "__version__"]  # pyright: ignore[reportUnsupportedDunderAll]
 
 answer_for(__name__)
+MOVED.install()
 
 
 def __getattr__(name: str) -> Any:

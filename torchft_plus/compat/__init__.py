@@ -1,1 +1,1 @@
-"""Runs scripts that were written for torchft: see ``torchft_plus.compat.alias`` and docs/from-torchft.md."""
+"""Runs scripts that were written for torchft (docs/from-torchft.md) or an earlier release (docs/compatibility.md)."""
