@@ -81,10 +81,28 @@ def tell_events(
     address: str, job_id: str, lines: Sequence[bytes], *, timeout_s: float, security: Security | None = None
 ) -> None:
     """Give the Lighthouse lines of a launcher's event log. Raises as ``report_exit``."""
-    left = deque((0, line) for line in lines if len(line) <= wire.MAX_EVENT_BYTES)
+    events = wire.Events(0, tuple((0, line) for line in lines))
+    tell_events_of(None, address, job_id, events, timeout_s=timeout_s, security=security)
+
+
+def tell_events_of(
+    process: Process | None,
+    address: str,
+    job_id: str,
+    events: wire.Events,
+    *,
+    timeout_s: float,
+    security: Security | None = None,
+) -> None:
+    """Send the events of a group whose stream has ended, or with None a launcher's. Raises as ``report_exit``."""
+    sender, number = process and wire.process_out(process), events.first_line
+    left = deque(one for one in events.lines if len(one[1]) <= wire.MAX_EVENT_BYTES)
     while batch := wire.take_batch(left):
-        request = pb.TellRequest(job_id=job_id, events=wire.events_out(wire.Events(0, batch)))
+        request = pb.TellRequest(
+            job_id=job_id, events=wire.events_out(wire.Events(number, batch)), process=sender
+        )
         _call(address, TELL, request.SerializeToString(), timeout_s, security or Security(), wait=False)
+        number += len(batch)
         for _ in batch:
             left.popleft()
 

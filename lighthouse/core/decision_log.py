@@ -33,13 +33,13 @@ class DecisionLog:
         self._story.append(f"{self._roster.timer.now_ms} ms: {text}")
         self._roster.effects.append(Emit(text, kind, dict(fields or {})))
 
-    def announce(self, text: str) -> None:
-        """One sentence to everybody who is there."""
+    def announce(self, text: str, **fields: Any) -> None:
+        """Send a message to every connected process, and log it as an event with these ``fields``."""
         message = Announce(text)
         for peer in self._roster.peers.values():
             if peer.connected:
                 self._roster.send(peer, message)
-        self.tell(text, "announce", {"text": text})
+        self.tell(text, "announce", {"text": text, **fields})
 
     def wait(self, text: str) -> None:
         """Note for whom or what the round waits."""

@@ -28,6 +28,8 @@ class Plan:
     """True if something was committed under the last quorum."""
     reason: str
     announce: str = ""
+    lost_steps: int | None = None
+    """After a total loss, the committed steps that are rolled back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +133,7 @@ def _first(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
         lost = view.highest_step - plan.base.step
         text = f"nothing is stored of this job: training goes on from step {plan.base.step}, the newest that is here"
         more = f"; a total loss, {lost} steps or more are lost" if lost > 0 else ""
-        plan = replace(plan, announce=text + more)
+        plan = replace(plan, announce=text + more, lost_steps=lost if lost > 0 else None)
     return plan
 
 
@@ -204,7 +206,7 @@ def _total_loss(
         text = "for replicas that restart with an initial state"
         return Wait(text, total_loss=True, start_over=not roster.pending)
     text = f"total loss: nobody holds the state of quorum {q_last.id} any more; {_loss(view, plan)}"
-    return replace(plan, reload=True, reason=text, announce=text)
+    return replace(plan, reload=True, reason=text, announce=text, lost_steps=_lost_steps(view, plan))
 
 
 def _after_the_end(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
@@ -213,14 +215,16 @@ def _after_the_end(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wa
     if isinstance(plan, Wait):
         return plan
     text = f"the last run has ended; {_loss(view, plan)}"
-    return replace(
-        plan, reload=True, reason=text, announce=text if plan.base.step < view.highest_step else ""
-    )
+    lost = _lost_steps(view, plan)
+    return replace(plan, reload=True, reason=text, announce=text if lost else "", lost_steps=lost or None)
+
+
+def _lost_steps(view: View, plan: Plan) -> int:
+    return max(0, view.highest_step - plan.base.step)
 
 
 def _loss(view: View, plan: Plan) -> str:
-    lost = max(0, view.highest_step - plan.base.step)
-    return f"training goes on from step {plan.base.step}, {lost} steps are lost"
+    return f"training goes on from step {plan.base.step}, {_lost_steps(view, plan)} steps are lost"
 
 
 def _brings_more(position: Position, base: Head | None, *, disk: bool = False) -> bool:

@@ -359,7 +359,8 @@ class QuorumCore:
             self._forgotten_id = known_id
             self._decisions.announce(
                 f"total loss: there was a quorum {known_id}, and nobody reports it; the store was lost and all "
-                f"its members are away, so training goes on from quorum {quorum.id} without their steps"
+                f"its members are away, so training goes on from quorum {quorum.id} without their steps",
+                cause="total_loss",
             )
 
     def _open_round(self) -> None:
@@ -414,10 +415,12 @@ class QuorumCore:
         )
         if len(plan.members) <= self.config.min_replicas:
             delay_ms = self._blame.leave_out(EVERYBODY, self._timer.now_ms)
-            self._decisions.announce(f"{what} and none can be spared; next try in {delay_ms} ms; {link}")
+            text = f"{what} and none can be spared; next try in {delay_ms} ms; {link}"
+            self._decisions.announce(text, cause="failed_together")
             return None
         delay_ms = self._blame.leave_out(blamed.replica_id, self._timer.now_ms)
-        self._decisions.announce(f"{what}; {blamed.replica_id} is left out for {delay_ms} ms; {link}")
+        text = f"{what}; {blamed.replica_id} is left out for {delay_ms} ms; {link}"
+        self._decisions.announce(text, cause="failed_together", replica_id=blamed.replica_id)
         return replace(plan, members=tuple(peer for peer in plan.members if peer is not blamed))
 
     def _set_last(self, quorum: Quorum) -> None:
@@ -437,7 +440,9 @@ class QuorumCore:
         quorum = Quorum(self._ids.take(), members, plan.base, plan.reload, reason)
         self._set_last(quorum)
         self._store()
-        if plan.announce:
+        if plan.lost_steps is not None:
+            self._decisions.announce(plan.announce, cause="total_loss", lost_steps=plan.lost_steps)
+        elif plan.announce:
             self._decisions.announce(plan.announce)
         elif before is not None:
             self._announce_forgotten(before, known_id)
@@ -473,7 +478,9 @@ class QuorumCore:
     def _start_over(self) -> None:
         """The worst total loss: joiners are left alone, without even an initial state."""
         self._decisions.announce(
-            f"total loss: nobody holds any state, {self._highest_step} steps are lost; all have to restart"
+            f"total loss: nobody holds any state, {self._highest_step} steps are lost; all have to restart",
+            cause="total_loss",
+            lost_steps=self._highest_step,
         )
         for peer in list(self._roster.peers.values()):
             if self._roster.counts(peer):

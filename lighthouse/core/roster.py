@@ -98,7 +98,7 @@ class Roster:
             self.send(peer, Retired(reason, left))
             self.close(peer, reason)
         if not peer.lost:
-            self.emit_lost(process, reason)
+            self.emit_lost(process, reason, left)
 
     def forget_lost(self, reported: Quorum | None) -> None:
         """Drop the lost processes that are neither in the last quorum nor in the ``reported`` one."""
@@ -121,7 +121,7 @@ class Roster:
         self.close(pending, reason)
         self.effects.append(Emit(f"{pending.process} was turned away: {reason}"))
 
-    def emit_lost(self, process: Process, reason: str) -> None:
-        """Log that no round waits for ``process`` any more."""
+    def emit_lost(self, process: Process, reason: str, left: bool = False) -> None:
+        """Log that no round waits for ``process`` any more; ``left``: it asked to leave."""
         fields = {"replica_id": process.replica_id, "incarnation": process.incarnation, "reason": reason}
-        self.effects.append(Emit(f"{process} is out: {reason}", "lost", fields))
+        self.effects.append(Emit(f"{process} is out: {reason}", "lost", {**fields, "left": left}))

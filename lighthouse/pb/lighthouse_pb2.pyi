@@ -310,12 +310,14 @@ class ReportExitReply(_message.Message):
     def __init__(self, known: bool = ...) -> None: ...
 
 class TellRequest(_message.Message):
-    __slots__ = ("job_id", "events")
+    __slots__ = ("job_id", "events", "process")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     events: Events
-    def __init__(self, job_id: _Optional[str] = ..., events: _Optional[_Union[Events, _Mapping]] = ...) -> None: ...
+    process: Process
+    def __init__(self, job_id: _Optional[str] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., process: _Optional[_Union[Process, _Mapping]] = ...) -> None: ...
 
 class TellReply(_message.Message):
     __slots__ = ()

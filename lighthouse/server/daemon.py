@@ -437,9 +437,11 @@ class LighthouseDaemon:
         request = await self._request(pb.TellRequest, data, context)
         try:
             job_id, events = wire.job_id_in(request.job_id), wire.events_in(request.events)
+            is_group = request.HasField("process")
+            process = wire.process_in(request.process, any_incarnation=True) if is_group else None
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        (await self._job_or_abort(job_id, context)).history.received(None, events)
+        (await self._job_or_abort(job_id, context)).history.received(process, events)
         return b""
 
     async def _report(self, data: bytes, context: Context) -> bytes:

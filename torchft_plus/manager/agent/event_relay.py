@@ -51,6 +51,12 @@ class EventRelay:
         self._lines.extend((group_rank, line[: wire.MAX_EVENT_BYTES]) for line in lines)
         self._added += len(lines)
 
+    def take_rest(self) -> wire.Events:
+        """Remove and return the lines that were not sent."""
+        rest = wire.Events(self._added - len(self._lines), tuple(self._lines))
+        self._lines.clear()
+        return rest
+
     def flush(self, client: LighthouseClient | None) -> None:
         """Send what can be sent."""
         while client is not None and (batch := wire.take_batch(self._lines)):

@@ -11,7 +11,7 @@ from typing import Any
 import xxhash
 from torch.distributed import Store
 
-from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit
+from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit, tell_events_of
 from lighthouse.client import LighthouseClient
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import (
@@ -24,6 +24,7 @@ from lighthouse.common.messages import (
     Progress,
     Quorum,
     QuorumFormed,
+    QuorumRequest,
     Retired,
     Revoke,
     Up,
@@ -132,6 +133,19 @@ class LeaderAgent(Agent):
     def leave_idle(self) -> None:
         """Leave at once: no step is under way (any thread)."""
         self._call(self._with_core, lambda core: core.leave_wanted(idle=True))
+
+    def close(self, timeout_ms: int, *, in_good_order: bool = True) -> None:
+        """End the thread, then send the events that came after the Lighthouse closed this group's stream."""
+        super().close(timeout_ms, in_good_order=in_good_order)
+        if self.alive or self._client is None:
+            return
+        self._relay.add(0, self._unsent.take())
+        settings, rest = self._settings, self._relay.take_rest()
+        place = (settings.lighthouse_address, settings.job_id)
+        try:
+            tell_events_of(self.process, *place, rest, timeout_s=0.5, security=settings.security)
+        except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
+            logger.debug("the last events did not reach the Lighthouse: %s", error)
 
     def report_end(self, timeout_ms: int) -> None:
         """After ``close``: tell the Lighthouse that this process will never act again. It may be away."""
@@ -415,6 +429,8 @@ class LeaderAgent(Agent):
         elif isinstance(effect, TellEach):
             self._tell(list(effect.commands))
         elif isinstance(effect, SendUp):
+            if isinstance(effect.message, QuorumRequest) and effect.message.leaving:
+                self._flush_events()  # The Lighthouse may close the stream in reply.
             if self._client is not None:
                 self._client.send(effect.message)
         elif isinstance(effect, Emit):
