@@ -33,7 +33,8 @@ class LighthouseServer:
         store: SQLite file; None: in memory.
         events: the event log; None: the one of ``TORCHFT_PLUS_EVENTS``.
         security: token and TLS; None: those of the environment.
-        insecure: listen beyond loopback without token or TLS. Without any of the three, "[::]:0" means loopback.
+        insecure: listen beyond loopback without token or TLS. Without any of the three, "[::]:0" means loopback,
+            with a warning.
 
     Raises:
         ValueError, BindError, StorageError: with one sentence.
@@ -63,7 +64,13 @@ class LighthouseServer:
         )
         self._security = Security.resolve() if security is None else security
         self._insecure = insecure
-        self._bind = "127.0.0.1:0" if bind == "[::]:0" and not (insecure or self._security.guarded) else bind
+        self._bind = bind
+        if bind == "[::]:0" and not (insecure or self._security.guarded):
+            self._bind = "127.0.0.1:0"
+            logger.warning(
+                'LighthouseServer(bind="[::]:0") listens on 127.0.0.1 only, because it has no token or TLS. For other'
+                ' hosts, set TORCHFT_PLUS_TOKEN in every process or pass insecure=True; else pass bind="127.0.0.1:0"'
+            )
         self._ready: concurrent.futures.Future[tuple[LighthouseDaemon, asyncio.AbstractEventLoop]]
         self._ready = concurrent.futures.Future()
         arguments = (config, store, events, quorum_tick_ms or DEFAULT_TICK_MS)
