@@ -96,6 +96,7 @@ class Membership:
             base_step=quorum.base.step,
             in_sync=self._replica.in_sync,
             reason=quorum.reason,
+            reload=quorum.reload,
         )
 
     def configure(self, hellos: Mapping[int, pb.PeerHello], layout_digest: str, scale_exponent: int) -> None:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from lighthouse.common.messages import Head
+from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.pb import peer_pb2 as pb
 
 
+@with_old_names
 @dataclass(frozen=True, slots=True)
 class StepPlan:
     """How to run the step that starts."""
@@ -22,6 +24,7 @@ class StepPlan:
     """With a constant batch: this group computes the next micro-batch of each of these."""
 
 
+@with_old_names
 @dataclass(frozen=True, slots=True)
 class StepOutcome:
     """How a step ended. Exactly one of ``applied``, ``skipped``, ``refused`` and ``top_up`` is true."""

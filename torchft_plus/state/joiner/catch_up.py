@@ -16,6 +16,7 @@ from torch.distributed.tensor import DTensor, Placement
 from torch.optim import Optimizer
 
 from lighthouse.common.messages import Head
+from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.model.load_plan import LoadPlan
@@ -140,6 +141,7 @@ def _save_part(optimizer: Optimizer) -> _Part:
     )
 
 
+@with_old_names
 class CatchUp:
     """Brings a joiner in sync without anybody waiting for it; bit for bit what an in-sync replica has.
 
