@@ -198,10 +198,7 @@ def _max_steps(catch_up: Any) -> int:
     """Return the limit that was given in steps, or else how many steps of gradients fit into ``max_bytes``."""
     if "_max_steps" in vars(catch_up):
         return catch_up._max_steps
-    local_part = _find("torchft_plus.reduce.local_tensors", "local_part")
-    groups = [group for optimizer in catch_up._registry.optimizers() for group in optimizer.param_groups]
-    trained = [one for group in groups for one in group["params"] if one.requires_grad]
-    return catch_up.max_bytes // max(1, sum(local_part(one.detach()).nbytes for one in trained))
+    return catch_up.max_bytes // max(1, catch_up._registry.gradient_bytes())
 
 
 def _limit_by_steps(

@@ -11,11 +11,14 @@ from typing import Any
 
 from torch.distributed.checkpoint.api import CheckpointException
 
+from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
 from torchft_plus.titan.training.outer_state import OuterState
 
 logger = logging.getLogger(__name__)
 
+FORMAT = 1
+"""The format version of all our entries. It is inside the text of ``KEY``, because torch cannot load optional keys."""
 KEY = "torchft_plus"
 """Our entry in torchtitan's ``train_state``."""
 READERS = "reader_states_of_rank_"
@@ -62,6 +65,7 @@ class SavedHead:
         """One line of JSON: a torch checkpoint holds it as it is, under one key, whatever changes inside."""
         return json.dumps(
             {
+                "format_version": FORMAT,
                 "step": self.step,
                 "quorum_id": self.quorum_id,
                 "shares": self.shares,
@@ -73,8 +77,13 @@ class SavedHead:
 
     @classmethod
     def from_text(cls, text: str) -> SavedHead:
-        """Inverse of ``to_text``."""
+        """Inverse of ``to_text``.
+
+        Raises:
+            FormatError: a newer release wrote it.
+        """
         value = json.loads(text)
+        check_format(f"the entry train_state.{KEY}", value.get("format_version"), FORMAT)
         positions = {str(name): int(count) for name, count in value["positions"].items()}
         return cls(
             int(value["step"]),

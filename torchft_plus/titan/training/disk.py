@@ -16,6 +16,7 @@ import torch.distributed as dist
 from fsspec.core import url_to_fs
 from torch.distributed.checkpoint.api import CheckpointException
 
+from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from torchft_plus.strict_table import ConfigError
 
@@ -75,6 +76,8 @@ class Disk:
         path = self._path(step)
         try:
             return self._trainer.checkpoints.load(self._stock_load, step)
+        except FormatError as error:
+            raise ConfigError(f"training cannot go on from {path}: {error}.") from error
         except CheckpointException as error:  # torch raises it on all ranks of the group.
             cause = _cause(error)
             if (
@@ -119,6 +122,13 @@ class Disk:
 
     def save_before_leaving(self, step: int, head: Head) -> None:
         """Write a checkpoint unless it was due anyway, or another group that leaves has begun the same."""
+        if not self._checkpointer.enable or getattr(self._checkpointer, "load_only", False):
+            reason = "load_only is true" if self._checkpointer.enable else "enable is false"
+            text = f"no checkpoint is written before leaving, because checkpoint.{reason}"
+            logger.warning("step %d: %s", step, text)
+            if dist.get_rank() == 0:
+                self._trainer.manager.events.emit("warning", text=text)
+            return
         with self._trainer.manager.busy("saving"):
             if not self._checkpointer._should_save(step) and by_leader(
                 lambda: self._claim(step), self._trainer.device
