@@ -15,6 +15,7 @@ from torch import nn
 from torch.nn import Parameter
 
 from torchft_plus.communicators.base import Communicator, Operation
+from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.reduce.bucket_order import BucketOrder
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.finite import are_finite, extremes
@@ -42,6 +43,7 @@ from torchft_plus.reduce.streams import streams_for
 logger = logging.getLogger(__name__)
 
 
+@with_old_names
 class GradientReducer:
     """The ``Reduction`` of a model's gradients.
 

@@ -13,6 +13,7 @@ from typing import Protocol
 import torch
 
 from torchft_plus.communicators.base import Communicator, Operation
+from torchft_plus.compat.old_names import with_old_names
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +27,7 @@ class Posted:
     finite: bool = True
 
 
+@with_old_names
 class Reduction(Protocol):
     """One step's reduction on one rank. Methods run on the training thread, and ``post`` also, while that waits, on the one
     that repeats what a broken communicator has left."""

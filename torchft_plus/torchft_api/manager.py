@@ -15,6 +15,7 @@ from torch.distributed import ReduceOp
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
+from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.heap import instances_of
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -22,6 +23,7 @@ from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, Ste
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.codec import Int8Codec
 from torchft_plus.reduce.reduction import AttachedReduction
+from torchft_plus.state.formats import check_version, versioned
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.torchft_api.futures import future_timeout
 from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup
@@ -32,6 +34,7 @@ from torchft_plus.torchft_api.training_loop import TrainingLoop
 logger = logging.getLogger(__name__)
 
 TIMEOUT_SEC_ENV = "TORCHFT_TIMEOUT_SEC"
+STATE_DICT_FORMAT = 1
 
 
 class WorldSizeMode(Enum):
@@ -45,6 +48,7 @@ class WorldSizeMode(Enum):
     FIXED_WITH_SPARES = 1
 
 
+@with_old_names
 class Manager(NativeManager):
     """Runs one rank of a replica group through steps that commit in a quorum.
 
@@ -299,10 +303,12 @@ class Manager(NativeManager):
     def state_dict(self) -> dict[str, int]:
         """Where this group stands, for a checkpoint on disk."""
         head = self._loop.core.head
-        return {"step": head.step, "batches_committed": self._data.batches, "quorum_id": head.quorum_id}
+        state = {"step": head.step, "batches_committed": self._data.batches, "quorum_id": head.quorum_id}
+        return versioned(state, STATE_DICT_FORMAT, self.started)
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """Inverse of ``state_dict``, before the first step; also takes torchft's, without ``quorum_id``."""
+        check_version(state_dict, STATE_DICT_FORMAT, "the Manager's state dict")
         self.restore_head(Head(state_dict["step"], state_dict.get("quorum_id", 0)))
         self._data.batches = state_dict["batches_committed"]
 

@@ -1,6 +1,6 @@
 """torchft's process groups between replicas, on top of communicators."""
 
-from torchft_plus.communicators.works import SwallowingWork as _ErrorSwallowingWork
+from torchft_plus.communicators.works import SwallowingWork
 from torchft_plus.torchft_api.absent import absent
 from torchft_plus.torchft_api.process_group.managed import ManagedProcessGroup
 from torchft_plus.torchft_api.process_group.nested import (
@@ -15,6 +15,8 @@ from torchft_plus.torchft_api.process_group.wrappers import (
     ProcessGroupNCCL,
     create_store_client,
 )
+
+_ErrorSwallowingWork = SwallowingWork
 
 # In torchft these run in a child process, because an abort of NCCL hung; ours never wait for an abort.
 ProcessGroupBabyGloo = ProcessGroupGloo
@@ -41,6 +43,7 @@ __all__ = [
     "ProcessGroupGloo",
     "ProcessGroupNCCL",
     "ProcessGroupWrapper",
+    "SwallowingWork",
     "_ErrorSwallowingWork",
     "create_store_client",
 ]

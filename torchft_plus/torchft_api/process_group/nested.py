@@ -9,9 +9,11 @@ from typing import Any, cast
 
 from torchft_plus.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.communicators.works import FinishedWork, SwallowingWork
+from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup, Tensors
 
 
+@with_old_names
 class ProcessGroupWrapper(ProcessGroup):
     """Hands everything to another process group.
 

@@ -30,11 +30,13 @@ from torchft_plus.communicators.backends import backend
 from torchft_plus.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.works import OperationWork, TorchWork, as_sum
+from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.torchft_api.process_group.registered import Registrable
 
 Tensors = list[torch.Tensor]
 
 
+@with_old_names
 class ProcessGroup(Registrable):
     """Process group between replicas whose members change: every quorum brings a new communicator.
 
