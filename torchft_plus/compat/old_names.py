@@ -208,6 +208,14 @@ def _limit_by_steps(
     if max_steps < 1:
         raise error(f"max_steps is {max_steps}: it must be at least 1")
     init(catch_up, *arguments, **named, max_bytes=sys.maxsize)
+    limit_steps(catch_up, max_steps, "max_steps")
+
+
+def limit_steps(catch_up: Any, max_steps: int | None, name: str = "catch_up_max_steps") -> None:
+    """Limit the steps that a ``CatchUp`` records, beside its limit in bytes. ``name`` is the deprecated setting."""
+    if max_steps is None:
+        return
+    error = _find("torchft_plus.state.errors", "StateError")
     record = catch_up.record
 
     def record_limited(*arguments: Any, **named: Any) -> None:
@@ -216,7 +224,7 @@ def _limit_by_steps(
             catch_up.abandon()
             raise error(
                 f"more than {max_steps} steps were committed while this replica fetched its state: "
-                "raise max_steps, or make the transfer faster"
+                f"raise {name}, or make the transfer faster"
             )
 
     catch_up.record, catch_up._max_steps = record_limited, max_steps
