@@ -8,16 +8,24 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from torchft_plus.reduce.codec import codec as codec_of
 from torchft_plus.reduce.layout import DEFAULT_BUCKET_BYTES, MEBIBYTE
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.semi_sync.fragment import Fragment
+from torchft_plus.semi_sync.inner_schedule import InnerSchedule
 from torchft_plus.semi_sync.outer_loop import OuterLoop
 from torchft_plus.semi_sync.parts import register_rest, trainable_parameters
 from torchft_plus.semi_sync.schedule import Schedule, timed_window
+from torchft_plus.state.errors import StateError
+from torchft_plus.state.formats import check_version, versioned
+from torchft_plus.state.model.ownership import refers_to
+from torchft_plus.state.model.schedulers import refuse_what_is_not_plain, schedulers_of
 from torchft_plus.torchft_api.manager import Manager
 from torchft_plus.torchft_api.optim import Optimizer as FaultTolerantOptimizer
+
+STATE_DICT_FORMAT = 1
 
 
 class DiLoCo:
@@ -37,7 +45,7 @@ class DiLoCo:
 
     What replicas share is the global copy and the outer optimizers' state. Inner optimizers stay local: a group that comes back
     begins with a fresh one, at the global parameters. It trains on until the others' next sync, and counts from the first
-    window that it has trained as a whole.
+    window that it has trained as a whole. Its learning-rate schedulers are moved to where the other groups' are.
 
     Args:
         manager: of this rank, before its first step.
@@ -107,6 +115,8 @@ class DiLoCo:
             for own, outer in zip(named, outers, strict=True)
         ]
         chosen = codec or ("int8" if should_quantize else None)
+        self._manager = manager
+        self._inner_schedule = InnerSchedule(inner_optimizer, manager.state)
         self._loop = OuterLoop(
             manager,
             self._fragments,
@@ -115,6 +125,7 @@ class DiLoCo:
             bucket_bytes=DEFAULT_BUCKET_BYTES if bucket_cap_mb is None else bucket_cap_mb * MEBIBYTE,
             codec=None if chosen is None else codec_of(chosen),
             error_feedback=error_feedback,
+            on_commit=self._inner_schedule.committed,
         )
         register_rest(manager.state, model_fragments)
         self._inner_optimizer = inner_optimizer
@@ -123,7 +134,7 @@ class DiLoCo:
         self._hooks: list[Any] = []
         self.step_tokens = 1.0
         """Tokens of an inner step, the same on every rank of the group; may be set before each."""
-        self._loaded = False
+        self._loaded = self._opened = self._has_stepped = False
 
     def __enter__(self) -> DiLoCo:
         """Take the model as it is for the global copy, and enter the run; blocks as the first ``start_quorum`` does.
@@ -134,10 +145,9 @@ class DiLoCo:
         if not self._loaded:
             for fragment in self._fragments:
                 fragment.copy_from_model()
-        if self._waits_for_callables:
-            self._hooks.append(self._inner_optimizer.register_step_pre_hook(self._before_inner_step))
-        else:
-            self._loop.open()
+        if not self._waits_for_callables:
+            self._open()
+        self._hooks.append(self._inner_optimizer.register_step_pre_hook(self._before_inner_step))
         self._hooks.append(self._inner_optimizer.register_step_post_hook(self._after_inner_step))
         return self
 
@@ -152,15 +162,50 @@ class DiLoCo:
             hook.remove()
         self._hooks = []
 
+    def _open(self) -> bool:
+        """Enter the run, once. Returns True if that replaced the model by the other groups'."""
+        if self._opened:
+            return False
+        self._opened = True
+        self._follow_schedulers()
+        joined = self._loop.open()
+        if joined:
+            self._inner_schedule.take_over(in_step=False)
+        return joined
+
+    def _follow_schedulers(self) -> None:
+        """Find the inner optimizer's schedulers. One whose state cannot be sent is left to a script that registers it."""
+        calls = [call for pair in self._manager.script_state.callables.values() for call in pair]
+        followed: list[LRScheduler] = []
+        for scheduler in schedulers_of([self._inner_optimizer]):
+            try:
+                refuse_what_is_not_plain(scheduler)
+                followed.append(scheduler)
+            except StateError:
+                if not (
+                    self._manager.state.holds(scheduler) or any(refers_to(call, scheduler) for call in calls)
+                ):
+                    raise
+        self._inner_schedule.follow(followed)
+
     def _before_inner_step(self, *arguments: Any) -> None:
         del arguments
-        if self._loop.open():
+        if self._has_stepped:
+            return
+        self._has_stepped = True
+        is_scheduled = any("initial_lr" in group for group in self._inner_optimizer.param_groups)
+        if self._opened and is_scheduled and not self._inner_schedule.schedulers:
+            self._follow_schedulers()  # The script made them inside the with block.
+        if self._open():
             for parameter in self._parameters:
                 parameter.grad = None  # of parameters that were replaced just now
 
     def _after_inner_step(self, *arguments: Any) -> None:
         del arguments
-        self._loop.inner_step_done(tokens=self.step_tokens)
+        self._inner_schedule.inner_step_done()
+        outcome = self._loop.inner_step_done(self._inner_schedule.scalars, tokens=self.step_tokens)
+        if outcome is not None and self._loop.joined:
+            self._inner_schedule.take_over(in_step=True)
         if self._loop.spoilt:
             self._inner_optimizer.state.clear()
 
@@ -171,7 +216,7 @@ class DiLoCo:
 
     def state_dict(self) -> dict[str, Any]:
         """Global copy and outer optimizers, for a checkpoint on disk."""
-        return {
+        state = {
             "fragments": [
                 {
                     "parameters": {name: shared.detach() for name, shared in fragment.named_shared()},
@@ -180,14 +225,16 @@ class DiLoCo:
                 for fragment in self._fragments
             ]
         }
+        return versioned(state, STATE_DICT_FORMAT, self._manager.started)
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Inverse of ``state_dict``, before ``with``; the model takes over the global parameters.
 
         Raises:
-            ValueError: it was saved with other fragments.
+            ValueError: it was saved with other fragments, or in a newer format.
         """
+        check_version(state, STATE_DICT_FORMAT, f"the state dict of {type(self).__name__}")
         saved = state["fragments"]
         names = [set(fragment.names) for fragment in self._fragments]
         if [set(one["parameters"]) for one in saved] != names:

@@ -22,17 +22,31 @@ from torchft_plus.state.model.values import encode
 
 
 def schedulers_of(optimizers: Collection[Optimizer]) -> list[LRScheduler]:
-    """The schedulers that hold one of ``optimizers``, without those that belong to another scheduler. The order is that of
-    the optimizers, then one that follows from what the schedulers are: the same in every process of the same script.
+    """Return the schedulers of ``optimizers``, without those that are part of another scheduler.
+
+    A scheduler counts if it writes to one of their parameter groups, so any library's optimizer wrapper may be in between.
+    They are ordered by optimizer, then by class and settings, which is the same in every process of a script.
 
     Args:
         optimizers: registered ones and their wrappers.
     """
-    place = {id(optimizer): index for index, optimizer in enumerate(optimizers)}
-    found = [one for one in instances_of(LRScheduler) if id(vars(one).get("optimizer")) in place]
-    owned = {id(child) for one in found for child in _children(one)}
+    places: dict[int, int] = {}
+    for index, optimizer in enumerate(optimizers):
+        for one in _with_groups(optimizer):
+            places.setdefault(id(one), index)
+
+    def place(scheduler: LRScheduler) -> int:
+        held = _with_groups(vars(scheduler).get("optimizer"))
+        return min((places[id(one)] for one in held if id(one) in places), default=-1)
+
+    found = [one for one in instances_of(LRScheduler) if place(one) >= 0]
+    owned = {id(child) for one in found for child in children_of(one)}
     own = [one for one in found if id(one) not in owned]
-    return sorted(own, key=lambda one: (place[id(vars(one)["optimizer"])], *_identity(one)))
+    return sorted(own, key=lambda one: (place(one), *_identity(one)))
+
+
+def _with_groups(optimizer: object) -> list[object]:
+    return [optimizer, *getattr(optimizer, "param_groups", ())]
 
 
 def _identity(scheduler: LRScheduler) -> tuple[str, str, str]:
@@ -62,11 +76,11 @@ def register_schedulers(registry: StateRegistry, optimizers: Collection[Optimize
         if registry.holds(scheduler):
             continue
         name = f"scheduler_{index}"
-        _refuse_what_is_not_plain(scheduler)
+        refuse_what_is_not_plain(scheduler)
         registry.register_values(name, scheduler.state_dict, scheduler.load_state_dict)
 
 
-def _children(scheduler: LRScheduler) -> list[LRScheduler]:
+def children_of(scheduler: LRScheduler) -> list[LRScheduler]:
     """Schedulers among its attributes (``SequentialLR`` and its like): their state is part of its own."""
     parts: list[Any] = []
     for value in vars(scheduler).values():
@@ -74,7 +88,8 @@ def _children(scheduler: LRScheduler) -> list[LRScheduler]:
     return [part for part in parts if issubclass(type(part), LRScheduler)]
 
 
-def _refuse_what_is_not_plain(scheduler: LRScheduler) -> None:
+def refuse_what_is_not_plain(scheduler: LRScheduler) -> None:
+    """Raise StateError if the state of ``scheduler`` cannot be sent to a joiner."""
     kind = type(scheduler).__name__
     for key, value in scheduler.state_dict().items():
         try:
