@@ -28,7 +28,7 @@ class LighthouseUnreachable(ConnectionError):
 
 
 class LighthouseRefused(RuntimeError):
-    """The Lighthouse is there, but token or TLS settings do not fit: trying again cannot help; the text says what does."""
+    """The Lighthouse is there, but token, TLS settings or version do not fit: trying again cannot help; the text says what does."""
 
 
 def fetch_status(
@@ -170,7 +170,7 @@ def _call_one(
 
 
 def refusal(address: str, error: Exception, security: Security) -> str | None:
-    """The sentence, if an error comes from token or TLS. May ask the Lighthouse's port, and block for that."""
+    """The sentence, if an error comes from token, TLS or version. May ask the Lighthouse's port, and block for that."""
     code = error.code() if isinstance(error, grpc.Call) else None
     reason = None
     if code is grpc.StatusCode.UNAUTHENTICATED or isinstance(error, Unproved):

@@ -11,6 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 
 import grpc
 
@@ -21,6 +22,7 @@ from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Down, Heartbeat, Hello, Process, Progress, Retired, Up
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
 from lighthouse.common.timeouts import Timeouts
+from lighthouse.common.versions import PROTOCOL
 from lighthouse.rpc import SESSION, Login, Unproved, open_channel, target_of
 
 logger = logging.getLogger(__name__)
@@ -75,7 +77,7 @@ class _Stream:
 
     def _read_all(self) -> None:
         try:
-            login = Login(self._channel, self._security, HANDSHAKE_DEADLINE_S)
+            login = Login(self._channel, self._security, HANDSHAKE_DEADLINE_S, protocol=PROTOCOL)
             call = self._channel.stream_stream(SESSION)(
                 iter(self._to_send.get, None), metadata=login.metadata
             )
@@ -174,6 +176,7 @@ class LighthouseClient:
         self._on_connected = on_connected
         self._progress = progress
         self._timeouts = timeouts
+        self._own_timeout_ms = timeouts.timeout_ms
         self._on_limits = on_limits
         self._greeted = asyncio.Event()
         self._security = security or Security()
@@ -188,7 +191,7 @@ class LighthouseClient:
         """Connect, stay connected, reconnect, until :meth:`close`. Exceptions of callbacks come out here.
 
         Raises:
-            LighthouseRefused: token or TLS do not fit. Not after the Lighthouse has once let this process in: whoever
+            LighthouseRefused: token, TLS or version do not fit. Not after the Lighthouse has once let this process in: whoever
                 answers at its address then is no reason to give up training (P7), only one to complain.
         """
         self._running = asyncio.create_task(self._reconnect_forever())
@@ -307,7 +310,8 @@ class LighthouseClient:
 
     def _stamp(self, message: Up) -> wire.SessionUp:
         if isinstance(message, Hello):
-            return wire.Open(self._job_id, self._process, self._session_number, message)
+            hello = replace(message, timeout_ms=self._own_timeout_ms)
+            return wire.Open(self._job_id, self._process, self._session_number, hello)
         return message
 
     def _complain(self, error: Exception) -> None:

@@ -10,6 +10,7 @@ import grpc
 from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.challenge import Response, respond
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, WRONG_TOKEN, Security, Tls
+from lighthouse.common.versions import PROTOCOL, lighthouse_too_old
 from lighthouse.common.wire import MAX_MESSAGE_BYTES, DecodeError
 from lighthouse.pb import lighthouse_pb2 as pb
 
@@ -71,8 +72,12 @@ class Unproved(ConnectionError):
     """Whoever answers at the Lighthouse's address has not the run's token."""
 
 
+class TooOld(Unproved):
+    """The Lighthouse's protocol is too old for this call. The message names both versions."""
+
+
 class Login:
-    """The client's side of the handshake for one call; without a token it does nothing.
+    """The client's side of the handshake for one call. Without a token or a ``protocol`` it does nothing.
 
     Args:
         channel: to the Lighthouse.
@@ -80,10 +85,11 @@ class Login:
         timeout_s: for the challenge.
         wait: also for a Lighthouse that is not there yet.
         service: who is called, if it is not the Lighthouse.
+        protocol: the oldest protocol that the Lighthouse may speak.
 
     Raises:
         grpc.RpcError: no challenge came.
-        Unproved: what came is none.
+        Unproved: what came is none, or (``TooOld``) it came from an older Lighthouse.
     """
 
     def __init__(
@@ -93,18 +99,28 @@ class Login:
         timeout_s: float,
         wait: bool = False,
         service: str = SERVICE,
+        protocol: int = 0,
     ) -> None:
         self._response: Response | None = None
         self.metadata: tuple[tuple[str, str], ...] = ()
         """To go with the call."""
+        if not (security.token or protocol):
+            return
+        try:
+            data = channel.unary_unary(f"/{service}/Challenge")(b"", timeout=timeout_s, wait_for_ready=wait)
+            reply = pb.ChallengeReply.FromString(data)
+        except DecodeError as error:
+            raise Unproved("whatever answers there is not a torchft-plus server") from error
+        except grpc.RpcError as error:
+            # Protocol 1 has no such method, and with a token it refuses every method.
+            absent = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAUTHENTICATED)
+            if service == SERVICE and isinstance(error, grpc.Call) and error.code() in absent:
+                raise TooOld(f"{lighthouse_too_old(PROTOCOL, 1)} (or it is another gRPC server)") from error
+            raise
+        if (theirs := reply.protocol or 2) < protocol:
+            raise TooOld(lighthouse_too_old(PROTOCOL, theirs))
         if security.token:
-            reply = channel.unary_unary(f"/{service}/Challenge")(b"", timeout=timeout_s, wait_for_ready=wait)
-            try:
-                self._response = respond(
-                    security.token, service, pb.ChallengeReply.FromString(reply).challenge
-                )
-            except DecodeError as error:
-                raise Unproved(WRONG_TOKEN) from error
+            self._response = respond(security.token, service, reply.challenge)
             self.metadata = (("authorization", self._response.text),)
 
     def check(self, call: Any) -> None:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from lighthouse.common.versions import PROTOCOL
+
 
 @dataclass(frozen=True, slots=True, order=True)
 class Process:
@@ -125,6 +127,9 @@ class Hello:
     address: str
     group_world_size: int
     quorum: Quorum | None = None
+    protocol: int = PROTOCOL
+    timeout_ms: int = 0
+    """The trainer's own setting, which the client fills in; 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +186,8 @@ class Retired:
 
     reason: str
     left: bool = False
+    refused: bool = False
+    """A restart would be refused too, so the process exits with status 2."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,6 +49,16 @@ class Timeouts:
                 "raise outage_limit_ms, or lower timeout_ms"
             )
 
+    def for_trainer(self, timeout_ms: int) -> Timeouts:
+        """Return the deadlines that a Lighthouse with these settings applies to a trainer that was given ``timeout_ms``.
+
+        A longer timeout overrides the Lighthouse's default, but no other value. The heartbeat limit stays the Lighthouse's.
+        """
+        if self.timeout_ms != DEFAULT_TIMEOUT_MS or timeout_ms <= self.timeout_ms:
+            return self
+        timeout_ms = min(timeout_ms, self.outage_limit_ms, MAX_TIMEOUT_MS)
+        return Timeouts(timeout_ms, self.outage_limit_ms, self.heartbeat_timeout_ms)
+
     @property
     def heartbeat_timeout_ms(self) -> int:
         """Silence after which a process counts as lost."""

@@ -200,7 +200,8 @@ def encode_down(message: SessionDown) -> bytes:
         case QuorumFormed():
             down = pb.SessionDown(quorum_formed=pb.QuorumFormed(quorum=quorum_out(message.quorum)))
         case Retired():
-            down = pb.SessionDown(retired=pb.Retired(reason=shorten(message.reason), left=message.left))
+            retired = pb.Retired(reason=shorten(message.reason), left=message.left, refused=message.refused)
+            down = pb.SessionDown(retired=retired)
         case Announce():
             down = pb.SessionDown(announce=pb.Announce(text=shorten(message.text)))
         case Order():
@@ -232,7 +233,9 @@ def decode_down(data: bytes) -> SessionDown:
                 raise WireError("quorum_formed.quorum is missing")
             return QuorumFormed(quorum_in(down.quorum_formed.quorum, "quorum_formed.quorum"))
         case "retired":
-            return Retired(_text(down.retired.reason, "retired.reason"), down.retired.left)
+            return Retired(
+                _text(down.retired.reason, "retired.reason"), down.retired.left, down.retired.refused
+            )
         case "announce":
             return Announce(_text(down.announce.text, "announce.text"))
         case "order":
@@ -354,6 +357,8 @@ def _hello_out(hello: Hello) -> pb.Hello:
         address=hello.address,
         group_world_size=hello.group_world_size,
         quorum=quorum_out(hello.quorum) if hello.quorum is not None else None,
+        protocol=hello.protocol,
+        timeout_ms=hello.timeout_ms,
     )
 
 
@@ -382,6 +387,8 @@ def _open_in(message: pb.Open) -> Open:
             _address(hello.address, "hello.address"),
             size,
             quorum_in(hello.quorum, "hello.quorum") if hello.HasField("quorum") else None,
+            hello.protocol,
+            number_in(hello.timeout_ms, "hello.timeout_ms"),
         ),
     )
 

@@ -1,8 +1,9 @@
-"""Who gets in: one process for a name, and one session for a process (rules L7, L9)."""
+"""Who gets in: one process for a name, one session for a process, and one protocol for a job (rules L7, L9)."""
 
 from __future__ import annotations
 
-from lighthouse.common.messages import STANDBY, Process
+from lighthouse.common.messages import STANDBY, Hello, Process, Quorum
+from lighthouse.common.versions import PROTOCOL, UNVERSIONED, lighthouse_too_old, mixed_job
 from lighthouse.core.failure_detector import FailureDetector
 from lighthouse.core.interface import Emit, SendPing
 from lighthouse.core.peer import Liveness, Peer, Pending
@@ -36,6 +37,8 @@ class Admission:
         roster.standbys.pop(new.process, None)
         if new.process in roster.gone:
             roster.turn_away(new, roster.gone[new.process])
+        elif reason := self.version_conflict(new.process, new.hello):
+            roster.turn_away(new, reason, refused=True)
         elif current is None or current.process == new.process or self._has_replaced(new, current):
             return self._accept(new)
         elif waiting is not None and waiting.process != new.process:
@@ -49,6 +52,42 @@ class Admission:
                 return peer
             roster.effects.append(Emit(f"{new.process} waits: is its predecessor {current.process} alive?"))
         return None
+
+    def version_conflict(self, process: Process, hello: Hello) -> str | None:
+        """Why ``process`` cannot be let in with its protocol, or None.
+
+        Only connected processes count, so a run may follow one of another version that was killed. A member of the
+        running quorum takes precedence over newcomers that connected while it was away.
+        """
+        if hello.protocol > PROTOCOL:
+            return lighthouse_too_old(hello.protocol, PROTOCOL)
+        peers = self._roster.peers.values()
+        running = next((peer.protocol for peer in peers if peer.connected), None)
+        if running is None or running == hello.protocol or (hello.protocol == UNVERSIONED and running <= 2):
+            return None
+        if self._is_training(process, hello.quorum) and not any(
+            peer.connected and self._is_training(peer.process, peer.adopted) for peer in peers
+        ):
+            return None
+        return mixed_job(hello.protocol, running)
+
+    def _is_training(self, process: Process, adopted: Quorum | None) -> bool:
+        """True for a member of the last quorum, or of a newer one that it reports (rule R2)."""
+        q_last = self._roster.q_last
+        return process in self._roster.ranks or (
+            adopted is not None and (q_last is None or adopted.id > q_last.id)
+        )
+
+    def _refuse_other_protocols(self, protocol: int) -> None:
+        roster = self._roster
+        others = [(p.process, p.hello.protocol) for p in roster.pending.values()]
+        connected = (p for p in roster.peers.values() if p.connected)
+        # All connected peers speak one protocol, so a job with thousands is scanned only if the first one differs.
+        if (first := next(connected, None)) and first.protocol != protocol:
+            others += [(p.process, p.protocol or UNVERSIONED) for p in (first, *connected)]
+        for process, theirs in others:
+            if theirs != protocol:
+                roster.retire(process, mixed_job(theirs, protocol), refused=True)
 
     def on_waiting_ended(self, process: Process) -> None:
         """The current stream of a standby or of a waiting incarnation has ended."""
@@ -88,6 +127,7 @@ class Admission:
         name, now_ms = process.replica_id, roster.timer.now_ms
         if (current := roster.peers.get(name)) and current.process != process:
             roster.retire(current.process, f"it was replaced by {process}")
+        self._refuse_other_protocols(hello.protocol)
         if waiting := roster.pending.get(name):
             waiting.ping_ms = None  # The ping was lost with the old session.
             if waiting.process == process:
@@ -97,6 +137,7 @@ class Admission:
             roster.close(peer, "the process opened a newer session")
         peer.liveness, peer.session, peer.address = new.liveness, new.session, hello.address
         peer.adopted, peer.offered, peer.revoked, peer.request = hello.quorum, None, None, None
+        peer.protocol, peer.timeout_ms = hello.protocol, hello.timeout_ms
         peer.had_quorum |= bool(hello.quorum or hello.position.fenced_id)
         self._detector.on_position(peer, hello.position)
         fields = {"replica_id": name, "incarnation": process.incarnation}

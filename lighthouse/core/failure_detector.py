@@ -156,7 +156,7 @@ class FailureDetector:
 
     def find_overdue(self) -> None:
         """Mark those for whom others wait while their training stands still (F26)."""
-        roster, limit_ms = self._roster, self._config.timeouts.timeout_ms
+        roster = self._roster
         there = [p for p in roster.peers.values() if p.connected and (roster.is_member(p) or p.request)]
         since_ms = min(
             (p.waiting_since_ms for p in there if p.waiting_since_ms is not None), default=NEVER_MS
@@ -164,6 +164,7 @@ class FailureDetector:
         for peer in there:
             if peer.overdue or peer.waiting_since_ms is not None or peer.phase in (BUSY, AWAY):
                 continue
+            limit_ms = self._config.timeouts.for_trainer(peer.timeout_ms).timeout_ms
             if self._timer.poll(max(peer.moved_ms, since_ms) + limit_ms):
                 peer.overdue = True
                 where = f"at step {peer.position.progress.step} for {limit_ms} ms"

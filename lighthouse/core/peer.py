@@ -54,6 +54,10 @@ class Peer:
     """Others have waited too long for its training thread. That says nothing about its stream, and outlasts it."""
     had_quorum: bool = False
     """It was in a quorum, so its requests count only if it has fenced the last one (rule L3)."""
+    protocol: int | None = None
+    """The protocol that it speaks; None until it has said hello."""
+    timeout_ms: int = 0
+    """Its own setting; see ``Timeouts.for_trainer``."""
 
     # The rest belongs to its newest session.
     session: int = -1

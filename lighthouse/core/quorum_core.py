@@ -12,6 +12,7 @@ from lighthouse.common.messages import (
     AWAY,
     Fault,
     Heartbeat,
+    Hello,
     Member,
     Process,
     Quorum,
@@ -148,6 +149,10 @@ class QuorumCore:
         peers, story = peer_views(self._roster, self._blame, now_ms), tuple(self.story())
         return JobView(self.epoch, self.q_last, reason, waiting, peers, story)
 
+    def version_conflict(self, process: Process, hello: Hello) -> str | None:
+        """Why ``process`` would be refused for its protocol version (rule L7), or None."""
+        return self._admission.version_conflict(process, hello)
+
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
         roster = self._roster
@@ -155,6 +160,7 @@ class QuorumCore:
             assert peer.replica_id == replica_id
             assert peer.process not in roster.gone, f"{peer.process} is gone and yet there"
             assert peer.request is None or peer.connected, "a quorum request stands only on an open session"
+        assert len({p.protocol for p in roster.peers.values() if p.connected}) <= 1, "a job has one protocol"
         for replica_id, pending in roster.pending.items():
             assert replica_id in roster.peers, "a new incarnation waits only for an old one"
             assert roster.peers[replica_id].process != pending.process
@@ -305,7 +311,11 @@ class QuorumCore:
     def _apply_rules(self) -> None:
         roster = self._roster
         self._detector.find_lost()
-        accepted = [(self._admission.resolve(new), new.request) for new in list(roster.pending.values())]
+        accepted = [
+            (self._admission.resolve(new), new.request)
+            for new in list(roster.pending.values())
+            if new.process not in roster.gone  # Accepting one refuses those of another protocol.
+        ]
         for peer, request in accepted:
             if peer is not None:
                 self._learn(peer, peer.adopted)

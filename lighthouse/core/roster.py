@@ -81,7 +81,7 @@ class Roster:
                 peer = Peer(member.process, member.address, now_ms, now_ms, had_quorum=True)
                 self.peers.setdefault(peer.replica_id, peer)
 
-    def retire(self, process: Process, reason: str, *, left: bool = False) -> None:
+    def retire(self, process: Process, reason: str, *, left: bool = False, refused: bool = False) -> None:
         """Count ``process`` out for good, and tell it so if it is there."""
         self.gone[process] = reason
         if len(self.gone) > MAX_REMEMBERED:
@@ -89,13 +89,13 @@ class Roster:
         pending = self.pending.get(process.replica_id)
         if pending is not None and pending.process == process:
             del self.pending[process.replica_id]
-            self.turn_away(pending, reason)
+            self.turn_away(pending, reason, refused=refused)
         peer = self.peer(process)
         if peer is None:
             return
         del self.peers[process.replica_id]
         if peer.connected:
-            self.send(peer, Retired(reason, left))
+            self.send(peer, Retired(reason, left, refused))
             self.close(peer, reason)
         if not peer.lost:
             self.emit_lost(process, reason, left)
@@ -115,9 +115,9 @@ class Roster:
         """End the current session."""
         self.effects.append(Close(of.process, of.session, reason))
 
-    def turn_away(self, pending: Pending, reason: str) -> None:
+    def turn_away(self, pending: Pending, reason: str, *, refused: bool = False) -> None:
         """Tell a process that it does not get in."""
-        self.send(pending, Retired(reason))
+        self.send(pending, Retired(reason, refused=refused))
         self.close(pending, reason)
         self.effects.append(Emit(f"{pending.process} was turned away: {reason}"))
 

@@ -52,9 +52,14 @@ def wanted_change(roster: Roster, blame: Blame) -> str | None:
     for peer in filter(roster.counts, roster.peers.values()):
         if peer.leaving:
             return f"{peer.replica_id} wants to leave"
-        if forming.admissible(peer, blame, roster):
+        if forming.admissible(peer, blame, roster) and _speaks_like_the_members(peer, roster):
             return f"{peer.replica_id} wants to join"
     return None
+
+
+def _speaks_like_the_members(peer: Peer, roster: Roster) -> bool:
+    """False until a member has said hello: the newcomer may yet be refused, and must not end their quorum (rule L7)."""
+    return roster.q_last is None or any(member.protocol == peer.protocol for member in roster.members())
 
 
 def first_request_ms(roster: Roster) -> int:

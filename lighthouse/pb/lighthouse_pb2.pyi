@@ -10,10 +10,12 @@ class ChallengeRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ChallengeReply(_message.Message):
-    __slots__ = ("challenge",)
+    __slots__ = ("challenge", "protocol")
     CHALLENGE_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     challenge: bytes
-    def __init__(self, challenge: _Optional[bytes] = ...) -> None: ...
+    protocol: int
+    def __init__(self, challenge: _Optional[bytes] = ..., protocol: _Optional[int] = ...) -> None: ...
 
 class Process(_message.Message):
     __slots__ = ("replica_id", "incarnation")
@@ -92,16 +94,20 @@ class Position(_message.Message):
     def __init__(self, fenced_id: _Optional[int] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., voted: _Optional[_Union[Vote, _Mapping]] = ..., in_sync: bool = ..., disk_head: _Optional[_Union[Head, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("position", "address", "group_world_size", "quorum")
+    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     GROUP_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     position: Position
     address: str
     group_world_size: int
     quorum: Quorum
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ...) -> None: ...
+    protocol: int
+    timeout_ms: int
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
 
 class QuorumRequest(_message.Message):
     __slots__ = ("position", "leaving")
@@ -190,12 +196,14 @@ class QuorumFormed(_message.Message):
     def __init__(self, quorum: _Optional[_Union[Quorum, _Mapping]] = ...) -> None: ...
 
 class Retired(_message.Message):
-    __slots__ = ("reason", "left")
+    __slots__ = ("reason", "left", "refused")
     REASON_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_FIELD_NUMBER: _ClassVar[int]
     reason: str
     left: bool
-    def __init__(self, reason: _Optional[str] = ..., left: bool = ...) -> None: ...
+    refused: bool
+    def __init__(self, reason: _Optional[str] = ..., left: bool = ..., refused: bool = ...) -> None: ...
 
 class Announce(_message.Message):
     __slots__ = ("text",)

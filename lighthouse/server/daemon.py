@@ -8,6 +8,7 @@ import logging
 import time
 import zlib
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import grpc
@@ -20,6 +21,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Fault, Heartbeat, Process, QuorumRequest, Retired
 from lighthouse.common.security import TOKEN_VARIABLE, Security
 from lighthouse.common.strangers import descriptor_limit
+from lighthouse.common.versions import UNVERSIONED
 from lighthouse.core.clock import RunningClock, tick_and_gap_ms
 from lighthouse.core.interface import (
     Connected,
@@ -38,6 +40,7 @@ from lighthouse.rpc import SERVER_OPTIONS, SERVICE, is_loopback, server_credenti
 from lighthouse.server.guard import TokenGuard
 from lighthouse.server.histories import fold_forever
 from lighthouse.server.job import Job, Session, Superseded
+from lighthouse.server.legacy import LegacyTrainers
 from lighthouse.server.orders import give_order
 from lighthouse.server.status import job_status, silent_groups
 from lighthouse.server.storage import Storage, StorageError
@@ -100,6 +103,7 @@ class LighthouseDaemon:
         self._events = events
         self._security = security or Security()
         self._jobs: dict[str, Job] = {}
+        self._legacy = LegacyTrainers()
         heartbeat_ms = config.timeouts.heartbeat_timeout_ms
         self._tick_ms, gap_ms = tick_and_gap_ms(heartbeat_ms, tick_ms)
         self._clock = RunningClock(gap_ms)
@@ -333,14 +337,23 @@ class LighthouseDaemon:
             await context.write(wire.encode_down(Retired(NOT_OURS)))
             return
         job = await self._job_or_abort(opening.job_id, context)
+        timeouts = self._config.timeouts.for_trainer(opening.hello.timeout_ms)
+        limits = wire.Limits(timeouts, self._config.min_replicas)
+        early: list[wire.SessionUp] = []
+        if opening.hello.protocol == UNVERSIONED and not _version_conflict(job, opening):
+            opening, early = await self._identify(opening, limits, context)
+        if reason := _version_conflict(job, opening):
+            await self._refuse(job, opening, reason, context)
+            return
         key = (opening.process, opening.session)
         if key in job.sessions:
             await context.abort(
                 grpc.StatusCode.INVALID_ARGUMENT, f"session {opening.session} is open already"
             )
-        session = job.sessions[key] = Session(*key)
-        session.put(wire.encode_down(wire.Limits(self._config.timeouts, self._config.min_replicas)))
-        reader = asyncio.create_task(self._read(job, session, context))
+        session = job.sessions[key] = Session(*key, opening.hello.protocol)
+        if session.protocol > 1:
+            session.put(wire.encode_down(limits))
+        reader = asyncio.create_task(self._read(job, session, early, context))
         writer = asyncio.create_task(self._write(session, context))
         for task in (reader, writer):
             task.add_done_callback(
@@ -380,13 +393,40 @@ class LighthouseDaemon:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
         return opening
 
-    async def _read(self, job: Job, session: Session, context: Context) -> None:
+    async def _identify(
+        self, opening: wire.Open, limits: wire.Limits, context: Context
+    ) -> tuple[wire.Open, list[wire.SessionUp]]:
+        """Return ``opening`` with the protocol filled in, and the messages that were read to find it."""
+        try:
+            async with asyncio.timeout(OPENING_DEADLINE_S + limits.timeouts.heartbeat_timeout_ms / 1000):
+                protocol, early = await self._legacy.identify(
+                    opening.process, limits, context.read, context.write
+                )
+        except TimeoutError:
+            return await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the handshake was not completed")
+        except wire.WireError as error:
+            return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+        return replace(opening, hello=replace(opening.hello, protocol=protocol)), early
+
+    async def _refuse(self, job: Job, opening: wire.Open, reason: str, context: Context) -> None:
+        """End a trainer whose version does not fit. The core never hears of it."""
+        job.tell("decided", f"{opening.process} was turned away: {reason}", {})
+        if opening.hello.protocol == UNVERSIONED and not self._legacy.has_met(opening.process):
+            # Only this code makes it exit with status 2. If it has ever been connected, it calls again instead.
+            self._legacy.remember(opening.process)
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, reason)
+        await context.write(wire.encode_down(Retired(reason, refused=True)))
+
+    async def _read(self, job: Job, session: Session, early: list[wire.SessionUp], context: Context) -> None:
         process, number = session.process, session.number
         while True:
-            data = await context.read()
-            if not isinstance(data, bytes):
+            if early:
+                received = early.pop(0)
+            elif isinstance(data := await context.read(), bytes):
+                received = wire.decode_up(data)
+            else:
                 return
-            match wire.decode_up(data):
+            match received:
                 case Heartbeat() as heartbeat:
                     self._handle(job, Received(process, number, heartbeat))
                     if not heartbeat.quiet:
@@ -467,6 +507,14 @@ class LighthouseDaemon:
         except wire.DecodeError as error:
             text = f"the request is no valid {kind.__name__}: {error}"
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
+
+
+def _version_conflict(job: Job, opening: wire.Open) -> str | None:
+    return (
+        job.core.version_conflict(opening.process, opening.hello)
+        if isinstance(job.core, QuorumCore)
+        else None
+    )
 
 
 def require_guard(bind: str, security: Security, insecure: bool) -> None:

@@ -12,6 +12,7 @@ import grpc.aio
 from lighthouse.common.challenge import Challenger
 from lighthouse.common.security import WRONG_TOKEN, Security
 from lighthouse.common.strangers import Refusals
+from lighthouse.common.versions import PROTOCOL, describe_protocol
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE
 
@@ -20,6 +21,10 @@ logger = logging.getLogger(__name__)
 TORCHFT_HAS_NO_TOKEN = (
     "this Lighthouse wants a token, and torchft's managers can send none: give them a Lighthouse of their own without one, "
     "in a network that nobody else reaches, or train with torchft_plus"
+)
+BEARER_TOKEN = (
+    f"the caller sends its token as {describe_protocol(1)} did, which {describe_protocol(PROTOCOL)} does not accept: "
+    "upgrade the caller, or run both sides without a token"
 )
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -39,7 +44,9 @@ class TokenGuard:
 
     async def challenge(self, _request: bytes, _context: Context) -> bytes:
         """The handler of ``Challenge``."""
-        return pb.ChallengeReply(challenge=self._challenger.challenge()).SerializeToString()
+        return pb.ChallengeReply(
+            challenge=self._challenger.challenge(), protocol=PROTOCOL
+        ).SerializeToString()
 
     def protect(self, handler: Handler, refusal: str = WRONG_TOKEN) -> Handler:
         """``handler`` for those only who have the run's token; others are told ``refusal``."""
@@ -50,8 +57,9 @@ class TokenGuard:
             if response or not self._open:
                 proof = self._challenger.verify(response)
                 if proof is None:
-                    self._refusals.add(refusal, context.peer())
-                    return await context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal)
+                    reason = BEARER_TOKEN if response.startswith("Bearer ") else refusal
+                    self._refusals.add(reason, context.peer())
+                    return await context.abort(grpc.StatusCode.UNAUTHENTICATED, reason)
                 await context.send_initial_metadata((("proof", proof),))
             return await handler(request, context)
 

@@ -10,6 +10,7 @@ from typing import Protocol
 from lighthouse.common import wire
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Down, Process
+from lighthouse.common.versions import PROTOCOL
 from lighthouse.core.interface import Close, Effect, Emit, Event, JobView, Send, SendPing, Store
 from lighthouse.server.histories import JobHistory
 from lighthouse.server.storage import Storage
@@ -71,9 +72,10 @@ class Superseded(RuntimeError):
 class Session:
     """One open stream: what is still to be written, and whether it is to end."""
 
-    def __init__(self, process: Process, number: int) -> None:
+    def __init__(self, process: Process, number: int, protocol: int = PROTOCOL) -> None:
         self.process = process
         self.number = number
+        self.protocol = protocol
         self.end_reason = ""
         self._outbox: asyncio.Queue[bytes | None] = asyncio.Queue()
 

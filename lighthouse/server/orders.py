@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 
 from lighthouse.common import wire
+from lighthouse.common.versions import describe_protocol
 from lighthouse.server.job import Job
 
 logger = logging.getLogger(__name__)
@@ -25,6 +26,10 @@ def give_order(job: Job, order: str, replica_id: str, now_ms: int, min_replicas:
     if not sessions:
         who = "no group" if order == "stop" else f"no group {replica_id[:128]!r}"
         raise ValueError(f"{who} is connected to job {job.job_id}: torchft-plus status shows who is")
+    if any(session.protocol == 1 for session in sessions):
+        raise ValueError(
+            f"the trainers speak {describe_protocol(1)}, which has no {order} order: send them SIGTERM instead"
+        )
     members = {member.process for member in view.quorum.members} if view.quorum is not None else set()
     if order == "drain" and len((members & present) - told) < min_replicas:
         raise ValueError(

@@ -19,6 +19,7 @@ from lighthouse.common.challenge import respond
 from lighthouse.common.messages import Head, Hello, Position, Process
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import CHALLENGE, REPORT_EXIT, SERVICE, SESSION, STATUS
+from torchft_plus.manager.agent.handshake import GREETING
 
 GUESSES = ("", "0" * 64, "token-token-token")
 IDLE = {"frames": 1300, "http": 1300, "grpc": 300, "torch": 20}
@@ -69,13 +70,13 @@ class Caller(socket.socket):
 
 def kind_of(port: int, report: Report) -> str:
     with Caller(port, report) as caller:
-        answer = caller.say(frame(b"torchft_plus/1") + b"\r\n\r\n")
+        answer = caller.say(frame(GREETING) + b"\r\n\r\n")
     return "http" if answer.startswith(b"HTTP") else "frames" if answer.count(b"-") == 2 else "torch"
 
 
 def try_frames(port: int, guess: str, report: Report) -> Iterator[bool]:
     with Caller(port, report) as caller:
-        challenge = caller.say(frame(b"torchft_plus/1"))[4:]
+        challenge = caller.say(frame(GREETING))[4:]
         yield len(caller.say(frame(respond(guess, f"127.0.0.1:{port}", challenge).text.encode()))) > 4
 
 

@@ -63,6 +63,8 @@ class Driver:
         self.sessions: dict[Process, int] = defaultdict(int)
         self.steps: dict[Process, int] = defaultdict(int)
         """What heartbeats say."""
+        self.hellos: dict[str, dict[str, int]] = defaultdict(dict)
+        """By name: further fields of its hello."""
         self.quorums: list[Quorum] = []
         self.log: list[Emit] = []
         self._ended: set[tuple[Process, int]] = set()
@@ -82,7 +84,7 @@ class Driver:
     ) -> None:
         who = process(name)
         self.sessions[who] = session or self.sessions[who] + 1
-        hello = Hello(position or Position(0, START, in_sync=True), "host:1", 1, quorum)
+        hello = Hello(position or Position(0, START, in_sync=True), "host:1", 1, quorum, **self.hellos[name])
         self.event(Connected(who, self.sessions[who], hello))
 
     def ask(self, name: str, position: Position | None = None, leaving: bool = False) -> None:

@@ -28,6 +28,8 @@ from lighthouse.common.messages import (
     Retired,
 )
 from lighthouse.common.timeouts import Timeouts
+from lighthouse.common.versions import PROTOCOL
+from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE, SESSION, target_of
 from lighthouse.server.threaded import LighthouseServer
 
@@ -94,8 +96,11 @@ class SilentLighthouse:
         self.may_answer = threading.Event()
         self._server = grpc.server(ThreadPoolExecutor(4))
         session = grpc.stream_stream_rpc_method_handler(self._session)
+        challenge = grpc.unary_unary_rpc_method_handler(
+            lambda *_: pb.ChallengeReply(protocol=PROTOCOL).SerializeToString()
+        )
         self._server.add_generic_rpc_handlers(
-            (grpc.method_handlers_generic_handler(SERVICE, {"Session": session}),)
+            (grpc.method_handlers_generic_handler(SERVICE, {"Session": session, "Challenge": challenge}),)
         )
         self.address = f"127.0.0.1:{self._server.add_insecure_port(LOOPBACK)}"
         self._server.start()

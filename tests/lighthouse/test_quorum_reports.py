@@ -30,7 +30,7 @@ def test_the_event_log_has_connections_quorums_losses_revocations_and_announceme
         ("connected", {"replica_id": "a", "incarnation": "1"}),
         ("connected", {"replica_id": "b", "incarnation": "1"}),
         ("formed", {"quorum_id": quorum_id, "members": ["a", "b"], "base_step": 0, "reason": "first quorum"}),
-        ("lost", {"replica_id": "b", "incarnation": "1", "reason": "its exit was reported"}),
+        ("lost", {"replica_id": "b", "incarnation": "1", "reason": "its exit was reported", "left": False}),
         ("revoke", {"quorum_id": quorum_id, "now": True, "reason": "b is gone: its exit was reported"}),
         ("announce", {"text": "no new quorum yet: waiting for a to ask"}),
     ]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import socket
 import ssl
 from collections.abc import Callable
@@ -22,13 +23,17 @@ from lighthouse.common.security import (
     is_mismatch,
 )
 from lighthouse.common.strangers import Refusals, max_unauthenticated
+from lighthouse.common.versions import PROTOCOL, describe_protocol
 from torchft_plus.manager.agent.tls_handshake import talking_server_context
 from torchft_plus.manager.agent.transport import FrameConnection, PeerRefused
 
 logger = logging.getLogger(__name__)
 
-_GREETING = b"torchft_plus/1"
-"""The client speaks first, as in TLS, so that each side can tell when only one of them has a certificate."""
+GREETING = b"torchft_plus/%d" % PROTOCOL
+"""The client speaks first, as in TLS, so that each side can tell when only one of them has a certificate.
+
+A server of another protocol answers with its own greeting instead of a challenge.
+"""
 _ACCEPT_PAUSE_S = 0.05
 
 
@@ -83,8 +88,11 @@ class FrameServer:
         try:
             async with asyncio.timeout(HANDSHAKE_DEADLINE_S):
                 await loop.connect_accepted_socket(lambda: connection, caller, ssl=self._tls)
-                if await connection.receive_raw() != _GREETING:
-                    raise PeerRefused("it speaks another protocol: use one version of torchft_plus")
+                if (greeting := await connection.receive_raw()) != GREETING:
+                    connection.send_raw(GREETING)
+                    raise PeerRefused(
+                        _other_version(greeting) or f"it does not speak {describe_protocol(PROTOCOL)}"
+                    )
                 connection.send_raw(self._challenger.challenge())
                 proof = self._challenger.verify((await connection.receive_raw()).decode("latin-1"))
             connection.send_raw((proof or "").encode())
@@ -102,7 +110,7 @@ async def connect(connection: FrameConnection, address: str, security: Security)
     """Connect to a ``FrameServer`` at "host:port". The caller brings the deadline.
 
     Raises:
-        PeerRefused: token or TLS settings of the two sides do not fit.
+        PeerRefused: token, TLS settings or versions of the two sides do not fit.
         OSError: nobody answers there.
         ValueError: bad address.
     """
@@ -112,8 +120,11 @@ async def connect(connection: FrameConnection, address: str, security: Security)
     try:
         loop = asyncio.get_running_loop()
         await loop.create_connection(lambda: connection, host, port, ssl=context, server_hostname=name)
-        connection.send_raw(_GREETING)
-        response = respond(security.token, address, await connection.receive_raw())
+        connection.send_raw(GREETING)
+        challenge = await connection.receive_raw()
+        if mismatch := _other_version(challenge):
+            raise PeerRefused(mismatch)
+        response = respond(security.token, address, challenge)
         connection.send_raw(response.text.encode())
         if not response.is_proved_by((await connection.receive_raw()).decode("latin-1")):
             raise PeerRefused(WRONG_TOKEN)
@@ -123,3 +134,14 @@ async def connect(connection: FrameConnection, address: str, security: Security)
             raise PeerRefused(describe_tls_error(error)) from error
         raise
     connection.admit()
+
+
+def _other_version(frame: bytes) -> str | None:
+    """If ``frame`` is a greeting, return a message that names its protocol and ours."""
+    if (match := re.fullmatch(rb"torchft_plus/(\d{1,6})", frame)) is None:
+        return None
+    theirs = max(2, int(match[1]))  # Protocol 2 greets with 1, and protocol 1 has no greeting.
+    return (
+        f"the other side speaks {describe_protocol(theirs)}, and this process speaks "
+        f"{describe_protocol(PROTOCOL)}: run the same version in all ranks of a job"
+    )

@@ -336,9 +336,11 @@ class LeaderAgent(Agent):
         )
 
     def _on_lighthouse(self, message: Down | Order) -> None:
+        if isinstance(message, Retired) and message.refused:
+            self.refused(message.reason)
         core = self.core
         if core is None:
-            return  # The Lighthouse tells a standby nothing.
+            return  # The Lighthouse tells a standby nothing else.
         now = self._now_ms()
         self._carry_out(core.heard(now))
         if isinstance(message, QuorumFormed):
