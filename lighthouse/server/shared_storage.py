@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from lighthouse.common import wire
+from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Process
 from lighthouse.common.web_api import ApiError
 from lighthouse.core.interface import Record
@@ -32,6 +33,7 @@ TERM_S = 1.5
 """A standby takes over when it has seen no renewal for so long, while it could see the store."""
 RETRY_S = 30.0
 """A Lighthouse ends when the store has not answered for so long."""
+RECORD_FORMAT = 1
 _HOLDER = "holder"
 
 
@@ -131,6 +133,7 @@ class SharedStorage:
         quorum = None if record.q_last is None else wire.quorum_out(record.q_last).SerializeToString()
         return json.dumps(
             {
+                "format": RECORD_FORMAT,
                 "writer": self._me,
                 "epoch": record.epoch,
                 "quorum": None if quorum is None else base64.b64encode(quorum).decode(),
@@ -144,10 +147,13 @@ class SharedStorage:
             return None
         try:
             fields = json.loads(value)
+            check_format(f"the record in the store {self._name}", fields.get("format"), RECORD_FORMAT)
             quorum = fields["quorum"] and wire.quorum_in(
                 pb.Quorum.FromString(base64.b64decode(fields["quorum"]))
             )
             gone = tuple((Process(name, incarnation), why) for name, incarnation, why in fields["gone"])
             return Record(fields["epoch"], quorum or None, fields["ended"], gone)
-        except (wire.WireError, wire.DecodeError, ValueError, KeyError, TypeError) as error:
+        except FormatError as error:
+            raise StorageError(str(error)) from error
+        except (wire.WireError, wire.DecodeError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise StorageError(f"the store {self._name} cannot be read: {error!r}") from error

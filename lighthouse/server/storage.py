@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Protocol
 
 from lighthouse.common import wire
+from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Process
 from lighthouse.core.interface import Record
 from lighthouse.pb import lighthouse_pb2 as pb
@@ -99,16 +100,18 @@ class SqliteStorage:
             self._database.execute("PRAGMA journal_mode = PERSIST")
             self._create()
             self._reserve()
+        except FormatError as error:
+            self._database.close()
+            raise StorageError(f"{error}, or give another --store") from error
         except (OSError, sqlite3.Error) as error:
             raise StorageError(f"the store {path} cannot be opened: {error}; give another --store") from error
 
     def _create(self) -> None:
         self._database.execute("BEGIN IMMEDIATE")
         version = self._database.execute("PRAGMA user_version").fetchone()[0]
-        if version not in (0, OLDER_VERSION, SCHEMA_VERSION):
-            raise StorageError(
-                f"the store {self._path} has version {version}, this Lighthouse knows {SCHEMA_VERSION}: "
-                "use the Lighthouse that wrote it, or give another --store"
+        if version and check_format(f"the store {self._path}", version, SCHEMA_VERSION) < OLDER_VERSION:
+            raise FormatError(
+                f"the store {self._path} has format version {version}, which no release wrote: delete it"
             )
         if version == OLDER_VERSION:
             self._database.execute("ALTER TABLE job ADD COLUMN gone TEXT NOT NULL DEFAULT '[]'")

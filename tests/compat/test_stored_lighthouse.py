@@ -1,0 +1,74 @@
+"""Stores that the releases' Lighthouses wrote: three members formed a quorum, then the exit of one was reported."""
+
+import gzip
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from releases import checkout
+
+from lighthouse.common.messages import Head, Member, Process, Quorum
+from lighthouse.core.interface import Record
+from lighthouse.server.shared_storage import RECORD_FORMAT, SharedStorage
+from lighthouse.server.storage import SqliteStorage, StorageError
+
+FIXTURES = Path(__file__).with_name("fixtures")
+ETCD_RECORD = (FIXTURES / "bf1a26e/lighthouse-etcd-record.json").read_text()
+
+
+def record_of(quorum_id):
+    """``quorum_id`` is the one that the members were sent."""
+    members = tuple(Member(Process(name, "1"), "127.0.0.1:9", True) for name in "abc")
+    quorum = Quorum(quorum_id, members, Head(0, 0, "d0"), reason="first quorum")
+    return Record(quorum_id >> 22, quorum, gone=((Process("c", "1"), "its exit was reported"),))
+
+
+class OneRegister:
+    def __init__(self, value):
+        self.value = value
+
+    def get(self, key):
+        return self.value, "1"
+
+    def put(self, key, value, version):
+        self.value = value
+        return True
+
+
+@pytest.mark.parametrize(
+    ("release", "quorum_id"), [("5e2441e", 7723537655635378177), ("bf1a26e", 7723537661138305025)]
+)
+def test_the_sqlite_store_of_a_release_opens_whole(tmp_path, release, quorum_id):
+    path = tmp_path / "store"
+    path.write_bytes(gzip.decompress((FIXTURES / release / "lighthouse.sqlite.gz").read_bytes()))
+    store = SqliteStorage(path)
+    assert store.load("job") == record_of(quorum_id)
+    assert store.store("job", quorum_id >> 22, record_of(quorum_id + 1))
+    store.close()
+
+
+def test_an_etcd_record_without_a_format_version_opens_whole():
+    assert SharedStorage(OneRegister(ETCD_RECORD), "etcd").load("job") == record_of(7723537669875040257)
+
+
+def test_bf1a26e_reads_the_etcd_record_that_is_written_today(tmp_path):
+    register, record = OneRegister(""), record_of(1 << 30)
+    assert SharedStorage(register, "etcd").store("job", None, record)
+    assert json.loads(register.value)["format"] == RECORD_FORMAT
+    code = (
+        "import sys; sys.path.insert(0, sys.argv[1]); from lighthouse.server.shared_storage import SharedStorage\n"
+        "print(SharedStorage(None, 'etcd')._decode(sys.argv[2]))"
+    )
+    command = [sys.executable, "-c", code, checkout("bf1a26e"), register.value]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True, timeout=60).strip() == repr(record)
+
+
+def test_a_newer_etcd_record_is_refused_and_not_overwritten():
+    newer = json.dumps({"format": RECORD_FORMAT + 1, "layout": "unknown"})
+    store = SharedStorage(register := OneRegister(newer), "etcd://host:1/run")
+    for use in (lambda: store.load("job"), lambda: store.store("job", None, record_of(1 << 30))):
+        with pytest.raises(StorageError, match=f"etcd://host:1/run has format version {RECORD_FORMAT + 1}"):
+            use()
+    assert register.value == newer
