@@ -10,13 +10,17 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/*.md")])
+PAGES = sorted(
+    [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/*.md"), *ROOT.glob(".github/*.md")]
+)
 PRODUCT = [path for top in ("lighthouse", "torchft_plus") for path in (ROOT / top).rglob("*.py")]
 
 FLOORS = [
     "lighthouse",
+    "toml_file",
     "pb fault_orders strict_table compat device heap",
-    "options window_options batch_options restart_options cluster_options chaos_options standby communicators state",
+    "paths options window_options batch_options restart_options cluster_options chaos_options standby communicators state",
+    "unused_keys",
     "config",
     "reduce sentinel",
     "manager",
@@ -90,6 +94,13 @@ def test_every_variable_of_ours_is_on_a_page() -> None:
         for name in re.findall(r"TORCHFT_PLUS_\w+", path.read_text())
         if name not in pages
     } == set()
+
+
+def test_no_page_is_empty() -> None:
+    def has_text(page: Path) -> bool:
+        return any(line.strip() and not line.startswith("#") for line in page.read_text().splitlines())
+
+    assert [page for page in PAGES if not has_text(page)] == []
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
