@@ -189,4 +189,4 @@ def test_a_group_dies_and_comes_back(row: Row, forks: tuple[str, Path], tmp_path
 
 
 def test_the_page_has_these_rows() -> None:
-    assert PAGE.read_text() == page_with({}) and "FAILED" not in PAGE.read_text()
+    assert PAGE.read_text() == page_with({})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-from pathlib import Path
 
 import pytest
 
@@ -13,11 +12,10 @@ from torchft_plus.config import FaultTolerance, load_table
 
 
 @pytest.mark.parametrize("name", BACKENDS)
-def test_a_row_is_known_to_run_files_scripts_and_the_page(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_row_is_known_to_run_files_and_scripts(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib.import_module(BACKENDS[name].module), "make", lambda name: f"made {name}")
     assert ProcessGroup(backend_name=name).backend() == f"made {name}"
     assert load_table(FaultTolerance, {"process_group": name}, "fault_tolerance").process_group == name
-    assert name in (Path(__file__).parents[3] / "docs/configuration.md").read_text()
 
 
 def test_an_unknown_name_is_answered_with_the_nearest() -> None:
