@@ -1,10 +1,11 @@
-# Sourced by demo and test: virtual environments in the checkout, made once for each state of pyproject.toml.
+# Sourced by the other scripts: creates virtual environments in the checkout, and keeps them up to date.
 
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1 PIP_ROOT_USER_ACTION=ignore
 # Modules are compiled when they are first imported: pip would take minutes to compile all of torch.
 unset PYTHONDONTWRITEBYTECODE
 # The torch that each torchtitan is tested with. 0.3.0 needs 2.14 for pipeline parallelism.
 declare -A TORCH_FOR=([0.3.0]=torch==2.14.1 [0.2.2]=torch==2.13.0)
+CONSTRAINTS=${CONSTRAINTS:-$PWD/tests/constraints.txt}
 
 find_python() {
     local candidate
@@ -23,28 +24,43 @@ from_pyproject() {
     "$(find_python)" -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; print(*$1, sep='\n')"
 }
 
+site_packages() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
+
+# install_torch FOLDER REQUIREMENT: create an environment with this torch, unless FOLDER has it already.
+install_torch() {
+    local folder=$1 torch=$2
+    [[ -x $folder/bin/python && -f $folder/.torch && $(<"$folder/.torch") == "$torch" ]] && return
+    rm -rf "$folder"
+    "$(find_python)" -m venv "$folder"
+    echo "installing $torch into $folder"
+    "$folder/bin/pip" install -qq --no-compile -c "$CONSTRAINTS" "$torch"
+    echo "$torch" >"$folder/.torch"
+}
+
+# share_oldest_torch FOLDER: create an environment that sees the oldest supported torch, which is installed only once.
+share_oldest_torch() {
+    local folder=$1 torch=${TORCH_FOR[0.2.2]}
+    install_torch .venv-oldest-torch "$torch"
+    [[ -x $folder/bin/python && -f $folder/.torch && $(<"$folder/.torch") == "$torch" ]] && return
+    rm -rf "$folder"
+    "$(find_python)" -m venv "$folder"
+    site_packages .venv-oldest-torch >"$(site_packages "$folder")/oldest-torch.pth"
+    echo "$torch" >"$folder/.torch"
+}
+
 # make_environment FOLDER TORCHTITAN_VERSION EXTRA...
-# An environment that is good already, with these extras or more, is left as it is.
+# An environment that is up to date and has these extras is left as it is.
 make_environment() {
-    local folder=$1 torchtitan=$2 torch=${TORCH_FOR[$2]} python stamp extra kept=()
+    local folder=$1 torchtitan=$2 torch=${TORCH_FOR[$2]} stamp extra missing=()
     shift 2
-    stamp=$(sha256sum pyproject.toml | cut -c1-16)-$torchtitan-$torch
-    if [[ -x $folder/bin/python && -f $folder/.made && $(head -n 1 "$folder/.made") == "$stamp" ]]; then
-        local missing=()
-        for extra in "$@"; do
-            grep -qx "$extra" "$folder/.made" || missing+=("$extra")
-        done
-        [[ ${#missing[@]} -eq 0 ]] && return
-        mapfile -t kept < <(tail -n +2 "$folder/.made")
-    else
-        python=$(find_python)
-        rm -rf "$folder"
-        "$python" -m venv "$folder"
-        echo "installing $torch into $folder"
-        "$folder/bin/pip" install -qq --no-compile "$torch" # first: nothing that follows may choose another
-    fi
+    install_torch "$folder" "$torch" # First, so that no other package chooses a torch.
+    stamp=$(cat pyproject.toml "$CONSTRAINTS" | sha256sum | cut -c1-16)-$torchtitan
+    for extra in "$@"; do
+        grep -qsx "$stamp $extra" "$folder/.made" || missing+=("$extra")
+    done
+    [[ ${#missing[@]} -eq 0 ]] && return
     echo "installing torchft-plus[$(IFS=,; echo "$*")] and torchtitan $torchtitan into $folder"
-    "$folder/bin/pip" install -qq --no-compile -e ".[$(IFS=,; echo "$*")]" "torchtitan==$torchtitan" "$torch"
+    "$folder/bin/pip" install -qq --no-compile -c "$CONSTRAINTS" -e ".[$(IFS=,; echo "$*")]" "torchtitan==$torchtitan" "$torch"
     "$folder/bin/python" -W ignore -c "import torchft_plus.preload, torchft_plus.titan.preload, torchtitan.models.llama3"
-    printf '%s\n' "$stamp" "${kept[@]}" "$@" >"$folder/.made"
+    printf "$stamp %s\n" "$@" >>"$folder/.made"
 }

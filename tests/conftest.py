@@ -4,10 +4,21 @@ import multiprocessing
 import os
 
 from hypothesis import HealthCheck, settings
+from seeding import RANDOM_SEED
 
-# An example of a millisecond takes a second now and then where others use the processors.
-settings.register_profile("busy machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("busy machine")
+pytest_plugins = ["forbid_skips", "pytester"]
+
+# No deadline: on a busy machine an example of a millisecond sometimes takes a second.
+# No database: a run must not depend on the runs before it.
+settings.register_profile(
+    "ours",
+    derandomize=RANDOM_SEED is None,
+    database=None,
+    deadline=None,
+    print_blob=True,
+    suppress_health_check=[HealthCheck.too_slow],
+)
+settings.load_profile("ours")
 
 # torch's store looks up the names of its peers; a resolver that drops a query would cost 5 s now and then.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")

@@ -29,6 +29,8 @@ max_group_failures = 1000
 """
 TRAINER = {"STEP_MS": 60, "NAN_EVERY": 97, "SAVE_EVERY": 150, "VALIDATE_EVERY": 230, "SAVE_MS": 400}
 FAULTS = ["kill", "full disk", "lighthouse", "terminate", "kill", "kill", "kill", "kill"]
+FAULT_COUNT = int(os.environ.get("SOAK_FAULTS", "4"))
+"""scripts/soak sets a large number."""
 
 
 @pytest.fixture
@@ -104,9 +106,9 @@ class Soak:
         return json.loads((self.disk / "run" / "summary.json").read_text())
 
 
-@pytest.mark.timeout(3 * 3600)
-@pytest.mark.parametrize("count", [4, pytest.param(232, marks=pytest.mark.long)])
-def test_every_fault_is_survived_and_told_and_nothing_grows(tmp_path: Path, disk: Path, count: int) -> None:
+@pytest.mark.timeout(300 + 60 * FAULT_COUNT)
+def test_every_fault_is_survived_and_told_and_nothing_grows(tmp_path: Path, disk: Path) -> None:
+    count = FAULT_COUNT
     soak, faults = Soak(tmp_path, disk), (FAULTS * count)[:count]
     try:
         soak.wait_for("replica_2 training")

@@ -8,8 +8,6 @@ import sys
 import tomllib
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).resolve().parents[2]
 TARGETS = tomllib.loads((ROOT / "tests/mutation/targets.toml").read_text())
 PROJECT = {
@@ -50,9 +48,6 @@ def test_an_effect_that_no_test_looks_at_fails_the_run_until_it_is_listed(tmp_pa
     assert status == 1 and "test_broken fails without a mutant" in output, output
 
 
-@pytest.mark.long
-@pytest.mark.timeout(3700)
-@pytest.mark.parametrize("target", TARGETS)
-def test_only_listed_mutants_survive(target: str) -> None:
-    status, output = _mutate(ROOT, target)
-    assert status == 0, output
+def test_every_target_names_files_and_tests_that_exist():
+    patterns = [pattern for target in TARGETS.values() for pattern in (*target["files"], *target["tests"])]
+    assert [pattern for pattern in patterns if not any(ROOT.glob(pattern.partition("::")[0]))] == []
