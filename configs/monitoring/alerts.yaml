@@ -7,6 +7,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job_id }} has committed no step for ten minutes: torchft-plus status says for whom it waits."
+      - alert: TorchftPlusRunFailed
+        expr: torchft_plus_exit_code > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job_id }} has ended with exit status {{ $value }}: torchft-plus report says why."
       - alert: TorchftPlusStateLost
         expr: increase(torchft_plus_state_losses_total[30m]) > 0
         labels: {severity: critical}

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import UnionType
 
+FORMAT_FIELD = "log_format"
 FORMAT = 2
-"""The version in the ``format`` field of each line. A line without one has format 1. New kinds and fields do not change it."""
+"""The version in the ``log_format`` field of each line. A line without one has format 1. New kinds and fields do not change it."""
 
 Fields = Mapping[str, type | UnionType]
 _NUMBER = int | float
@@ -44,12 +45,14 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "audit": {"step": int, "groups": int, "distrusted": list},
     "skip": {"step": int, "reason": str},
     "samples_skipped": {"step": int, "data": str, "start": int, "end": int},
+    "samples_lost": {"data": str, "start": int, "end": int, "text": str},
     "refused": {"step": int, "reason": str, "waited_s": _NUMBER | None},
     "catching_up": {"base_step": int},
     "fetch_started": {"step": int, "donors": list},
     "fetching": {"step": int, "done_bytes": int, "size_bytes": int, "seconds": _NUMBER},
     "fetched": {"step": int, "size_bytes": int, "seconds": _NUMBER, "refetched_bytes": int, "notes": list},
     "caught_up": {"step": int, "recorded_steps": int, "size_bytes": int},
+    "replay_rejected": {"step": int, "items": list, "reason": str},
     "in_sync": {"step": int},
     "digest": {"step": int, "quorum_id": int, "digest": str, "slice": int | None, "slices": int | None},
     "checked": {"step": int, "commits": int, "slices": int},
@@ -74,7 +77,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "warning": {"text": str},
     "dropped": {"lines": int, "unseen": int},
     "end": {"step": int, "done": bool},
-    "crashed": {"incarnation": str, "status": int, "reason": str},
+    "crashed": {"status": int, "reason": str},
     "announce": {"text": str},
     "loss": {"value": _NUMBER},
 }
@@ -84,7 +87,7 @@ _OF_ANY_LOG: Mapping[str, Fields] = {kind: RANK_EVENTS[kind] for kind in ("warni
 
 LIGHTHOUSE_EVENTS: Mapping[str, Fields] = {
     "listening": {"address": str},
-    "connected": {**_DECISION, "replica_id": str, "incarnation": str, "reason": str},
+    "connected": {**_DECISION, "replica_id": str, "incarnation": str},
     "lost": {**_DECISION, "replica_id": str, "incarnation": str, "left": bool, "reason": str},
     "revoke": {**_DECISION, "quorum_id": int, "now": bool, "reason": str},
     "formed": {**_DECISION, "quorum_id": int, "members": list, "base_step": int, "reason": str},

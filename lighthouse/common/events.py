@@ -1,9 +1,9 @@
 """The event log: one JSON object a line, written by every process, read by the launcher, tests and people.
 
 A process writes when ``TORCHFT_PLUS_EVENTS`` names a folder; the file is ``{replica_id}.{group_rank}.jsonl``
-(the Lighthouse: ``lighthouse.jsonl``). Every line has ``time`` (Unix seconds, float), ``kind``, ``process``;
-the rest depends on the kind. Lines are appended and flushed whole, so that a reader may follow the file of a
-process that was killed.
+(the Lighthouse: ``lighthouse.jsonl``). Every line has ``time`` (Unix seconds, float), ``kind``, ``process``
+and ``log_format``; the rest depends on the kind (``event_schema``). Lines are appended and flushed whole, so
+that a reader may follow the file of a process that was killed.
 
 A line that the disk refuses is counted, and goes into the pipe ``overflow`` of the folder if a launcher reads one there: its
 decisions and its verdict do not depend on the disk.
@@ -21,6 +21,7 @@ from pathlib import Path
 from time import time
 from typing import Any
 
+from lighthouse.common.event_schema import FORMAT, FORMAT_FIELD
 from lighthouse.common.log_file import LogFile, limit_of
 
 logger = logging.getLogger(__name__)
@@ -71,7 +72,7 @@ class EventLog:
                 self._file = None
 
     def _line(self, kind: str, **fields: Any) -> bytes:
-        event = {"time": time(), "kind": kind, "process": self._process, **fields}
+        event = {"time": time(), "kind": kind, "process": self._process, FORMAT_FIELD: FORMAT, **fields}
         return json.dumps(event, default=str).encode() + b"\n"
 
     def _write(self, line: bytes) -> None:

@@ -26,6 +26,8 @@ def upgrade(writer: str, kind: str, fields: dict[str, Any]) -> tuple[str, dict[s
         fields["in_sync"] = fields.pop("level")
     elif kind == "spawn" and "warm" in fields:
         fields["start"] = "warm" if fields.pop("warm") else "cold"
+    elif kind == "skip":
+        fields.setdefault("reason", "no reason was logged")
     elif kind == "lost":
         fields.setdefault("left", fields.get("reason") in _LEFT)
     elif kind == "announce" and writer == "lighthouse":

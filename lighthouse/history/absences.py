@@ -2,30 +2,15 @@
 
 from __future__ import annotations
 
-import statistics
 from collections import deque
-from dataclasses import dataclass
 
-from lighthouse.core.roster import LEFT
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind
+from lighthouse.history.stalls import Stalls
 from lighthouse.history.timeline import Failure, Timeline
 
 KEPT = 1_000
 """Of each kind of entry the summary has the last so many, and the number of all."""
-NOISE_S = 1.0
-_NORMAL_OF = 20
-
-
-@dataclass(frozen=True, slots=True)
-class Stall:
-    """A group that was well took more than two normal steps and ``NOISE_S`` from one commit to the next."""
-
-    step: int
-    seconds: float
-    normal_step_s: float
-    cause: str
-    """What else went on at that time; empty: nothing that the logs tell."""
 
 
 class Absences:
@@ -36,36 +21,55 @@ class Absences:
         self.failure_count = 0
         self.healed: deque[Failure] = deque(maxlen=KEPT)
         """In the order of their ends, for whoever takes them out."""
-        self.stalls: list[Stall] = []
-        """The longest ones."""
-        self.stall_count = 0
+        self.stalls = Stalls()
         self.longest_gap_s: float | None = None
         self.unit = unit
-        self._step = self._stalled_step = 0
+        self._step = self._quorum_id = 0
+        self._has_launcher = False
         self._timelines: dict[str, Timeline] = {}
         self._committed_at: dict[str, float] = {}
         """Of the groups that are well."""
-        self._gaps_s: deque[float] = deque(maxlen=_NORMAL_OF)
         self._contributed: dict[str, bool] = {}
         self._last_steps: dict[str, int] = {}
         self._ending: set[str] = set()
         self._orders: dict[str, str] = {}
         """What an operator has told the present life of a group: "drain" or "stop"."""
-        self._last_busy = (float("-inf"), "")
+        self._leaving: set[str] = set()
+        self._left_out: dict[str, Event] = {}
+        """Healthy groups that are missing from the newest quorum, each with the event that showed it."""
+        self._last_trouble = (float("-inf"), "")
+        self._began: float | None = None
+        """When the first quorum was adopted."""
+
+    @property
+    def without_effect(self) -> list[Failure]:
+        """Injected faults whose target has contributed to every step since. They were ordered, but did not strike."""
+        last_step = max(self._last_steps.values(), default=0)
+        return [
+            one.failure
+            for one in self._timelines.values()
+            if one.failure.injected
+            and one.failure.step + 1 < last_step == one.unaffected_step
+            and not any(map(one.has, ("detected", "restarted", "woken")))
+        ]
 
     @property
     def absent(self) -> list[str]:
         """Groups that have not contributed since they failed, or never, or had no part in the last step."""
         failed = {name for name, one in self._timelines.items() if one.healed_step is None and not one.busy}
         last_step = max(self._last_steps.values(), default=0)
+        failed -= {failure.replica_id for failure in self.without_effect}
         failed |= {name for name, step in self._last_steps.items() if step < last_step}
         return sorted(failed | {name for name, ever in self._contributed.items() if not ever})
 
     def add(self, event: Event) -> None:
         """Fold one event in."""
         who = event.subject
+        self._has_launcher |= event.replica_id == "launcher"
         if event.kind == "commit":
             self._commit(event)
+        elif event.kind == "quorum":
+            self._quorum(event)
         elif who != "lighthouse" and not self._obeys(event, who):
             self._notice(event, who)
         for timeline in self._timelines.values():
@@ -80,6 +84,9 @@ class Absences:
             self._orders[who] = event.text("order")
         elif event.kind in ("spawn", "start"):
             self._orders.pop(who, None)
+            self._leaving.discard(who)
+        elif event.kind == "left" or (event.kind == "lost" and event.fields.get("left")):
+            self._leaving.add(who)
         elif event.kind == "end" and who in self._orders:
             if self._orders[who] == "drain" and self._open(who) is None:
                 self._begin(event, f"{who} was drained", runs_on=True, is_planned=True)
@@ -96,6 +103,10 @@ class Absences:
                 self._fail(event, f"{who} ended before its work was done", runs_on=False)
             self._contributed.setdefault(who, False)
             self._ending.discard(who)
+        elif kind == "start" and not self._has_launcher:
+            self._ending.discard(who)
+        elif kind in ("fatal", "crashed") and not self._has_launcher:
+            self._crash(event, who)
         elif kind == "stopping" or (kind == "end" and event.fields.get("done")):
             self._ending.add(who)
         elif (injected := injected_kind(event)) and injected.effect != "passes":
@@ -105,11 +116,15 @@ class Absences:
         elif kind == "host" and who != event.replica_id and who not in self._ending:
             self._lose_host(event, who)
         elif kind == "busy":
-            self._last_busy = (event.time, f"{who} was busy")
+            self._last_trouble = (event.time, f"{who} was busy")
+        elif kind == "fault":
+            self._last_trouble = (event.time, f"{who} reported a fault: {event.text('reason')}")
         elif kind == "away" and well:
             self._begin(event, f"{who} was {event.text('activity')}", runs_on=True, is_planned=True)
-        elif kind == "lost" and well and event.text("reason") != LEFT:
+        elif kind == "lost" and well and not event.fields.get("left"):
             self._fail(event, f"{who} was counted out ({event.text('reason')})", runs_on=True)
+        elif kind == "announce" and well and event.text("cause") == "failed_together":
+            self._fail(event, f"{who} was evicted after repeated failures of its quorum", runs_on=True)
         elif kind in ("catching_up", "end") and well:
             self._fail(
                 event,
@@ -128,6 +143,34 @@ class Absences:
             self._fail(event, what, runs_on=False)
         elif timeline.runs_on:
             timeline.failure.what = what
+        self._timelines[who].failure.message = event.text("last_line")
+
+    def _crash(self, event: Event, who: str) -> None:
+        """Without a launcher, the ranks' own events stand in for ``exit``. The first rank to fail is the cause."""
+        status, timeline = event.integer("status"), self._open(who)
+        what = f"{who}.{event.group_rank} failed" + (f" (exit status {status})" if status else "")
+        if timeline is None or timeline.has("program up") or timeline.busy:
+            self._fail(event, what, runs_on=True)
+        if not (failure := self._timelines[who].failure).message:
+            failure.what, failure.message = what, event.text("reason")
+
+    def _quorum(self, event: Event) -> None:
+        """Note who is missing from a new quorum. The Lighthouse's events say why, but they may not be in this log."""
+        self._began = self._began or event.time
+        if event.integer("quorum_id") > self._quorum_id:
+            self._quorum_id, members = event.integer("quorum_id"), set(event.texts("members"))
+            missing = [name for name in self._committed_at if members and name not in members]
+            self._left_out = dict.fromkeys(missing, event)
+
+    def _fail_left_out(self) -> None:
+        """The others have committed a step without these groups, and no event has explained it."""
+        left_out, self._left_out = self._left_out, {}
+        for who, quorum in left_out.items():
+            is_leaving = who in self._leaving or who in self._ending or who in self._orders
+            if self._open(who) is None and not is_leaving:
+                sign = Event(who, 0, quorum.time, "")
+                self._fail(sign, f"{who} dropped out of the quorum", runs_on=True)
+                self._timelines[who].add(quorum)
 
     def _lose_host(self, event: Event, who: str) -> None:
         """The Lighthouse has mostly counted the group out before, and the host is the better reason."""
@@ -150,17 +193,19 @@ class Absences:
         if (before := self._open(who)) is not None:
             before.failure.failed_again = True
         failure = Failure(
-            who, what, self._step, event.time, event.kind == "chaos", normal_step_s=self._normal_s()
+            who, what, self._step, event.time, event.kind == "chaos", normal_step_s=self.stalls.normal_s
         )
         self._timelines[who] = Timeline(failure, self.unit, runs_on, busy=is_planned)
         self._committed_at.pop(who, None)
         return failure
 
-    def _normal_s(self) -> float | None:
-        return statistics.median(self._gaps_s) if self._gaps_s else None
-
     def _commit(self, event: Event) -> None:
         who, step = event.replica_id, event.integer("step")
+        if self._left_out and event.integer("quorum_id") >= self._quorum_id:
+            self._fail_left_out()
+        # A slow first step is normal, because it compiles. One that had to be repeated counts like any other.
+        if not self._last_steps and self._began is not None and event.integer("retries"):
+            self._gap(step, self._began, event.time - self._began)
         self._step = self._last_steps[who] = step
         self._timelines = {
             name: one for name, one in self._timelines.items() if (one.healed_step or step) >= step
@@ -178,10 +223,5 @@ class Absences:
         for failure in failures:
             failure.gap_s = max(failure.gap_s or 0.0, gap_s)
         self.longest_gap_s = max(self.longest_gap_s or 0.0, gap_s)
-        normal_s = self._normal_s() if gap_s > NOISE_S else None
-        if normal_s is not None and gap_s > 2 * normal_s + NOISE_S and step != self._stalled_step:
-            busy = self._last_busy[1] if self._last_busy[0] >= since else ""
-            stall = Stall(step, gap_s, normal_s, "; ".join(failure.what for failure in failures) or busy)
-            self.stalls = sorted([*self.stalls, stall], key=lambda one: -one.seconds)[:KEPT]
-            self.stall_count, self._stalled_step = self.stall_count + 1, step
-        self._gaps_s.append(gap_s)
+        trouble = self._last_trouble[1] if self._last_trouble[0] >= since else ""
+        self.stalls.add(step, gap_s, "; ".join(failure.what for failure in failures) or trouble)

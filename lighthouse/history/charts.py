@@ -7,12 +7,12 @@ from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field, replace
 
 from lighthouse.history.event import Event
+from lighthouse.history.faults import crash_message
 from lighthouse.history.progress import Activity, RunProgress, loss_of
+from lighthouse.history.stragglers import SLOW_SHARE, Stragglers
 
 MOST_POINTS = 400
 RECENT_STEPS = 20
-SLOW_SHARE = 0.1
-"""A group is named if the others have waited for it alone for more than this share of their time."""
 _STALL = 1.5
 """A step that takes more than so many normal ones has lost the rest."""
 _STANDS_STILL_S = 2.0
@@ -85,7 +85,9 @@ class Charts:
         self.host_delays_s: defaultdict[str, float] = defaultdict(float)
         self.sentences: deque[tuple[float, str]] = deque(maxlen=_SENTENCES)
         """What the Lighthouse has decided last."""
+        self.stragglers = Stragglers()
         self._progress = progress
+        self._has_begun = False
         self._steps_in_a_point = 1
         self._step = self._furthest_step = self._quorum_id = 0
         self._committed_at = 0.0
@@ -100,11 +102,14 @@ class Charts:
 
     def add(self, event: Event) -> None:
         """Fold one event in."""
-        if self.began is None:
+        if not self._has_begun:  # A Lighthouse may have run for long before the job's first event.
             self.began = self._committed_at = event.time
+            self._has_begun = event.replica_id != "lighthouse"
         self.latest = max(self.latest, event.time)
         if event.replica_id == "lighthouse" and (sentence := event.text("sentence")):
             self.sentences.append((event.time, sentence))
+        elif event.kind == "crashed":
+            self.sentences.append((event.time, crash_message(event)))
         if event.kind in ("lost", "fault", "revoked"):
             self._trouble = self._trouble or "changes of the quorum"
         elif event.kind == "loss":
@@ -164,9 +169,13 @@ class Charts:
                 group.hosts = (
                     group.hosts if self._progress.replicas[event.subject].lives else event.texts("hosts")
                 )
-            case "exit" if event.fields.get("first") and not event.fields.get("injected"):
+            case "exit" if (
+                event.fields.get("first") and not event.fields.get("injected") and event.text("host")
+            ):
                 self.host_failures[event.text("host")] += 1
-            case "lost" if not self._progress.replicas[event.subject].lives and group.states:
+            case "lost" | "fatal" | "crashed" if (
+                not self._progress.replicas[event.subject].lives and group.states
+            ):
                 is_news = (
                     self._progress.replicas[event.subject].state is Activity.LOST is not group.states[-1][1]
                 )
@@ -243,6 +252,8 @@ class Charts:
         if len(waits) > 1 and (group := self.groups.get(waits[0][1])) is not None:
             delay_s = waits[1][0] - waits[0][0]
             self._delays.append((waits[0][1], delay_s))
+            if self.recent:
+                self.stragglers.add(self._step, self.recent[-1].seconds, waits[0][1], delay_s)
             group.delay_s += delay_s
             for host in group.hosts:
                 self.host_delays_s[host] += delay_s

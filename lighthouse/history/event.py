@@ -8,6 +8,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Any, cast
 
+from lighthouse.common.event_schema import FORMAT, FORMAT_FIELD
 from lighthouse.compat.events import upgrade
 
 
@@ -24,6 +25,8 @@ class Event:
     kind: str
     process: str = ""
     fields: dict[str, Any] = field(default_factory=dict[str, Any])
+    format: object = FORMAT
+    """``parse_event`` upgrades older formats, so any other value means that the event cannot be understood."""
 
     def number(self, name: str, default: float = 0.0) -> float:
         """A field that should be a number."""
@@ -68,8 +71,10 @@ def parse_event(replica_id: str, group_rank: int, line: bytes) -> Event | None:
     moment, kind, process = fields.pop("time", None), fields.pop("kind", None), fields.pop("process", "")
     if not (isinstance(moment, int | float) and abs(moment) < math.inf and isinstance(kind, str)):
         return None
-    kind, fields = upgrade(replica_id, kind, fields)
-    return Event(replica_id, group_rank, float(moment), kind, str(process), fields)
+    version: object = fields.pop(FORMAT_FIELD, 1)
+    if version == 1:
+        (kind, fields), version = upgrade(replica_id, kind, fields), FORMAT
+    return Event(replica_id, group_rank, float(moment), kind, str(process), fields, version)
 
 
 def source_of(log: str) -> tuple[str, int]:
@@ -80,5 +85,5 @@ def source_of(log: str) -> tuple[str, int]:
 
 def line_of(event: Event) -> bytes:
     """The inverse of ``parse_event``, with the end of the line."""
-    head = {"time": event.time, "kind": event.kind, "process": event.process}
+    head = {"time": event.time, "kind": event.kind, "process": event.process, FORMAT_FIELD: event.format}
     return json.dumps(head | event.fields).encode() + b"\n"

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import signal
 from dataclasses import dataclass
 from typing import Literal
 
+from lighthouse.common import exit_status
 from lighthouse.history.event import Event
 
 
@@ -40,3 +42,16 @@ FAULTS = {
 def injected_kind(event: Event) -> FaultKind | None:
     """The kind of fault whose injection an event tells, if it does."""
     return FAULTS.get(event.text("action")) if event.kind == "chaos" else None
+
+
+def is_crash_while_leaving(status: int, signal_name: str) -> bool:
+    """Whether a rank that was asked to leave failed by itself, and did not just obey a signal or follow another rank."""
+    if signal_name:
+        return signal_name not in ("SIGTERM", "SIGKILL")
+    return status not in (0, exit_status.TRY_AGAIN, 128 + signal.SIGTERM)
+
+
+def crash_message(event: Event) -> str:
+    """Describe a ``crashed`` event for the Lighthouse's log and its list of decisions."""
+    rank = f"{event.replica_id}.{event.group_rank}"
+    return f"{rank} crashed with exit status {event.integer('status')}: {event.text('reason')}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
-from lighthouse.core.roster import LEFT
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind
 
@@ -53,6 +52,10 @@ class ReplicaProgress:
     """The script of the present life came to its end (True), or was made to leave (False)."""
     status: int = 0
     """The exit status that a rank of the present life has announced; the others only follow it."""
+    exited: bool = False
+    """A rank of the present life has logged its end, good or bad."""
+    failed: bool = False
+    """A rank of the present life has logged an exception or a non-zero exit status."""
 
 
 @dataclass(slots=True)
@@ -65,6 +68,17 @@ class RunProgress:
     quorum_id: int = 0
     members: set[str] = field(default_factory=set[str])
     """Of the newest quorum, but for those that the Lighthouse has counted out since."""
+    stopped: bool = False
+    """An operator has stopped the run, and no group has started since."""
+    _adopted_id: int = 0
+
+    @property
+    def all_exited(self) -> bool:
+        """No group is left. One of the newest quorum must have logged that, since lost groups may only be cut off."""
+        replicas = self.replicas.values()
+        return any(one.exited and one.quorum_id >= self._adopted_id for one in replicas) and not any(
+            one.state in CONNECTED and not one.exited for one in replicas
+        )
 
     @property
     def training(self) -> list[str]:
@@ -88,7 +102,13 @@ class RunProgress:
                 if event.group_rank == 0:
                     replica.logged_incarnation = event.text("incarnation")
                     replica.state = Activity.JOINING
+                    replica.exited = replica.failed = self.stopped = False
+                    if not replica.lives:  # There is no launcher whose "spawn" resets these.
+                        replica.done, replica.status = None, 0
+            case "ordered":
+                self.stopped |= event.text("order") == "stop"
             case "quorum":
+                self._adopt(event)
                 replica.quorum_id = event.integer("quorum_id")
                 members = event.fields.get("members")
                 replica.participants = len(members) if isinstance(members, list) else 0
@@ -106,13 +126,29 @@ class RunProgress:
                 replica.state = Activity.BUSY if event.text("activity") else Activity.JOINING
             case "end":
                 replica.step, replica.done = event.integer("step"), bool(event.fields.get("done"))
-                self.step = max(self.step, replica.step)
-            case "fatal":
-                replica.status = replica.status or event.integer("status")
-            case "left":
-                replica.state = Activity.LEFT
+                self.step, replica.exited = max(self.step, replica.step), True
+            case "fatal" | "crashed":
+                if event.kind == "fatal" or not replica.lives:
+                    replica.status = replica.status or event.integer("status")
+                replica.exited = replica.failed = True
+                if replica.state in (*CONNECTED, Activity.LEFT):
+                    replica.state = Activity.LOST
+            case "left" if not replica.failed:
+                replica.state, replica.exited = Activity.LEFT, True
             case _:
                 pass
+
+    def _adopt(self, quorum: Event) -> None:
+        """A group that trained and is missing from a new quorum is down, whether or not the Lighthouse's log is at hand."""
+        if quorum.integer("quorum_id") > self._adopted_id:
+            self._adopted_id, members = quorum.integer("quorum_id"), set(quorum.texts("members"))
+            for name, replica in self.replicas.items():
+                if (
+                    members
+                    and name not in members
+                    and replica.state in (Activity.TRAINING, Activity.CATCHING_UP)
+                ):
+                    replica.state = Activity.LOST
 
     def _lost(self, event: Event) -> None:
         """What a launcher has said of the group is more exact, and stays."""
@@ -120,11 +156,16 @@ class RunProgress:
         replica = self.replicas.get(event.subject)
         if replica is None or event.text("incarnation") != replica.logged_incarnation:
             return
-        if replica.state in CONNECTED:
-            replica.state = Activity.LEFT if event.text("reason") == LEFT else Activity.LOST
+        if event.fields.get("left") and not replica.failed and replica.state in (*CONNECTED, Activity.LOST):
+            replica.state, replica.exited = Activity.LEFT, True
+        elif replica.state in CONNECTED:
+            replica.state = Activity.LOST
 
     def _commit(self, replica: ReplicaProgress, event: Event) -> None:
         replica.committed = replica.incarnation in ("", replica.logged_incarnation)
+        replica.exited = replica.failed = (
+            False  # A replaced process may have logged its end in this life's file.
+        )
         replica.step = event.integer("step")
         replica.quorum_id = event.integer("quorum_id")
         replica.participants = event.integer("contributors")

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from lighthouse.history.absences import KEPT, Absences
 from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
-from lighthouse.history.faults import injected_kind
+from lighthouse.history.faults import injected_kind, is_crash_while_leaving
 
-TOTAL_LOSS = "total loss"
-"""Beginning of the Lighthouse's announcement that the chain goes on from an older head (rule L5)."""
-_ALL_HAD_LEFT = "the last run has ended"
-"""The same, when all groups had been preempted and had left in good order."""
 _INCIDENTS = {
     "skip": "skipped: {reason}",
     "nonfinite": "{who} had gradients that were not finite, its batch is lost",
@@ -21,7 +17,9 @@ _INCIDENTS = {
     "away": "{who} left the quorum while it was {activity}",
     "not_compared": "the state of {who} was not compared: {reason}",
     "not_saved": "{text}",
+    "samples_lost": "{who}: {text}",
     "warning": "{text}",
+    "replay_rejected": "{who} did not replay the recorded steps exactly, and fetched the state again",
 }
 
 
@@ -56,14 +54,28 @@ class RunRecord:
         self.lost_step_count = 0
         self.forked_steps: deque[int] = deque(maxlen=KEPT)
         self.total_losses: deque[str] = deque(maxlen=KEPT)
+        self.rolled_back_steps = 0
+        """Committed steps that total losses have undone, as far as that is known."""
+        self.unfired_chaos: dict[int, str] = {}
+        """The ``[[chaos]]`` entries that have not fired, by their index."""
         self.fatal_messages: dict[int, str] = {}
         """The sentence with which a trainer last announced each exit status."""
         self.unsaved = False
         """The checkpoint of the run's end was begun and not completed."""
         self.unseen_events = 0
         self._began: float | None = None
+        self._open_loss: tuple[int, int] | None = None
+        """From a total loss until the next quorum: the last step before it, and the lost steps counted so far."""
+        self._writers: set[str] = set()
+        """Which of "launcher" and "lighthouse" have logged anything."""
+        self._asked_to_leave: set[str] = set()
         self._surviving: set[str] = set()
         self._quorum_of_step: OrderedDict[int, int] = OrderedDict()
+
+    @property
+    def has_launcher(self) -> bool:
+        """Whether any event came from a launcher."""
+        return "launcher" in self._writers
 
     def count_in(self, steps_per_commit: int) -> None:
         """The launcher has said how many training steps a committed step stands for."""
@@ -72,21 +84,30 @@ class RunRecord:
 
     def add(self, event: Event) -> None:
         """Fold one event in."""
-        self._began = event.time if self._began is None else self._began
-        self.seconds = max(self.seconds, event.time - self._began)
+        if event.replica_id in ("launcher", "lighthouse"):
+            self._writers.add(event.replica_id)
+        if event.replica_id != "lighthouse":  # It may run long before and after the job.
+            self._began = event.time if self._began is None else self._began
+            self.seconds = max(self.seconds, event.time - self._began)
         self.absences.add(event)
         self.digests.add(event)
         self._follow_survivors(event)
+        self._follow_leavers(event)
+        if event.kind == "chaos":
+            self.unfired_chaos.pop(event.integer("entry", -1), None)
         match event.kind:
             case "commit":
                 self._commit(event)
             case "end":
                 self.step = max(self.step, event.integer("step"))
-            case "announce" if event.replica_id == "lighthouse" and event.text("text").startswith(
-                (TOTAL_LOSS, _ALL_HAD_LEFT)
-            ):
-                self.total_losses.append(event.text("text"))
-                self.step = 0
+            case "announce" if event.text("cause") == "total_loss":
+                self._total_loss(event.text("text"), event.integer("lost_steps"))
+            case "announce" if event.text("cause") == "failed_together":
+                self._count(event, event.text("text"))
+            case "quorum" if event.fields.get("reload") and "lighthouse" not in self._writers:
+                self._reload(event)
+            case "formed":
+                self._resume(event.integer("base_step"))
             case "fatal":
                 self.fatal_messages[event.integer("status")] = event.text("reason")
             case "saving" | "saved" | "not_saved" if event.fields.get("last"):
@@ -104,6 +125,8 @@ class RunRecord:
                 self._count(event, f"{event.replica_id} was drained by an operator")
             case "run" if event.fields.get("adopted"):
                 self._count(event, "a new launcher took the run over")
+            case "run":
+                self.unfired_chaos = dict(enumerate(event.texts("chaos")))
             case "host" if event.text("state") == "lost":
                 self._count(event, f"host {event.text('host')} was lost: {event.text('reason')}")
             case _:
@@ -111,6 +134,48 @@ class RunRecord:
         if event.kind in _INCIDENTS and event.fields.get("activity") != "":
             fields = {name: event.text(name) for name in ("reason", "activity", "text")}
             self._count(event, _INCIDENTS[event.kind].format(who=event.replica_id, **fields))
+
+    def _total_loss(self, text: str, lost_steps: int) -> None:
+        self.total_losses.append(text)
+        step, counted = self._open_loss or (self.step, 0)
+        self.rolled_back_steps += max(0, lost_steps - counted)
+        self._open_loss, self.step = (step, max(lost_steps, counted)), 0
+
+    def _resume(self, base_step: int) -> None:
+        """The Lighthouse counts lost steps from heartbeats, which lag. The commits in the logs may show more."""
+        if self._open_loss is not None:
+            (step, counted), self._open_loss = self._open_loss, None
+            if (lost_steps := step - base_step) > counted:
+                self.rolled_back_steps += lost_steps - counted
+                self.total_losses[-1] = (
+                    f"total loss: no group held the state of step {step} any more;"
+                    f" training goes on from step {base_step}, {lost_steps} steps are lost"
+                )
+
+    def _reload(self, quorum: Event) -> None:
+        """The log of an external Lighthouse is not at hand, so a quorum that goes back to an older state shows the loss."""
+        base_step, last = quorum.integer("base_step"), self.last_commit
+        if (
+            last is not None
+            and base_step < self.step
+            and quorum.integer("quorum_id") > last.integer("quorum_id")
+        ):
+            self._total_loss("", 0)
+            self._resume(base_step)
+
+    def _follow_leavers(self, event: Event) -> None:
+        """A rank that fails after it was asked to leave has not left gracefully, whatever it logged before."""
+        who, kind, status = event.subject, event.kind, event.integer("status")
+        if kind in ("spawn", "start"):
+            self._asked_to_leave.discard(who)
+        elif kind in ("ordered", "stopping") or (kind == "chaos" and event.text("action") == "terminate"):
+            self._asked_to_leave.add(who)
+        elif who in self._asked_to_leave and kind == ("exit" if self.has_launcher else "crashed"):
+            signal, message = event.text("signal"), event.text("last_line") or event.text("reason")
+            if is_crash_while_leaving(status, signal):
+                rank, how = event.integer("rank", event.group_rank), signal or f"exit status {status}"
+                text = f"{who}.{rank} crashed while leaving ({how})" + (f": {message}" if message else "")
+                self._count(replace(event, kind="crashed"), text)
 
     def _count(self, event: Event, text: str, times: int = 1) -> None:
         if text not in self.incidents and len(self.incidents) >= KEPT:

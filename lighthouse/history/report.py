@@ -39,6 +39,11 @@ def report_of(
     now_s = charts.latest if now_s is None or is_over else now_s
     # Leaving takes seconds, which say nothing about the speed of a run that is over.
     rates = _rates(charts, charts.recent[-1].time if is_over and charts.recent else now_s)
+    # With every group gone, no launcher will bring one back, and the Lighthouse's clock must not lower the figure for ever.
+    if not history.record.has_launcher and not any(
+        one.state in CONNECTED for one in history.progress.replicas.values()
+    ):
+        rates["goodput"] = _ratio(charts.account.get(USEFUL, 0.0), sum(charts.account.values()))
     last_failures = {failure.replica_id: failure for failure in summary.failures}
     replicas = {
         name: replace(one, state=Activity.SILENT) if name in silent and one.state in CONNECTED else one
@@ -71,11 +76,13 @@ def report_of(
         "failures": [asdict(one) | {"healed": one.healed} for one in summary.failures[-LAST_FAILURES:]],
         "lost_step_count": summary.lost_step_count,
         "total_loss_count": len(summary.total_losses),
+        "rolled_back_step_count": summary.rolled_back_step_count,
         "unequal_digest_count": summary.digests.unequal,
         "divergence_count": len(summary.divergences),
         "unseen_event_count": history.record.unseen_events,
         "points": [_point(point) for point in charts.points],
         "decisions": [{"time": moment, "text": text} for moment, text in charts.sentences],
+        "reservations": summary.reservations if is_over else [],
         "summary": summary_lines(summary, is_over),
     }
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from lighthouse.common.event_schema import FORMAT
 from lighthouse.history.charts import Charts
 from lighthouse.history.event import Event
 from lighthouse.history.progress import ReplicaProgress, RunProgress
 from lighthouse.history.record import RunRecord
-from lighthouse.history.summary import End, Summary, summarise
+from lighthouse.history.summary import BY_TRAINER, End, Summary, summarise
 
 MOST_GROUPS = 4_096
 """Groups without a name of their own get a new one in each life. Beyond this number the oldest are forgotten."""
 NO_END = "no end is recorded: it is still running, or its launcher has died"
+NO_END_WITHOUT_LAUNCHER = "no end is recorded: it is still running, or all of its groups were killed"
 
 
 class RunHistory:
@@ -38,6 +40,9 @@ class RunHistory:
 
     def add(self, event: Event) -> None:
         """Fold one event in."""
+        if event.format != FORMAT:
+            self.record.unseen_events += 1
+            return
         if event.replica_id == "launcher":
             self._of_launcher(event)
         elif event.kind in ("start", "commit", "quorum"):
@@ -57,20 +62,31 @@ class RunHistory:
         """How the run has ended, as far as its events tell; None if it has not."""
         if (over := self.over) is not None:
             return End(bool(over.fields.get("finished")), over.text("reason"), over.integer("status"))
-        # Without a launcher a run is over when a script has come to its end, and no step has followed.
-        replicas = self.progress.replicas.values()
-        if self.description is None and any(one.done and one.step >= self.progress.step for one in replicas):
+        if self.record.has_launcher:
+            return None
+        # Without a launcher a run has finished when a script has, and no step has followed.
+        progress = self.progress
+        if any(
+            one.done and not one.failed and one.step >= self.record.step for one in progress.replicas.values()
+        ):
             return End(True, "its script has come to its end")
-        return None
+        if not progress.all_exited:
+            return None
+        failed = [one for one in progress.replicas.values() if one.failed]
+        status = next((one.status for one in failed if one.status in BY_TRAINER), 0)
+        reasons = ["an operator stopped it"] if progress.stopped else []
+        reasons += [f"{', '.join(one.replica_id for one in failed)} failed"] if failed else []
+        return End(False, "; ".join(reasons) or "all groups have left", status)
 
     def summary(self, end: End | None = None, signal: int = 0) -> Summary:
         """The verdict, by default with the end that the events tell."""
         summary = summarise(
             self.record,
-            end or self.end() or End(False, NO_END),
+            end or self.end() or End(False, NO_END if self.record.has_launcher else NO_END_WITHOUT_LAUNCHER),
             steps_wanted=self.steps_wanted,
             digests_expected=bool(self.description and self.description.fields.get("digests_expected")),
             signal=signal,
+            stragglers=self.charts.stragglers,
         )
         if (
             end is None and self.over is not None

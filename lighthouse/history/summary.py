@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from enum import IntEnum
 from typing import Any
 
 from lighthouse.common import exit_status
-from lighthouse.history.absences import Stall
 from lighthouse.history.digests import DigestVerdict, Divergence
 from lighthouse.history.progress import loss_of
 from lighthouse.history.record import Incident, RunRecord
+from lighthouse.history.stalls import Stall
+from lighthouse.history.stragglers import Stragglers
 from lighthouse.history.timeline import Failure
+
+SUMMARY_FORMAT = 1
+"""The ``format`` field of summary.json. New fields do not change it."""
 
 
 class ExitCode(IntEnum):
@@ -28,7 +32,7 @@ class ExitCode(IntEnum):
     NOT_SAVED = 8
 
 
-_BY_TRAINER = {
+BY_TRAINER = {
     exit_status.REFUSED: ExitCode.REFUSED,
     exit_status.REPLICAS_DIFFER: ExitCode.DIVERGED,
     exit_status.NOT_FINITE: ExitCode.NOT_FINITE,
@@ -39,6 +43,8 @@ _RESERVATIONS = {
     "nonfinite": "batches were lost",
     "not_saved": "checkpoints were not written",
     "not_compared": "not all of the state was compared",
+    "samples_lost": "samples may have been lost or repeated",
+    "crashed": "ranks crashed while leaving",
 }
 
 
@@ -81,6 +87,12 @@ class Summary:
     stalls: list[Stall] = field(default_factory=list[Stall])
     stall_count: int = 0
     incidents: list[Incident] = field(default_factory=list[Incident])
+    rolled_back_step_count: int = 0
+    """Committed steps that total losses have undone, as far as that is known."""
+    stragglers: dict[str, float] = field(default_factory=dict[str, float])
+    """The groups that kept the others waiting, each with those seconds."""
+    missed_faults: list[str] = field(default_factory=list[str])
+    """One message for each ``[[chaos]]`` entry that never fired, and each injected fault that had no effect."""
     reservations: list[str] = field(default_factory=list[str])
     """Why it cannot be said that all promises were kept, even if the result is good."""
 
@@ -90,7 +102,7 @@ class Summary:
         value = asdict(self)
         for failure, is_healed in zip(value["failures"], healed, strict=True):
             failure["healed"] = is_healed
-        return value
+        return {"format": SUMMARY_FORMAT, **value}
 
 
 def summarise(
@@ -100,6 +112,7 @@ def summarise(
     steps_wanted: int | None,
     digests_expected: bool,
     signal: int = 0,
+    stragglers: Stragglers | None = None,
 ) -> Summary:
     """Judge a run.
 
@@ -109,8 +122,10 @@ def summarise(
         steps_wanted: committed steps (or syncs) at which the run ends, if known.
         digests_expected: the run file asked for digests of more than one replica.
         signal: the signal that ended the run, or 0.
+        stragglers: who was waited for, if known.
     """
-    absences = record.absences
+    absences, stragglers = record.absences, stragglers or Stragglers()
+    missed = absences.without_effect
     summary = Summary(
         exit_code=0,
         finished=end.finished,
@@ -123,24 +138,41 @@ def summarise(
         lost_steps=list(record.lost_steps),
         forked_steps=[] if record.total_losses else sorted(record.forked_steps),
         steps_per_commit=record.steps_per_commit,
-        failures=list(absences.failures),
+        failures=[failure for failure in absences.failures if failure not in missed],
         total_losses=list(record.total_losses),
         divergences=list(record.digests.divergences),
-        failure_count=absences.failure_count,
+        failure_count=absences.failure_count - len(missed),
         lost_step_count=record.lost_step_count,
         longest_gap_s=absences.longest_gap_s,
-        stalls=absences.stalls,
-        stall_count=absences.stall_count,
+        stalls=[_with_cause(stall, stragglers) for stall in absences.stalls.longest],
+        stall_count=absences.stalls.count,
         incidents=list(record.incidents.values()),
+        rolled_back_step_count=record.rolled_back_steps,
+        stragglers=stragglers.delays_s(),
+        missed_faults=[
+            *(
+                f"[[chaos]] entry {index + 1} ({text}) never fired"
+                for index, text in record.unfired_chaos.items()
+            ),
+            *(f'the injected fault "{failure.what}" had no effect' for failure in missed),
+        ],
     )
     summary.reservations = _reservations(summary, record)
     summary.exit_code = 128 + signal if signal else _exit_code(summary, end, record)
     return summary
 
 
+def _with_cause(stall: Stall, stragglers: Stragglers) -> Stall:
+    name = "" if stall.cause else stragglers.awaited_in(stall.step, stall.seconds)
+    return replace(stall, cause=f"the others waited for {name}") if name else stall
+
+
 def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     kinds = {incident.kind for incident in summary.incidents}
     found = [text for kind, text in _RESERVATIONS.items() if kind in kinds]
+    if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
+        found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was found")
+    found += [f"{name} kept the others waiting for {s:.1f} s" for name, s in summary.stragglers.items()]
     if absent := record.absences.absent:
         found.append(f"it ended without {', '.join(absent)}")
     if summary.stalls:
@@ -149,12 +181,12 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
         found.append("the replicas were not compared")
     if record.unseen_events:
         found.append(f"{record.unseen_events} events were not seen")
-    return found
+    return found + summary.missed_faults
 
 
 def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:
     if end.status:
-        return _BY_TRAINER.get(end.status, ExitCode.NOT_FINISHED)
+        return BY_TRAINER.get(end.status, ExitCode.NOT_FINISHED)
     if not summary.finished:
         return ExitCode.NOT_FINISHED
     differ = any(divergence.outcome != "heal" for divergence in summary.divergences)

@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Sequence
 
 from lighthouse.history.digests import DigestVerdict, Divergence
-from lighthouse.history.record import TOTAL_LOSS, Incident
+from lighthouse.history.record import Incident
 from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.timeline import Failure
 
@@ -29,7 +29,7 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     unit = _unit(summary)
     inner = f" ({summary.steps * summary.steps_per_commit} inner steps)" if unit == "sync" else ""
     lines = [f"Run {state}: {summary.steps}{of} {unit}s committed{inner}{loss}, {summary.seconds:.1f} s."]
-    lines += [f"TOTAL LOSS: {text.removeprefix(f'{TOTAL_LOSS}: ')}." for text in summary.total_losses]
+    lines += [f"TOTAL LOSS: {text.removeprefix('total loss: ')}." for text in summary.total_losses]
     if len(summary.failures) <= _IN_FULL:
         for number, failure in enumerate(summary.failures, 1):
             lines += _failure_lines(number, failure, unit, is_over)
@@ -37,8 +37,11 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
         lines += _failure_table(summary.failures, summary.failure_count, unit)
     lines += _stall_lines(summary, unit)
     lines += [_incident_line(incident, unit) for incident in summary.incidents]
-    lost = summary.lost_step_count * summary.steps_per_commit
-    lines.append(f"{'Inner steps' if unit == 'sync' else 'Steps'} lost by survivors: {lost}.")
+    lines += [
+        f"The others waited {s:.1f} s for {name}, which is slow." for name, s in summary.stragglers.items()
+    ]
+    lines += [f"NOT INJECTED: {text}." for text in summary.missed_faults if is_over]
+    lines.append(_lost_line(summary, unit))
     lines += [
         f"  {replica_id}, {unit} {step}: {reason}" for replica_id, step, reason in summary.lost_steps[-_ROWS:]
     ]
@@ -59,9 +62,20 @@ def _unit(summary: Summary) -> str:
     return "sync" if summary.steps_per_commit > 1 else "step"
 
 
+def _lost_line(summary: Summary, unit: str) -> str:
+    steps = "Inner steps" if unit == "sync" else "Steps"
+    lost = summary.lost_step_count * summary.steps_per_commit
+    if not summary.total_losses:
+        return f"{steps} lost by survivors: {lost}."
+    rolled_back = summary.rolled_back_step_count * summary.steps_per_commit
+    amount = f"at least {rolled_back}" if rolled_back else "none that are known"
+    return f"{steps} lost by total loss: {amount}." + (f" Also lost by survivors: {lost}." if lost else "")
+
+
 def _failure_lines(number: int, failure: Failure, unit: str, is_over: bool) -> list[str]:
     by = ", injected" if failure.injected else ""
     lines = [f"Failure {number}: {failure.what} after {unit} {failure.step}{by}."]
+    lines += [f"  last message: {failure.message}"] if failure.message else []
     for moment in sorted(failure.moments, key=lambda m: m.after_s):
         note = f"  ({moment.note})" if moment.note else ""
         lines.append(f"  +{moment.after_s:8.3f} s  {moment.name}{note}")

@@ -36,6 +36,8 @@ class Failure:
     """Longest time between two commits of a survivor, from the failure until the group has contributed again."""
     normal_step_s: float | None = None
     """Median time between two commits of the survivors before the failure."""
+    message: str = ""
+    """The exception or last line of output of the rank that failed, if there is one."""
 
     def after(self, name: str) -> float | None:
         """Seconds from the failure to the moment of that name."""
@@ -64,6 +66,8 @@ class Timeline:
         self.comes_first = True
         """False: the others had gone on without the group before its absence was told."""
         self.healed_step: int | None = None
+        self.unaffected_step = failure.step
+        """The group has contributed to every step up to this one, with no sign that the failure has reached it."""
         self._unit = unit
         self._quorum_id: int | None = None
         self._fetched: list[Event] = []
@@ -79,6 +83,9 @@ class Timeline:
                 self._of_others(event)
         elif self.runs_on or self.has("woken") or self.has("restarted"):
             self._of_victim(event)
+        elif event.kind == "commit" and event.did_its_part and not self.has("detected"):
+            if event.integer("step") <= self.unaffected_step + 1:
+                self.unaffected_step = event.integer("step")
 
     def has(self, name: str) -> bool:
         """True if that moment has come."""

@@ -68,6 +68,8 @@ class _Reports(Collector):
             yield _family(name, text, ["replica_id"], [(labels, group[key]) for labels, group in groups])
         running = [([job], report["state"] == "running") for job, report in reports]
         yield _family("running", "1 until the run has ended.", [], [*running])
+        codes = [([job], report["exit_code"] or 0) for job, report in reports]
+        yield _family("exit_code", "The exit status of a run that has ended, and 0 until then.", [], [*codes])
         training = [(labels, group["state"] == Activity.TRAINING.value) for labels, group in groups]
         yield _family("group_training", "1 while the group contributes.", ["replica_id"], [*training])
         counts = Counter((labels[0], group["state"]) for labels, group in groups)

@@ -16,6 +16,7 @@ from lighthouse.common import wire
 from lighthouse.common.messages import Process
 from lighthouse.history.clocks import ClockOffset
 from lighthouse.history.event import Event, parse_event
+from lighthouse.history.faults import crash_message
 from lighthouse.history.run import MOST_GROUPS, RunHistory
 from lighthouse.server.traces import Traces
 
@@ -52,6 +53,8 @@ class JobHistory:
 
     def received(self, process: Process | None, events: wire.Events) -> None:
         """A batch from the leader of a group, or with None from a launcher."""
+        if process is not None and not process.incarnation:
+            process = self._newest.get(process.replica_id, process)
         sender = self._senders[process] = self._senders.pop(process, None) or _Sender()
         if len(self._senders) > 2 * MOST_GROUPS:
             forgotten = self._senders.popitem(last=False)[0]
@@ -60,10 +63,12 @@ class JobHistory:
         sender.clock.add(events.sent_s, time.time())
         if process is not None:
             self.run.record.unseen_events += max(0, events.first_line - sender.next_line)
-            sender.next_line = events.first_line + len(events.lines)
+            sender.next_line = max(sender.next_line, events.first_line + len(events.lines))
         for event in _parse("launcher" if process is None else process.replica_id, events.lines):
             if process is not None and event.kind == "start":
                 self._newest[process.replica_id] = process
+            elif event.kind == "crashed":
+                logger.warning("%s", wire.shorten(crash_message(event)))
             if event.kind == "run":
                 self._describe(event)
             elif process is None or self._newest.get(process.replica_id, process) == process:

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from made_up import ALL, BEGAN, begin, event, history_of, step, with_a_death
 
 from lighthouse.common import wire
+from lighthouse.common.event_schema import FORMAT, LAUNCHER_EVENTS, LIGHTHOUSE_EVENTS, RANK_EVENTS
 from lighthouse.common.messages import Process
 from lighthouse.history.event import line_of
 from lighthouse.history.report import report_of
@@ -156,11 +157,47 @@ _VALUES = st.recursive(
     ),
     max_leaves=3,
 )
-_PAGE = (ROOT / "docs/events.md").read_text()
-_KINDS = sorted(set(re.findall(r"`(\w+)`", _PAGE)))
-_FIELDS = sorted(
-    {name for fields in re.findall(r"\{([\w, \n]+)\}", _PAGE) for name in re.findall(r"\w+", fields)}
-)
+_SCHEMA = [*RANK_EVENTS.items(), *LIGHTHOUSE_EVENTS.items(), *LAUNCHER_EVENTS.items()]
+_KINDS = sorted({kind for kind, _ in _SCHEMA})
+_FIELDS = sorted({name for _, fields in _SCHEMA for name in fields})
+
+
+def test_the_page_lists_the_kinds_and_fields_of_the_schema() -> None:
+    sections = (ROOT / "docs/events.md").read_text().split("\n## ")[1:4]
+    for section, schema in zip(sections, (RANK_EVENTS, LIGHTHOUSE_EVENTS, LAUNCHER_EVENTS), strict=True):
+        rows = re.findall(r"^\| `(\w+)` (?:\\\* )?\{([^}]*)\}", section, re.MULTILINE)
+        listed = {kind: set(re.findall(r"\w+", fields)) for kind, fields in rows}
+        of_any_log = set() if schema is RANK_EVENTS else {"warning", "dropped"}
+        assert listed == {
+            kind: set(fields) - {"job_id", "sentence"}
+            for kind, fields in schema.items()
+            if kind not in of_any_log
+        }
+
+
+def test_every_kind_that_the_code_emits_is_in_the_schema() -> None:
+    sources = [
+        path.read_text() for top in ("lighthouse", "torchft_plus") for path in (ROOT / top).rglob("*.py")
+    ]
+    emitted = {kind for text in sources for kind in re.findall(r'[eE]mit\(\s*"(\w+)"', text)}
+    assert len(emitted) > 30 and emitted - set(_KINDS) == set()
+
+
+def test_the_lighthouse_reads_an_old_trainer_and_counts_a_newer_format_as_unseen(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(histories, "HOLD_S", 0)
+    job = histories.JobHistory()
+    events = [{"kind": "start"}, {"kind": "behind"}, {"kind": "commit", "step": 7, "log_format": FORMAT + 1}]
+    lines = tuple((0, json.dumps({"time": time.time() - 1, **one}).encode()) for one in events)
+    job.received(Process("a", "x"), wire.Events(0, lines, time.time()))
+    job.fold()
+    report = report_of(job.run)
+    assert (report["groups"][0]["state"], report["steps"], report["unseen_event_count"]) == (
+        "catching up",
+        0,
+        1,
+    )
 
 
 @given(

@@ -15,11 +15,14 @@ from rich.text import Text
 
 from lighthouse.calls import LighthouseUnreachable, fetch_report
 from lighthouse.common.command_line import GOOD, STATUSES, BadUse, Parser, seconds
-from lighthouse.history.report import report_of
+from lighthouse.common.formats import FormatError, check_format
+from lighthouse.common.security import Security
+from lighthouse.history.report import SCHEMA, report_of
 from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document
 from lighthouse.tools import SECURITY, Command, add_place, locate
 from torchft_plus.launch.event_folder import read_history
+from torchft_plus.strict_table import ConfigError
 
 Report = dict[str, Any]
 _REPORT = """\
@@ -43,15 +46,31 @@ def _report_parser() -> Parser:
     return parser
 
 
+def _read(folder: Path) -> Report:
+    try:
+        return report_of(read_history(folder, with_hosts=True))
+    except ConfigError as error:
+        raise BadUse(str(error).removesuffix(".")) from error
+
+
+def _fetch(address: str, job_id: str, security: Security) -> Report:
+    report = fetch_report(address, job_id, security=security)
+    try:
+        check_format(f"the report of the Lighthouse at {address}", report.get("schema"), SCHEMA)
+    except FormatError as error:
+        raise BadUse(str(error)) from error
+    return report
+
+
 def _report(options: argparse.Namespace) -> int:
     folder = Path(options.where)
     if is_folder := bool(options.where) and folder.is_dir():
-        report = report_of(read_history(folder, with_hosts=True))
+        report = _read(folder)
         if report["began"] is None:
             raise BadUse(f"{folder} has no event logs: name a run folder, or that of TORCHFT_PLUS_EVENTS")
     else:
         address, security = locate(options.where)
-        report = fetch_report(address, options.job_id, security=security)
+        report = _fetch(address, options.job_id, security)
     if options.json:
         print(json.dumps(report))
         return GOOD
@@ -81,7 +100,7 @@ def _top_parser() -> Parser:
 
 def _top(options: argparse.Namespace) -> int:
     (address, security), console = locate(options.where), Console()
-    report: Report | None = fetch_report(address, options.job_id, security=security)
+    report: Report | None = _fetch(address, options.job_id, security)
     if options.once:
         console.print(_screen(report, len(report["groups"])))
         return GOOD
@@ -100,11 +119,11 @@ def _top(options: argparse.Namespace) -> int:
                 return GOOD
             time.sleep(options.every_s or (1 if console.is_terminal else 5))
             try:
-                report = fetch_report(address, options.job_id, security=security)
+                report = _fetch(address, options.job_id, security)
             except (LighthouseUnreachable, ValueError):
                 report = None
                 if options.where and (Path(options.where) / "summary.json").exists():
-                    report = report_of(read_history(Path(options.where)))
+                    report = _read(Path(options.where))
 
 
 def _glance(report: Report) -> str:

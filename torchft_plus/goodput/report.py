@@ -60,6 +60,7 @@ def as_json(study: Study) -> dict[str, Any]:
         for name, value in asdict(study.scenario).items()
     }
     return {
+        "format": 1,
         "scenario": scenario,
         "first_seed": study.first_seed,
         "seeds": study.seeds,

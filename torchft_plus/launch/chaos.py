@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from lighthouse.compat.events import RENAMED_KINDS
 from lighthouse.history.event import Event
 from lighthouse.history.faults import FAULTS
 from torchft_plus.chaos_options import DEFAULT_FOR_S, Chaos, is_drawn, selected
@@ -23,6 +25,8 @@ class Injection:
     step: int = 0
     for_s: float = DEFAULT_FOR_S
     """How long a fault lasts that passes by itself."""
+    entry: int | None = field(default=None, compare=False)
+    """The index of the ``[[chaos]]`` entry that asked for it."""
 
     @property
     def ends_target(self) -> bool:
@@ -52,6 +56,7 @@ class Schedule(Protocol):
 
 @dataclass(slots=True)
 class _Scheduled:
+    index: int
     chaos: Chaos
     draw: random.Random
     due: float | None = None
@@ -66,14 +71,21 @@ class ChaosSchedule:
         entries: the entries, already checked.
         now_s: start of the run, seconds of the clock that ``tick`` gets.
         steps_per_commit: training steps that a committed step of the protocol stands for; ``at_step`` counts them.
+        adopted: the run was taken over from another launcher. Only ``every_s`` entries go on, since the others would fire again.
     """
 
     finished = ""
 
-    def __init__(self, entries: Sequence[Chaos], now_s: float, steps_per_commit: int = 1) -> None:
+    def __init__(
+        self, entries: Sequence[Chaos], now_s: float, steps_per_commit: int = 1, adopted: bool = False
+    ) -> None:
         self._step = 0
         self._steps_per_commit = steps_per_commit
-        self._entries = [_Scheduled(chaos, random.Random(chaos.seed)) for chaos in entries]
+        self._entries = [
+            _Scheduled(index, chaos, random.Random(chaos.seed))
+            for index, chaos in enumerate(entries)
+            if chaos.every_s is not None or not adopted
+        ]
         for entry in self._entries:
             self._schedule_next(entry, now_s)
 
@@ -84,9 +96,8 @@ class ChaosSchedule:
         for entry in self._entries:
             chaos = entry.chaos
             by_step = chaos.at_step is not None and self._step * self._steps_per_commit >= chaos.at_step
-            by_event = (
-                chaos.at_event is not None and chaos.at_event == event.kind and _is_in(event, chaos.target)
-            )
+            kind = chaos.at_event and RENAMED_KINDS.get(chaos.at_event, chaos.at_event)
+            by_event = kind == event.kind and _is_in(event, chaos.target)
             if (by_step or by_event) and not entry.done and entry.due is None:
                 entry.due = now_s
 
@@ -131,8 +142,21 @@ class ChaosSchedule:
                 return None
             group = entry.draw.choice(choices)
         return Injection(
-            chaos.action, group, int(rank) if rank else None, self._step, chaos.for_s or DEFAULT_FOR_S
+            chaos.action,
+            group,
+            int(rank) if rank else None,
+            self._step,
+            chaos.for_s or DEFAULT_FOR_S,
+            entry.index,
         )
+
+
+def describe(chaos: Chaos) -> str:
+    """Return an entry's fault and trigger as the run file has them, such as 'kill = "replica_1", at_step = 50'."""
+    keys = (chaos.action, "at_step", "at_event", "every_s")
+    return ", ".join(
+        f"{key} = {json.dumps(value)}" for key in keys if (value := getattr(chaos, key)) is not None
+    )
 
 
 def _is_in(event: Event, target: str) -> bool:

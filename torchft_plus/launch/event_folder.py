@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import heapq
+import json
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any, cast
 
+from lighthouse.common.event_schema import FORMAT
+from lighthouse.common.formats import FormatError, check_format
+from lighthouse.compat.run_folder import complete
 from lighthouse.history.event import Event, parse_event, source_of
 from lighthouse.history.run import RunHistory
+from lighthouse.history.summary import SUMMARY_FORMAT
+from torchft_plus.strict_table import ConfigError
 
 _BLOCK_BYTES = 1 << 16
 
@@ -21,7 +28,17 @@ def read_history(folder: Path, with_hosts: bool = False) -> RunHistory:
         folder: a run folder, or the folder of ``TORCHFT_PLUS_EVENTS`` of a run without a launcher.
         with_hosts: also take what hosts that share the folder have written after their launcher's death. A launcher that
             adopts the run is sent those lines.
+
+    Raises:
+        ConfigError: a later release wrote the folder, in a format that this one cannot read.
     """
+    try:
+        return _fold(folder, with_hosts)
+    except FormatError as error:
+        raise ConfigError(f"{error}.") from error
+
+
+def _fold(folder: Path, with_hosts: bool) -> RunHistory:
     events = folder / "events" if (folder / "events").is_dir() else folder
     logs: defaultdict[str, list[Path]] = defaultdict(list)
     for path in [
@@ -31,10 +48,25 @@ def read_history(folder: Path, with_hosts: bool = False) -> RunHistory:
         logs[path.name].append(path)
     history = RunHistory()
     sources = (_of_one_name(events / name, paths) for name, paths in sorted(logs.items()))
-    for event in heapq.merge(*sources, key=lambda event: event.time):
+    merged = heapq.merge(*sources, key=lambda event: event.time)
+    for event in complete(merged, _read_summary(events), _read(events / "launcher.jsonl")):
         if history.over is None:
             history.add(event)
     return history
+
+
+def _read_summary(events: Path) -> dict[str, Any]:
+    """Return the summary.json of the run whose logs are in ``events``, or nothing if it is missing or damaged."""
+    if not (events / "launcher.jsonl").exists():
+        return {}
+    path = events.absolute().parent / "summary.json"
+    try:
+        value: object = json.loads(path.read_bytes())
+    except (OSError, ValueError, RecursionError):
+        return {}
+    summary = cast(dict[str, Any], value) if isinstance(value, dict) else {}
+    check_format(str(path), summary.get("format"), SUMMARY_FORMAT)
+    return summary
 
 
 def _of_one_name(copy: Path, paths: list[Path]) -> Iterator[Event]:
@@ -53,7 +85,10 @@ def _after(last: Event | None, path: Path) -> Iterator[Event]:
 def _read(path: Path) -> Iterator[Event]:
     source = source_of(path.stem)
     for part in (path.with_name(f"{path.name}.1"), path):
-        yield from filter(None, (parse_event(*source, line) for line in _lines(part)))
+        for event in filter(None, (parse_event(*source, line) for line in _lines(part))):
+            if event.format != FORMAT:
+                check_format(f"the event log {part}", event.format, FORMAT)
+            yield event
 
 
 def _lines(path: Path) -> Iterator[bytes]:

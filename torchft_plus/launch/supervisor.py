@@ -20,13 +20,14 @@ from lighthouse.common.addresses import candidates, is_wildcard, join_address, p
 from lighthouse.common.events import EventLog
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event
+from lighthouse.history.faults import is_crash_while_leaving
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import Summary
 from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.chaos_options import SIGNALS
 from torchft_plus.config import RunFile
 from torchft_plus.launch.backends.choice import make_fleet
-from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule
+from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
 from torchft_plus.launch.host_watch import HostWatch
 from torchft_plus.launch.lighthouse_keeper import LISTEN_DEADLINE_S, LighthouseKeeper
 from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
@@ -55,6 +56,7 @@ from torchft_plus.launch.policy.interface import (
     Unwound,
 )
 from torchft_plus.launch.remote_fleet import Superseded
+from torchft_plus.launch.start_watch import StartWatch
 from torchft_plus.pb import host_pb2 as pb
 
 POLL_MS = 10
@@ -132,9 +134,11 @@ class Supervisor:
         self._policy = RestartPolicy(
             run.replica_ids, run.launch.ranks_per_replica, self._fleet.hosts, _limits(run), running
         )
-        # Faults that are due at a step would strike again under each launcher that takes the run over.
-        entries = [entry for entry in run.chaos if entry.every_s is not None or not running]
-        self._chaos = chaos or ChaosSchedule(entries, time.monotonic(), run.fault_tolerance.steps_per_commit)
+        self._chaos_entries = run.chaos if chaos is None else ()
+        self._chaos = chaos or ChaosSchedule(
+            run.chaos, time.monotonic(), run.fault_tolerance.steps_per_commit, adopted=bool(running)
+        )
+        self._start_watch = StartWatch()
         self._hosts = HostWatch(run, self._lives, self._log, self._decide)
         self._signals: list[int] = []
         self._last_lines: dict[str, list[str]] = {}
@@ -181,6 +185,7 @@ class Supervisor:
             steps_per_commit=run.fault_tolerance.steps_per_commit,
             digests_expected=bool(run.fault_tolerance.digest_every) and run.launch.replicas > 1,
             adopted=bool(self._history.hosts),
+            chaos=[describe(entry) for entry in self._chaos_entries],
         )
 
     def _judge(self) -> Summary:
@@ -221,6 +226,8 @@ class Supervisor:
                 return
             self._hosts.watch_silent(self._fleet.silences(now_s), self._history.progress, now_s)
             self._watch_lives(now_s)
+            if warning := self._start_watch.warning(now_s):
+                self._observer.say(warning)
             self._inject(now_s)
             self._decide(None, now_s)
             self._watch_lighthouse(now_s)
@@ -259,6 +266,7 @@ class Supervisor:
         furthest_step = 0 if replica is None else replica.furthest_step
         self._history.add(event)
         self._chaos.feed(event, now_s)
+        self._start_watch.feed(event, now_s)
         self._observer.see(event)
         if event.replica_id == "launcher":
             self._reporter.tell(event)
@@ -337,8 +345,11 @@ class Supervisor:
 
     def _on_exit(self, life: Life, exit_: pb.RankExit, alone: bool, now_s: float) -> None:
         status, host = exit_.status, life.hosts[exit_.rank // self._run.launch.ranks_per_host]
-        is_cause = status != 0 and not (life.failed or life.asked)
-        life.failed |= status != 0
+        is_failure = (
+            is_crash_while_leaving(max(status, 0), signal_name(status)) if life.asked else status != 0
+        )
+        is_cause = is_failure and not life.failed
+        life.failed |= is_failure
         self._log.emit(
             "exit",
             replica_id=life.replica_id,
@@ -393,7 +404,13 @@ class Supervisor:
                     f"{injection.action} {injection.target}: it is not running, nothing is done."
                 )
                 continue
-            self._log.emit("chaos", action=injection.action, target=injection.target, step=injection.step)
+            self._log.emit(
+                "chaos",
+                action=injection.action,
+                target=injection.target,
+                step=injection.step,
+                entry=injection.entry,
+            )
             if life is not None:
                 self._strike(injection, life)
             elif self._keeper is not None:

@@ -18,7 +18,7 @@ function drawGlance(report) {
     "Groups training": report.state === "running" ? `${count(training)} / ${count(report.groups.length)}` : "–",
     [`${unit} a second`]: number(report.steps_per_s),
     "Tokens a second": number(report.tokens_per_s),
-    "Goodput now": percent(report.goodput_now),
+    "Goodput now": report.state === "running" ? percent(report.goodput_now) : "–",
     "Goodput of the run": percent(report.goodput),
     "Loss": number(report.loss),
     "Time left": duration(report.eta_s),

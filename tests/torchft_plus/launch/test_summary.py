@@ -213,7 +213,9 @@ def test_two_lineages_are_found_unless_a_loss_was_announced() -> None:
     summary = judge(events)
     assert summary.exit_code == 3 and summary.forked_steps == [1]
     assert "TWO LINEAGES" in "\n".join(summary_lines(summary))
-    announced = event("lighthouse", 0.9, "announce", text="total loss: 4 steps are done again")
+    announced = event(
+        "lighthouse", 0.9, "announce", cause="total_loss", text="total loss: 4 steps are done again"
+    )
     lost = judge([*events, announced])
     assert lost.exit_code == 4 and not lost.forked_steps
     assert "TOTAL LOSS: 4 steps are done again." in summary_lines(lost)

@@ -44,6 +44,7 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
             "1 x skipped: NaN (step 9)",
             "steps were skipped",
         ),
+        (event("replica_1.0", 9, "samples_lost", text="batches 3 to 5"), "batches 3 to 5", "samples may"),
         (event("replica_1.0", 9, "nonfinite", step=9), "replica_1 had gradients", "batches were lost"),
         (
             event("replica_0.0", 9, "not_saved", text="disk full"),
@@ -59,7 +60,13 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
         (commit("replica_0.0", 9.3, 9, 3), "9 of 10", "without replica_1"),
         (event("replica_0.0", 9, "saving", last=True), "was not written", "status 8"),
         (
-            event("lighthouse", 9, "announce", text="the last run has ended; 8 steps are lost"),
+            event(
+                "lighthouse",
+                9,
+                "announce",
+                cause="total_loss",
+                text="the last run has ended; 8 steps are lost",
+            ),
             "TOTAL LOSS",
             "status 4",
         ),

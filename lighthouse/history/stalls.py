@@ -1,0 +1,76 @@
+"""Finds the steps in which healthy groups stalled. Pure and bounded."""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+from dataclasses import dataclass, replace
+
+KEPT = 1_000
+NOISE_S = 1.0
+WARM_UP_S = 10.0
+"""Replaces ``NOISE_S`` in a run's first gap, which includes lazy imports and the optimizer's first step."""
+_NORMAL_OF = 20
+_EARLY_STEPS = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Stall:
+    """A healthy group took more than two normal steps and ``NOISE_S`` from one commit to the next."""
+
+    step: int
+    seconds: float
+    normal_step_s: float
+    cause: str
+    """What else went on at that time. Empty if the logs show nothing."""
+
+
+class Stalls:
+    """Takes the gaps between the commits of healthy groups. The first ones are judged once a normal step is known."""
+
+    def __init__(self) -> None:
+        self._gaps_s: deque[float] = deque(maxlen=_NORMAL_OF)
+        self._early: list[Stall] | None = []
+        """The longest gap of each of the first steps. None once they are judged."""
+        self._longest: list[Stall] = []
+        self._count = self._stalled_step = 0
+
+    @property
+    def normal_s(self) -> float | None:
+        """The median of the recent gaps."""
+        return statistics.median(self._gaps_s) if self._gaps_s else None
+
+    @property
+    def longest(self) -> list[Stall]:
+        """The longest stalls, longest first."""
+        return sorted([*self._longest, *self._early_stalls()], key=lambda one: -one.seconds)[:KEPT]
+
+    @property
+    def count(self) -> int:
+        """The number of all stalls."""
+        return self._count + len(self._early_stalls())
+
+    def add(self, step: int, gap_s: float, cause: str) -> None:
+        """Record that a group committed ``step`` this long after its previous commit."""
+        early = self._early
+        if early is not None and len(early) >= _EARLY_STEPS and step > early[-1].step:
+            self._longest, self._count, self._early = self.longest, self.count, None
+        if self._early is not None:
+            same = [one for one in self._early if one.step == step]
+            gap = max([*same, Stall(step, gap_s, 0.0, cause)], key=lambda one: one.seconds)
+            self._early = sorted({*self._early, gap}.difference(same) | {gap}, key=lambda one: one.step)
+        elif gap_s > NOISE_S and step != self._stalled_step:
+            normal_s = self.normal_s or 0.0
+            if gap_s > 2 * normal_s + NOISE_S:
+                stalls = [*self._longest, Stall(step, gap_s, normal_s, cause)]
+                self._longest = sorted(stalls, key=lambda one: -one.seconds)[:KEPT]
+                self._count, self._stalled_step = self._count + 1, step
+        self._gaps_s.append(gap_s)
+
+    def _early_stalls(self) -> list[Stall]:
+        early, stalls = self._early or [], list[Stall]()
+        for gap in early if len(early) > 1 else ():
+            normal_s = statistics.median_low(one.seconds for one in early if one is not gap)
+            if gap.seconds > 2 * normal_s + (WARM_UP_S if gap is early[0] else NOISE_S):
+                stalls.append(replace(gap, normal_step_s=normal_s))
+        return stalls

@@ -1,0 +1,70 @@
+"""Finds the groups that kept the others waiting over a whole run. Pure and bounded."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass
+
+SLOW_SHARE = 0.1
+"""A group is slow in a step if the others waited for it alone for more than this share of the step."""
+_NOISE_S = 0.02
+"""A shorter wait may be one time slice of a busy machine."""
+_STREAKS = ((5, 0.4), (20, SLOW_SHARE))
+"""Slow steps count if there are this many in a row, and the wait is this share of them. Load alone changes who is last."""
+_LEAST_S, _ALWAYS_S, _RUN_SHARE = 2.0, 60.0, 0.05
+_LONG_WAIT_S, _KEPT = 1.0, 1_000
+
+
+@dataclass(slots=True)
+class _Streak:
+    replica_id: str = ""
+    steps: int = 0
+    delay_s: float = 0.0
+    seconds: float = 0.0
+
+    @property
+    def counts(self) -> bool:
+        return any(self.steps >= steps and self.delay_s >= share * self.seconds for steps, share in _STREAKS)
+
+
+class Stragglers:
+    """Takes, for each step, the group that came last."""
+
+    def __init__(self) -> None:
+        self._streak = _Streak()
+        self._delays_s: dict[str, float] = {}
+        self._seconds = 0.0
+        self._long_waits: OrderedDict[int, tuple[str, float]] = OrderedDict()
+
+    def add(self, step: int, step_s: float, replica_id: str, delay_s: float) -> None:
+        """Record that all other groups waited ``delay_s`` for this one, in a step that took ``step_s``."""
+        self._seconds += step_s
+        is_slow = delay_s > max(_NOISE_S, SLOW_SHARE * step_s)
+        if not is_slow or replica_id != self._streak.replica_id:
+            if self._streak.counts:
+                self._delays_s = self._totals_s()
+            self._streak = _Streak(replica_id)
+        if is_slow:
+            self._streak.steps += 1
+            self._streak.delay_s += delay_s
+            self._streak.seconds += step_s
+        if delay_s > _LONG_WAIT_S:
+            self._long_waits[step] = (replica_id, delay_s)
+            if len(self._long_waits) > _KEPT:
+                self._long_waits.popitem(last=False)
+
+    def delays_s(self) -> dict[str, float]:
+        """Return the groups that cost the run a noticeable time, each with those seconds."""
+        least_s = max(_LEAST_S, min(_ALWAYS_S, _RUN_SHARE * self._seconds))
+        return {name: seconds for name, seconds in sorted(self._totals_s().items()) if seconds >= least_s}
+
+    def awaited_in(self, step: int, step_s: float) -> str:
+        """Return the group for which the others waited during most of a long step, or an empty string."""
+        name, delay_s = self._long_waits.get(step, ("", 0.0))
+        return name if delay_s > step_s / 2 else ""
+
+    def _totals_s(self) -> dict[str, float]:
+        name, totals = self._streak.replica_id, self._delays_s
+        return (
+            totals | {name: totals.get(name, 0.0) + self._streak.delay_s} if self._streak.counts else totals
+        )

@@ -1,0 +1,88 @@
+"""``report`` on run folders that the releases wrote. The oracle is the summary.json that each release computed itself."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from lighthouse.common.event_schema import FORMAT
+from lighthouse.history.report import report_of
+from torchft_plus.cli import main
+from torchft_plus.launch.event_folder import read_history
+
+FIXTURES = Path(__file__).parent / "fixtures"
+RUNS = ("plain_kill", "plain_total_loss", "diloco_kill", "diloco_crash")
+RELEASES = ("5e2441e", "bf1a26e")
+
+
+def copy(release, run, tmp_path):
+    return Path(shutil.copytree(FIXTURES / release / "runs" / run, tmp_path / run))
+
+
+def time_lines(failures):
+    renamed = {"level": "in sync"}
+    return sorted(
+        (
+            one["what"],
+            one["step"],
+            one["healed"],
+            sorted(renamed.get(m["name"], m["name"]) for m in one["moments"]),
+        )
+        for one in failures
+    )
+
+
+@pytest.mark.parametrize("run", RUNS)
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_report_agrees_with_the_release(release, run):
+    folder = FIXTURES / release / "runs" / run
+    then, history = json.loads((folder / "summary.json").read_text()), read_history(folder)
+    now, report = history.summary().as_json(), report_of(history)
+    for key in ("exit_code", "finished", "reason", "steps", "steps_wanted", "steps_per_commit", "lost_steps"):
+        assert now[key] == then[key], key
+    assert then["digests"].items() <= now["digests"].items()
+    assert time_lines(now["failures"]) == time_lines(then["failures"]) != []
+    assert (report["state"], report["exit_code"]) == (
+        "finished" if then["finished"] else "ended",
+        then["exit_code"],
+    )
+    assert report["total_loss_count"] == len(then["total_losses"])
+    # Both groups were killed after step 4, and began again at step 0.
+    assert report["rolled_back_step_count"] == (4 if run == "plain_total_loss" else 0)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_logs_without_a_launcher_have_an_end(release, tmp_path):
+    events = copy(release, "plain_kill", tmp_path) / "events"
+    (events / "launcher.jsonl").unlink()
+    report = report_of(read_history(events))
+    assert (report["state"], report["exit_code"], report["steps"], report["failure_count"]) == (
+        "finished",
+        0,
+        14,
+        1,
+    )
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_text('{"exit_code": ')])
+def test_an_old_folder_without_a_usable_summary_gets_no_verdict(damage, tmp_path):
+    folder = copy("5e2441e", "diloco_crash", tmp_path)
+    damage(folder / "summary.json")
+    report = report_of(read_history(folder))
+    assert (report["state"], report["exit_code"], report["failure_count"]) == ("running", None, 2)
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("summary.json", '{"format": 99}'),
+        ("events/replica_0.0.jsonl", json.dumps({"time": 1.0, "kind": "start", "log_format": FORMAT + 97})),
+    ],
+)
+def test_a_newer_format_is_refused_by_name(name, text, tmp_path, capsys):
+    folder = copy("bf1a26e", "plain_kill", tmp_path)
+    (folder / name).write_text(text + "\n")
+    assert main(["report", str(folder)]) == 2
+    error = capsys.readouterr().err
+    assert name in error and "version 99" in error

@@ -1,0 +1,197 @@
+"""The verdict on made-up runs in which the obvious reading of the events is wrong."""
+
+import random
+from dataclasses import replace
+
+import pytest
+from made_up import BEGAN, event, history_of, step
+
+from lighthouse.history.report import report_of
+from torchft_plus.chaos_options import Chaos
+from torchft_plus.launch.chaos import ChaosSchedule, describe
+from torchft_plus.launch.start_watch import StartWatch
+
+AB = ["a", "b"]
+
+
+def start(launcher=True, **run):
+    if launcher:
+        yield event("launcher", 0, "run", groups=AB, **run)
+        yield from (event("launcher", 0, "spawn", replica_id=name, life=1) for name in AB)
+    yield from (event(name, 0, "start") for name in AB)
+    yield from (event(name, 0, "quorum", quorum_id=1, in_sync=True, members=AB) for name in AB)
+    yield from (event(name, 0, "digest", step=0, digest="x") for name in AB)
+
+
+def steps(first, last, names=AB, late_s=0.0, **fields):
+    return [
+        one for number in range(first, last + 1) for one in step(names, number, number + late_s, **fields)
+    ]
+
+
+def finish(at_s=99):
+    return [event("launcher", at_s, "over", finished=True, exit_code=0)]
+
+
+def summary_of(*parts):
+    return history_of(*parts).summary()
+
+
+def test_a_calm_run_has_no_reservation():
+    assert summary_of(start(), steps(1, 30), finish()).reservations == []
+
+
+@pytest.mark.parametrize(("last", "late_s", "stalls"), [(30, 181, [2]), (3, 181, [2]), (30, 3, [])])
+def test_the_first_gap_is_a_stall_unless_it_may_be_warm_up(last, late_s, stalls):
+    summary = summary_of(start(), steps(1, 1), steps(2, last, late_s=late_s))
+    assert [stall.step for stall in summary.stalls] == stalls and summary.stall_count == len(stalls)
+    assert all((stall.seconds, stall.normal_step_s) == (182, 1) for stall in summary.stalls)
+
+
+@pytest.mark.parametrize(("retries", "count"), [(0, 0), (2, 1)])
+def test_a_long_first_step_is_a_stall_only_if_it_was_repeated(retries, count):
+    summary = summary_of(start(), steps(1, 1, late_s=120, retries=retries), steps(2, 9, late_s=120))
+    assert summary.stall_count == count
+
+
+def test_a_fault_that_was_ordered_but_did_not_strike_is_no_failure():
+    order = event("launcher", 5.5, "chaos", action="kill_host", target="b")
+    summary = summary_of(start(), steps(1, 5), [order], steps(6, 30), finish())
+    assert (summary.failures, summary.failure_count) == ([], 0)
+    assert summary.reservations == summary.missed_faults != []
+    struck = summary_of(start(), steps(1, 5), [order], steps(6, 8), steps(9, 30, ["a"]), finish())
+    assert (struck.failure_count, struck.missed_faults) == (1, [])
+
+
+def test_a_chaos_entry_that_never_fired_is_named():
+    entries = [Chaos(at_event="level", kill="b"), Chaos(at_event="fetched", kill="a")]
+    schedule = ChaosSchedule(entries, 0)
+    schedule.feed(event("b", 1, "in_sync"), 1)
+    (injection,) = schedule.tick(1, AB)
+    fired = event("launcher", 1, "chaos", action="slow", target="b", entry=injection.entry)
+    summary = summary_of(start(chaos=list(map(describe, entries))), steps(1, 9), [fired], finish())
+    (reservation,) = summary.reservations
+    assert 'kill = "a", at_event = "fetched"' in reservation
+
+
+@pytest.mark.parametrize("has_lighthouse_log", [True, False])
+def test_an_evicted_group_is_absent_from_its_eviction_on(has_lighthouse_log):
+    announce = event("lighthouse", 39, "announce", cause="failed_together", replica_id="b", text="a link")
+    history = history_of(
+        start(),
+        steps(1, 17),
+        [announce] if has_lighthouse_log else [],
+        [event("a", 39.5, "quorum", quorum_id=2, members=["a"], in_sync=True)],
+        steps(18, 37, ["a"], 22, quorum_id=2),
+        [event("b", 60, "catching_up")],
+    )
+    summary = history.summary()
+    (failure,) = summary.failures
+    assert (failure.replica_id, failure.step, summary.stalls[0].cause) == ("b", 17, failure.what)
+    assert [one.text for one in summary.incidents] == ["a link"] * has_lighthouse_log
+    assert history.charts.account["groups that are down"] == pytest.approx(10)
+
+
+def test_a_divergence_is_a_reservation_and_a_rejected_replay_is_not():
+    healed = event("a", 9.5, "divergence", step=9, outcome="heal", condemned=["b"], equal_until=7)
+    (reservation,) = summary_of(start(), steps(1, 9), [healed], finish()).reservations
+    assert reservation.startswith("b diverged")
+    rejected = summary_of(start(), steps(1, 9), [event("b", 9.5, "replay_rejected", step=9)], finish())
+    assert (rejected.reservations, len(rejected.incidents)) == ([], 1)
+
+
+@pytest.mark.parametrize(
+    ("slow_steps", "delay_s", "named"), [(8, 0.66, True), (40, 0.2, True), (3, 0.9, False)]
+)
+def test_a_group_that_kept_the_others_waiting_is_a_reservation_even_if_it_recovered(
+    slow_steps, delay_s, named
+):
+    slow = steps(11, 10 + slow_steps, waits_s={"a": delay_s, "b": 0.0})
+    summary = summary_of(start(), steps(1, 10), slow, steps(11 + slow_steps, 80), finish())
+    assert summary.stragglers == ({"b": pytest.approx(slow_steps * delay_s)} if named else {})
+    assert len(summary.reservations) == named
+
+
+def test_waits_that_load_spreads_over_all_groups_name_nobody():
+    draw = random.Random(0)
+    noisy = [steps(n, n, waits_s={name: draw.uniform(0, 0.7) for name in AB}) for n in range(1, 500)]
+    assert summary_of(start(), *noisy, finish(500)).reservations == []
+
+
+def test_a_stall_names_the_group_that_was_waited_for():
+    long = steps(11, 11, late_s=20, waits_s={"a": 20.0, "b": 0.0})
+    (stall,) = summary_of(start(), steps(1, 10), long, steps(12, 15, late_s=20)).stalls
+    assert stall.cause.endswith(" b")
+
+
+@pytest.mark.parametrize("has_lighthouse_log", [True, False])
+def test_a_total_loss_counts_the_steps_that_it_undid(has_lighthouse_log):
+    told = [
+        event("lighthouse", 10, "announce", cause="total_loss", lost_steps=2, text="any wording"),
+        event("lighthouse", 10, "formed", quorum_id=2, base_step=4),
+    ]
+    quorums = [event(name, 10, "quorum", quorum_id=2, members=AB, base_step=4, reload=True) for name in AB]
+    again = steps(5, 12, late_s=6, quorum_id=2)
+    report = report_of(history_of(start(), steps(1, 9), told * has_lighthouse_log, quorums, again))
+    assert (report["total_loss_count"], report["rolled_back_step_count"]) == (1, 5)
+    assert not any("survivors: 0" in line or "LINEAGES" in line for line in report["summary"])
+
+
+def test_messages_decide_nothing():
+    words = [
+        event("lighthouse", 9.1, "announce", text="total loss: 5 steps are lost"),
+        event("lighthouse", 9.2, "lost", replica_id="a", left=True, reason="silent"),
+        event("lighthouse", 9.3, "lost", replica_id="b", left=False, reason="it left in good order"),
+    ]
+    summary = summary_of(start(), steps(1, 9), words)
+    assert (summary.total_losses, [one.replica_id for one in summary.failures]) == ([], ["b"])
+
+
+def stopped(launcher):
+    return [
+        *start(launcher),
+        *steps(1, 9),
+        *(event(name, 9.1, "ordered", order="stop") for name in AB),
+        *(event(name, 9.2, "left") for name in AB),
+        *(event(name, 9.3, "end", step=9, done=False) for name in AB),
+    ]
+
+
+def test_a_stopped_run_without_a_launcher_has_ended():
+    report = report_of(history_of(stopped(False)), now_s=BEGAN + 999)
+    assert (report["state"], report["exit_code"], report["failure_count"]) == ("ended", 1, 0)
+    assert report_of(history_of(stopped(False), [event("a", 20, "start")]))["state"] == "running"
+
+
+@pytest.mark.parametrize(
+    "crash",
+    [
+        event("launcher", 9.5, "exit", replica_id="b", rank=0, status=1, first=True, last_line="KeyError: 1"),
+        event("b", 9.5, "crashed", status=1, reason="KeyError: 1"),
+    ],
+)
+def test_a_crash_after_a_graceful_leave_is_a_crash(crash):
+    report = report_of(history_of(stopped(crash.kind == "exit"), [crash]))
+    assert [(one["replica_id"], one["message"]) for one in report["failures"]] == [("b", "KeyError: 1")]
+    assert [group["state"] == "left" for group in report["groups"]] == [True, False]
+
+
+def test_a_script_that_fails_after_its_shutdown_has_not_finished():
+    ends = [event(name, 9.3, "end", step=9, done=True) for name in AB]
+    crashes = [replace(one, kind="crashed", fields={"status": 3}) for one in ends]
+    assert report_of(history_of(start(False), steps(1, 9), ends))["exit_code"] == 0
+    assert report_of(history_of(start(False), steps(1, 9), ends, crashes))["exit_code"] == 1
+
+
+def test_goodput_does_not_depend_on_how_long_the_lighthouse_ran_before():
+    early = [event("lighthouse", -500, "listening")]
+    assert report_of(history_of(early, stopped(False)))["goodput"] == pytest.approx(8 / 9)
+
+
+def test_a_group_without_a_manager_is_reported_once_within_a_minute():
+    watch = StartWatch()
+    for name in ("lighthouse", "with_manager", "without_manager"):
+        watch.feed(event("launcher", 0, "spawn", replica_id=name, life=1), 0)
+    watch.feed(event("with_manager", 5, "start"), 5)
+    (warning,) = filter(None, map(watch.warning, range(60)))
+    assert "without_manager" in warning and "with_manager" not in warning and not watch.warning(999)

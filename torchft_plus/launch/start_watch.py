@@ -1,0 +1,41 @@
+"""Notices a program that runs without making a Manager. Pure."""
+
+from __future__ import annotations
+
+from lighthouse.history.event import Event
+
+PATIENCE_S = 30.0
+_NAMED = 4
+
+
+class StartWatch:
+    """Warns once about groups that have never made a Manager. It ends nothing, because they may be loading a model."""
+
+    def __init__(self) -> None:
+        self._spawned_s: dict[str, float] = {}
+        """When each group without a Manager was started, oldest first."""
+        self._settled = {"lighthouse"}
+
+    def feed(self, event: Event, now_s: float) -> None:
+        """Take an event of any log."""
+        name = event.subject
+        if event.kind == "spawn" and event.integer("life") == 1 and name not in self._settled:
+            self._spawned_s.setdefault(name, now_s)
+        elif event.kind == "start" or (event.kind == "exit" and not event.integer("status")):
+            self._settled.add(name)
+            self._spawned_s.pop(name, None)
+
+    def warning(self, now_s: float) -> str:
+        """Return the message to show now, or an empty string."""
+        if now_s - next(iter(self._spawned_s.values()), now_s) < PATIENCE_S:
+            return ""
+        late = [name for name, since_s in self._spawned_s.items() if now_s - since_s >= PATIENCE_S / 2]
+        self._settled.update(late)
+        for name in late:
+            del self._spawned_s[name]
+        names = ", ".join(late[:_NAMED]) + (f" and {len(late) - _NAMED} more" if len(late) > _NAMED else "")
+        return (
+            f"WARNING: no Manager after {PATIENCE_S:.0f} s in {names}. If the program is still loading, ignore this."
+            " If it is training, each group trains a separate copy with no fault tolerance:"
+            " make a torchft_plus.Manager (docs/plain-pytorch.md)."
+        )

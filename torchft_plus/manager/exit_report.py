@@ -1,0 +1,113 @@
+"""Logs the event ``crashed`` when a training process ends with a traceback or a non-zero status.
+
+A script often leaves the quorum gracefully before it fails, for example by ``finally: manager.shutdown()``. Only the end of
+the process shows that, and without a launcher nobody else sees it.
+
+Python does not tell exit handlers the exit status, so ``sys.exit`` is wrapped. That happens on import, because
+``sys.exit(main())`` looks the function up before a Manager exists. Until one does, the wrapper changes nothing.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import os
+import signal
+import sys
+import threading
+from typing import Any, NoReturn
+
+from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, tell_events_of
+from lighthouse.common import exit_status, wire
+from lighthouse.common.events import EventLog
+from lighthouse.common.messages import Process
+from torchft_plus.manager import process_end
+from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.manager.training.outcome import RegistrationError
+
+logger = logging.getLogger(__name__)
+
+_SEND_S = 0.5
+
+
+class _Reporter:
+    """Reports for the newest Manager of this process."""
+
+    def __init__(self) -> None:
+        self.settings: Settings | None = None
+        self.pid = 0
+        self.exit_code: object = None
+        """The argument of the ``sys.exit`` that ends the process."""
+
+    def end(self, reason: str | None) -> None:
+        """See ``process_end.Ending``."""
+        error, code = process_end.unhandled_exception(), self.exit_code
+        if error is not None and reason is not None:
+            self._report(_status_after(error), reason)
+        elif isinstance(code, int):
+            self._report(code % 256, f"sys.exit({code})")
+        elif code is not None:
+            self._report(1, str(code)[:500])
+
+    def _report(self, status: int, reason: str) -> None:
+        settings = self.settings
+        if settings is None or not status:
+            return
+        self.settings = None
+        name, lines = f"{settings.replica_id}.{settings.group_rank}", list[bytes]()
+        events = EventLog.from_environment(name, name)
+        events.share = lines.append
+        events.emit("crashed", status=status, reason=reason)
+        events.close()
+        # Without a launcher, only the leader knows the incarnation under which the Lighthouse knows the group.
+        process = Process(settings.replica_id, "" if settings.group_rank else settings.incarnation)
+        batch = wire.Events(0, ((settings.group_rank, lines[0]),))
+        place = (settings.lighthouse_address, settings.job_id)
+        try:
+            tell_events_of(process, *place, batch, timeout_s=_SEND_S, security=settings.security)
+        except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
+            logger.debug("the Lighthouse was not told of the crash: %s", error)
+
+
+_reporter = _Reporter()
+
+
+def watch(settings: Settings) -> None:
+    """Report for this rank if the process fails, before or after ``Manager.shutdown``."""
+    _reporter.settings, _reporter.pid = settings, os.getpid()
+    process_end.end_with_process(_reporter)
+
+
+def _status_after(error: BaseException) -> int:
+    if isinstance(error, KeyboardInterrupt):
+        return 128 + signal.SIGINT
+    is_refusal = isinstance(error, SettingsError | RegistrationError)
+    return exit_status.REFUSED if is_refusal else process_end.EXIT_EXCEPTION
+
+
+class _Exit(SystemExit):
+    """Notices that it was not caught: the interpreter, or multiprocessing in a child, then reads ``code``."""
+
+    def __getattribute__(self, name: str) -> Any:
+        value = super().__getattribute__(name)
+        if name == "code" and (frame := inspect.currentframe()) is not None:
+            reader = frame.f_back
+            if reader is None or reader.f_globals.get("__name__") == "multiprocessing.process":
+                _reporter.exit_code = value
+        return value
+
+
+def _wrap_exit() -> None:
+    original = sys.exit
+
+    @functools.wraps(original)
+    def exit_(status: Any = None, /) -> NoReturn:
+        if status and _reporter.pid == os.getpid() and threading.current_thread() is threading.main_thread():
+            raise _Exit(status)
+        original(status)
+
+    sys.exit = exit_
+
+
+_wrap_exit()
