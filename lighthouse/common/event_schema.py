@@ -15,6 +15,7 @@ FORMAT = 2
 
 Fields = Mapping[str, type | UnionType]
 _NUMBER = int | float
+_LIST: type[object] = list
 
 RANK_EVENTS: Mapping[str, Fields] = {
     "start": {"pid": int, "group_rank": int, "group_world_size": int, "incarnation": str, "hosts": list},
@@ -111,7 +112,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "steps_per_commit": int,
         "digests_expected": bool,
         "adopted": bool,
-        "chaos": list | None,
+        "chaos": _LIST | None,
     },
     "host": {
         "host": str,
@@ -126,7 +127,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "pids": list,
         "incarnation": str | None,
         "life": int | None,
-        "hosts": list | None,
+        "hosts": _LIST | None,
         "start": str | None,
     },
     "standby": {"replica_id": str, "pids": list, "state": str, "reason": str | None},
