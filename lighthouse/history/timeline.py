@@ -84,8 +84,7 @@ class Timeline:
         elif self.runs_on or self.has("woken") or self.has("restarted"):
             self._of_victim(event)
         elif event.kind == "commit" and event.did_its_part and not self.has("detected"):
-            if event.integer("step") <= self.unaffected_step + 1:
-                self.unaffected_step = event.integer("step")
+            self.unaffected_step += event.integer("step") == self.unaffected_step + 1
 
     def has(self, name: str) -> bool:
         """True if that moment has come."""
