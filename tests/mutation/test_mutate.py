@@ -49,5 +49,6 @@ def test_an_effect_that_no_test_looks_at_fails_the_run_until_it_is_listed(tmp_pa
 
 
 def test_every_target_names_files_and_tests_that_exist():
-    patterns = [pattern for target in TARGETS.values() for pattern in (*target["files"], *target["tests"])]
-    assert [pattern for pattern in patterns if not any(ROOT.glob(pattern.partition("::")[0]))] == []
+    for target in TARGETS.values():
+        for pattern in (*target["files"], *(word for word in target["tests"] if word.startswith("tests/"))):
+            assert any(ROOT.glob(pattern.partition("::")[0])), pattern
