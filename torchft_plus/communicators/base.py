@@ -38,7 +38,7 @@ class CommunicatorSpec:
     rendezvous: Rendezvous | None = None
     """For a backend that needs no store; None: it meets in ``store`` too."""
     cancelled: threading.Event = field(default_factory=threading.Event)
-    """Set when the quorum is given up: a build may end early."""
+    """Set when the quorum is given up: the build must end promptly."""
     end_process: Callable[[str], object] = end_now
     """Called with a sentence when the device is of no use any more."""
     report_failure: Callable[[str], object] = lambda reason: None

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import atexit
+import contextlib
+import ctypes
 import logging
+import os
 import threading
+import time
+import weakref
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
@@ -11,9 +17,18 @@ logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
+_POLL_S = 0.01
+_EXIT_S = 0.2
+_left_behind: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+os.register_at_fork(after_in_child=_left_behind.clear)
+
 
 class DeadlineExceeded(RuntimeError):
     """The call did not return in time. Its thread is left behind."""
+
+
+class Cancelled(RuntimeError):
+    """The caller no longer wants the result."""
 
 
 class _Call(Generic[Result]):
@@ -55,6 +70,7 @@ def call_within(
     function: Callable[[], Result],
     name: str,
     discard: Callable[[Result], None] | None = None,
+    cancelled: threading.Event | None = None,
 ) -> Result:
     """Run ``function`` on its own thread and wait for it at most ``timeout_ms``.
 
@@ -63,17 +79,42 @@ def call_within(
         function: what may hang.
         name: of the thread, for people.
         discard: receives a result that came too late.
+        cancelled: ends the wait when it is set.
 
     Raises:
         DeadlineExceeded: it did not return in time; the thread is left behind and ends when the call does.
+        Cancelled: ``cancelled`` was set; the thread is left behind likewise.
     """
     call = _Call(function, discard)
-    threading.Thread(target=call.run, name=name, daemon=True).start()
-    if not call.ended.wait(timeout_ms / 1000) and call.abandon():
-        raise DeadlineExceeded(f"{name} did not return within {timeout_ms} ms")
+    thread = threading.Thread(target=call.run, name=name, daemon=True)
+    thread.start()
+    end_s = time.monotonic() + timeout_ms / 1000
+    while not call.ended.wait(timeout_ms / 1000 if cancelled is None else _POLL_S):
+        unwanted = cancelled is not None and cancelled.is_set()
+        if (unwanted or time.monotonic() >= end_s) and call.abandon():
+            _left_behind.add(thread)
+            if unwanted:
+                raise Cancelled(f"{name} was cancelled")
+            raise DeadlineExceeded(f"{name} did not return within {timeout_ms} ms")
     if call.error is not None:
         raise call.error
     return call.result[0]
+
+
+@atexit.register
+def _park_threads_left_behind() -> None:
+    """Keep a call that returns while Python finalizes from aborting the process.
+
+    Python ends such a thread by unwinding it, and torch's frames turn that into ``std::terminate``. With ``pause`` as
+    the terminate handler the thread sleeps instead, as it does from Python 3.14 on, and the exit status is the script's.
+    """
+    threads, end_s = list(_left_behind), time.monotonic() + _EXIT_S
+    for thread in threads:
+        thread.join(max(0.0, end_s - time.monotonic()))
+    if any(thread.is_alive() for thread in threads):
+        with contextlib.suppress(OSError, AttributeError):  # Another C++ runtime.
+            set_terminate = ctypes.CDLL("libstdc++.so.6")["_ZSt13set_terminatePFvvE"]
+            set_terminate(ctypes.CDLL(None).pause)
 
 
 def run_in_background(timeout_ms: int, function: Callable[[], None], name: str) -> None:

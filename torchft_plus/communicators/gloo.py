@@ -7,6 +7,7 @@ What gloo (torch 2.13) does not offer, and how it is made here:
 - a failure seen by all: a killed peer fails only the operations of its ring neighbours, so a communicator aborts
   itself at its first failure, and when one of its connections breaks.
 - waiting without blocking: outcomes come through the future's callback; ``Work.wait`` cannot be interrupted.
+- cancelling a build: gloo cannot be interrupted, so the members of a quorum wait for each other before they call it.
 - averages: sum and divide (pytorch issue 162338).
 """
 
@@ -29,7 +30,7 @@ from torch.distributed import AllreduceOptions, ProcessGroupGloo, ReduceOp
 
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.communicators.bind import bind_address
-from torchft_plus.communicators.deadline import DeadlineExceeded, call_within, run_in_background
+from torchft_plus.communicators.deadline import Cancelled, DeadlineExceeded, call_within, run_in_background
 from torchft_plus.communicators.dispatch import as_process_group
 from torchft_plus.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.communicators.gloo_sockets import Endpoint, GroupSockets, find_sockets, parse_listener
@@ -43,6 +44,7 @@ _BUILD_GRACE_MS = 500
 """gloo keeps the deadline of a build itself; only a store that hangs needs the outer one."""
 _BROKEN_GRACE_S = 0.05
 """A peer that has all its results may leave while this rank still reads its own; longer it is missing."""
+_MAX_POLL_S = 0.01
 _EXIT_S = 2.0
 """Patience of a process that ends; destroying a group takes 10 ms."""
 
@@ -275,7 +277,7 @@ class GlooBackend:
 
         Raises:
             CommunicatorTimeout: a peer did not arrive in time; says who, where the store knows.
-            CommunicatorError: a peer left during the build.
+            CommunicatorError: a peer left during the build, or ``spec.cancelled`` was set.
         """
         if spec.world_size == 1:
             return LocalCommunicator(spec, lambda: _alone(spec, self._host or "127.0.0.1"))
@@ -288,7 +290,10 @@ class GlooBackend:
                 lambda: _build(spec, host),
                 f"build gloo communicator {spec.quorum_id}",
                 discard=_GlooResources.retire,
+                cancelled=spec.cancelled,
             )
+        except Cancelled as error:
+            raise CommunicatorError(f"quorum {spec.quorum_id} ended during its build") from error
         except DeadlineExceeded as error:
             raise CommunicatorTimeout(f"{error}: the store of the communicator does not answer") from error
         except Exception as error:
@@ -314,6 +319,8 @@ def make(name: str) -> GlooBackend:
 
 
 def _build(spec: CommunicatorSpec, host: str) -> _GlooResources:
+    if spec.rendezvous is not None:  # Without a Manager nothing cancels, and the peers may be torchft's.
+        _await_members(spec)
     group = _connect(spec.store, spec, host)
     listeners = _listeners(spec)
     sockets = find_sockets(listeners, spec.rank) if listeners is not None else GroupSockets(())
@@ -323,6 +330,21 @@ def _build(spec: CommunicatorSpec, host: str) -> _GlooResources:
             spec.quorum_id,
         )
     return _GlooResources(group, sockets, spec)
+
+
+def _await_members(spec: CommunicatorSpec) -> None:
+    """Wait until every member has begun its build. Raises Cancelled or TimeoutError."""
+    spec.store.set(_arrival_key(spec.rank), "")
+    keys = [_arrival_key(rank) for rank in range(spec.world_size)]
+    started_s = time.monotonic()
+    while not spec.store.check(keys):
+        waited_s = time.monotonic() - started_s
+        if 1000 * waited_s >= (spec.build_timeout_ms or spec.timeout_ms):
+            raise TimeoutError("not all members arrived")
+        if spec.cancelled.wait(min(0.0005 + waited_s / 10, _MAX_POLL_S)):
+            break
+    if spec.cancelled.is_set():
+        raise Cancelled
 
 
 def _connect(store: Store, spec: CommunicatorSpec, host: str) -> Any:
@@ -349,15 +371,22 @@ def _listeners(spec: CommunicatorSpec) -> dict[int, Endpoint] | None:
 
 
 def _missing_ranks(spec: CommunicatorSpec) -> list[int]:
-    """Ranks that have not published their address; empty if the store cannot be asked."""
+    """Ranks that have not arrived, or else have not published their address; empty if the store cannot be asked."""
 
     def ask() -> list[int]:
-        return [rank for rank in range(spec.world_size) if not spec.store.check([_key(rank)])]
+        for key in (_key,) if spec.rendezvous is None else (_arrival_key, _key):
+            if missing := [rank for rank in range(spec.world_size) if not spec.store.check([key(rank)])]:
+                return missing
+        return []
 
     try:
         return call_within(_BUILD_GRACE_MS, ask, "ask the store")
     except (DeadlineExceeded, RuntimeError):
         return []
+
+
+def _arrival_key(rank: int) -> str:
+    return f"arrived/{rank}"
 
 
 def _key(rank: int) -> str:

@@ -60,7 +60,7 @@ class System:
             raise ConnectionRefusedError(result)
         Transport(self._loop, result, connection)
 
-    def open_store(self, address: str, prefix: str, timeout_ms: int) -> Prefix:
+    def open_store(self, address: str, prefix: str, timeout_ms: int, cancelled: object) -> Prefix:
         return Prefix(prefix)
 
     def outlives_group(self, sentence: str) -> bool:

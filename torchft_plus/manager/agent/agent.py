@@ -53,6 +53,8 @@ class Agent(ABC):
         """Why the group has ended, in a process that outlives it."""
         self.weight = 1.0
         """Contribution weight in force: the others choose with it by how much all scale (set by the training thread)."""
+        self.shutting_down = False
+        """Set by the training thread when ``Manager.shutdown`` begins. Until it leaves, a leader joins no new quorum."""
         self._thread: threading.Thread | None = None
 
     def start(self, timeout_ms: int) -> None:

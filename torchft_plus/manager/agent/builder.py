@@ -78,6 +78,7 @@ class CommunicatorBuilder:
         self._end_process = end_process
         self._cancelled = threading.Event()
         """Of the newest build."""
+        self._closed = threading.Event()
         self._rendezvous: dict[int, MeshRendezvous] = {}
         """By quorum: a peer's value may come before the command to build."""
         self._lock = threading.Lock()
@@ -147,7 +148,8 @@ class CommunicatorBuilder:
             return wanted and self._communicator is None and quorum_id != self._failed
 
     def close(self, timeout_ms: int) -> None:
-        """Retire the communicator, and wait for builders: up to their deadline, or ``timeout_ms`` if that is less."""
+        """Retire the communicator, cancel the builders, and wait at most ``timeout_ms`` for each."""
+        self._closed.set()
         with self._lock:
             self._fenced = self._wanted
             self._cancelled.set()
@@ -175,7 +177,7 @@ class CommunicatorBuilder:
                 with self._lock:
                     self._hosted[command.quorum_id] = command
             communicator = self._backend.create(
-                replace(self._spec(command), rendezvous=rendezvous, cancelled=cancelled)
+                replace(self._spec(command, cancelled), rendezvous=rendezvous)
             )
             with self._lock:
                 usable = command.quorum_id == self._wanted and command.quorum_id > self._fenced
@@ -189,6 +191,8 @@ class CommunicatorBuilder:
         except (DistError, RuntimeError, OSError, ValueError) as error:
             # The store's host may have died between the quorum and now: an ordinary fault of this quorum.
             failure = f"store at {command.store_address.partition('/')[0]}: {error}"
+        if failure and cancelled.is_set():
+            return  # Its quorum has ended, so this is no fault.
         if failure:
             logger.warning("communicator of quorum %d was not built: %s", command.quorum_id, failure)
             with self._lock:
@@ -204,23 +208,24 @@ class CommunicatorBuilder:
             old = [self._hosted.pop(number) for number in list(self._hosted) if number < quorum_id]
         for command in old:
             with contextlib.suppress(RuntimeError):  # The leader is ending.
-                store = self._spec(command).store
+                store = self._spec(command, self._closed).store
                 for key in store.list_keys():
                     store.delete_key(key)
 
-    def _spec(self, command: pb.ConfigureCommand) -> CommunicatorSpec:
+    def _spec(self, command: pb.ConfigureCommand, cancelled: threading.Event) -> CommunicatorSpec:
         address, _, secret = command.store_address.partition("/")
         # Anybody can list the keys of a store, so those of one communicator must not tell those of the next.
         communicator = f"{self._job_id}/{command.quorum_id}/{self._group_rank}"
         prefix = hmac.digest(secret.encode(), communicator.encode(), "sha256").hex()[:32]
         return CommunicatorSpec(
-            store=self._system.open_store(address, prefix, self.timeouts.configure_ms),
+            store=self._system.open_store(address, prefix, self.timeouts.configure_ms, cancelled),
             rank=command.replica_rank,
             world_size=command.replica_world_size,
             quorum_id=command.quorum_id,
             build_timeout_ms=self.timeouts.configure_ms,
             timeout_ms=2 * self.timeouts.timeout_ms,  # The core's deadline comes first and names the culprit.
             name=f"quorum {command.quorum_id}",
+            cancelled=cancelled,
             end_process=self._end_process,
             report_failure=lambda reason: self._report(
                 pb.RankFrame(

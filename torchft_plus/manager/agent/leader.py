@@ -423,6 +423,8 @@ class LeaderAgent(Agent):
             self._alarm.set(self.core.deadline_ms())
 
     def _do(self, effect: Effect) -> None:
+        if self.shutting_down and _enters_a_quorum(effect):
+            return  # ``leave_idle`` follows, and sends a request to leave.
         if isinstance(effect, SendPeers):
             if self._mesh is not None and self._mesh.quorum.id == effect.quorum_id:
                 self._mesh.send(effect.frame)
@@ -500,3 +502,9 @@ class LeaderAgent(Agent):
         if self.core is not None and self._client is not None:
             self.core.last_heard_ms = int(self._client.last_answered * 1000)
         return int(1000 * self._system.now_s())
+
+
+def _enters_a_quorum(effect: Effect) -> bool:
+    if isinstance(effect, SendUp):
+        return isinstance(effect.message, QuorumRequest) and not effect.message.leaving
+    return isinstance(effect, ConnectMesh)

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
+from functools import partial
 from typing import Any, NoReturn
 
 from torch.distributed import PrefixStore, Store, TCPStore
@@ -19,6 +20,7 @@ from torch.distributed import PrefixStore, Store, TCPStore
 from lighthouse.client import Dialer
 from lighthouse.common import exit_status
 from lighthouse.common.addresses import parse_address
+from torchft_plus.communicators.deadline import call_within
 from torchft_plus.manager import survivor
 from torchft_plus.manager.agent import handshake
 from torchft_plus.state.joiner.fetch import fetch_state
@@ -46,10 +48,15 @@ class System:
         """Run an event loop on the calling thread until ``main`` has ended."""
         asyncio.run(main)
 
-    def open_store(self, address: str, prefix: str, timeout_ms: int) -> Store:
-        """The keys under ``prefix`` of the store at "host:port". Raises DistError if it does not answer in time."""
+    def open_store(self, address: str, prefix: str, timeout_ms: int, cancelled: threading.Event) -> Store:
+        """The keys under ``prefix`` of the store at "host:port".
+
+        Raises:
+            RuntimeError: it did not answer in time, or ``cancelled`` was set. torch keeps calling a host that has ended.
+        """
         timeout = timedelta(milliseconds=timeout_ms)
-        return PrefixStore(prefix, TCPStore(*parse_address(address), is_master=False, timeout=timeout))
+        connect = partial(TCPStore, *parse_address(address), is_master=False, timeout=timeout)
+        return PrefixStore(prefix, call_within(timeout_ms, connect, "connecting", cancelled=cancelled))
 
     def dump_stacks(self) -> None:
         """Write to standard error where each thread stands."""
