@@ -37,6 +37,7 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.recorded import RecordedOperations
 from torchft_plus.sentinel.sentinel import Sentinel
 from torchft_plus.sentinel.slices import MAX_SLICES
+from torchft_plus.sentinel.whole import WholeDigest
 from torchft_plus.state.donor.server import StateServer
 from torchft_plus.state.joiner.catch_up import CatchUp
 from torchft_plus.state.model.registry import StateRegistry
@@ -46,7 +47,7 @@ logger = logging.getLogger(__name__)
 
 END_MS = 500
 """How long a process that ends waits for each of its parts."""
-StateParts = tuple[EventLog, StateServer, CatchUp, Sentinel, PieceTransport | None]
+StateParts = tuple[EventLog, StateServer, CatchUp, Sentinel, WholeDigest, PieceTransport | None]
 
 
 class Runtime:
@@ -72,7 +73,9 @@ class Runtime:
         self.unsent_events = UnsentEvents()
         self._counter = 0
         self._phase = "start"
-        self.events, self.server, self.catch_up, self.sentinel, transport = self._make_state_parts(state)
+        self.events, self.server, self.catch_up, self.sentinel, whole, transport = self._make_state_parts(
+            state
+        )
         timeouts = settings.timeouts
         self.mailbox = Mailbox(system)
         self.readers = Readers(settings.group_rank, self.mailbox.wake)
@@ -109,6 +112,7 @@ class Runtime:
             self.server,
             self.recorded,
             self.sentinel,
+            whole,
             system,
         )
         self.healing = Healing(
@@ -208,7 +212,7 @@ class Runtime:
         logger.info("%s serves its state at %s (%s)", name, " and ".join(server.addresses), transfers.why)
         catch_up = CatchUp(state, transfers.catch_up_max_bytes)
         sentinel = Sentinel(state, settings.digest_every, settings.on_divergence == "warn", events.emit)
-        return events, server, catch_up, sentinel, transfers.transport
+        return events, server, catch_up, sentinel, WholeDigest(state), transfers.transport
 
     def _begin_events(self, events: EventLog) -> None:
         settings = self.settings

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 TORN = "torn"
 """The content of tensors into which a fetch writes."""
+WRONG = "wrong "
+"""What the content begins with after a replay that went wrong."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

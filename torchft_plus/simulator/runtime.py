@@ -17,7 +17,7 @@ from torchft_plus.simulator.cluster import Cluster
 from torchft_plus.simulator.doubles.collective import Backend
 from torchft_plus.simulator.doubles.donors import Server
 from torchft_plus.simulator.doubles.replica import CatchUp, Replica
-from torchft_plus.simulator.doubles.sentinel import Sentinel
+from torchft_plus.simulator.doubles.sentinel import Sentinel, WholeDigest
 from torchft_plus.simulator.network import Life
 from torchft_plus.simulator.oracle.views import GroupView
 from torchft_plus.simulator.system import System
@@ -58,7 +58,13 @@ class SimulatedRuntime(Runtime):
     def _make_state_parts(self, state: Any) -> StateParts:
         server = Server(state.snapshot)
         self._cluster.directory.add(self._life, server)
-        doubles: tuple[Any, Any, Any] = (server, CatchUp(state), Sentinel(self._life, state))
+        catch_up = CatchUp(self._life, state, lambda: setattr(self._group, "hung", True))
+        doubles: tuple[Any, Any, Any, Any] = (
+            server,
+            catch_up,
+            Sentinel(self._life, state),
+            WholeDigest(state),
+        )
         return (EventLog(None, self._life.name), *doubles, None)
 
     def _make_agent(self, dispatcher: Dispatcher) -> Agent:

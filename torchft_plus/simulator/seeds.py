@@ -60,6 +60,7 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         slices=pick((0, 1, 2, 5)),
         # A chain has the most relays for so few groups.
         tree=pick((DEFAULT_SHAPE, DEFAULT_SHAPE, TreeShape(2, 1), TreeShape(2, 2))),
+        wrong_replay_chance=pick((0.0, 0.0, 0.3)),
     )
     if profile is not None:
         changes["profile"] = profile

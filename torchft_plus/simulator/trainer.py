@@ -138,10 +138,16 @@ class Trainer:
         if fetched is not None:
             self._cluster.sentinels.fetched(self.view, cast(Fetched, fetched))
             healing.caught_up()
+        self.view.replayed = core.unverified
         if not core.catching_up:
             self._cluster.steps.stands(self.view)
             self.runtime.sentinel.step_begins(core.head, core.digest_slices)
-            if self._settings.disk != "none" and core.head.step and self._world.chance(0.2):
+            if (
+                self._settings.disk != "none"
+                and core.head.step
+                and not core.unverified
+                and self._world.chance(0.2)
+            ):
                 self._life.after(
                     self._world.between((1, 60)), self._saved, core.head, self._replica.snapshot()
                 )

@@ -81,6 +81,8 @@ class Settings:
     """The first two groups can never reach each other, also when the faults are over."""
     bad_transfer_chance: float = 0.0
     """A transfer ends with a broken connection, or with bytes that do not match their checksum."""
+    wrong_replay_chance: float = 0.0
+    """The replay of a recorded step on one rank gives a wrong state, or hangs."""
     slices: int = 0
     """Into how many slices every group wants the state to be cut for its digests; 0: no sentinel."""
     profile: str = "all"

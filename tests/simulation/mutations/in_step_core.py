@@ -17,6 +17,7 @@ from torchft_plus.manager.core.membership import Membership
 from torchft_plus.manager.core.relay import Relay
 from torchft_plus.manager.core.replica import Replica
 from torchft_plus.manager.core.step_core import StepCore
+from torchft_plus.manager.core.verification import Verification
 from torchft_plus.manager.core.voting import Voting
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel import verdict, watch
@@ -69,6 +70,7 @@ def acts_after_its_ask(m: pytest.MonkeyPatch) -> None:
     def tick_once(self: StepCore, now_ms: int):
         if self._member.requested:  # A deadline that stayed would be due for ever.
             self._member.configure_deadline_ms = self._voting.attempt.since_ms = None
+            self._voting.attempt.awaited_ms = None
         return tick(self, now_ms)
 
     m.setattr(Membership, "stop_acting", stop_acting)
@@ -265,3 +267,18 @@ def _like(total: pb.PeerTally, others: list[pb.PeerTally]) -> list[pb.PeerTally]
     for cohort in (cohort for other in others for cohort in other.cohorts):
         cohort.common = total.cohorts[0].common
     return others
+
+
+@mutation("M15: a replayed state counts only when it has been compared", "joiners")
+def replay_is_trusted(m: pytest.MonkeyPatch) -> None:
+    m.setattr(voting, "verify", lambda blocks: Verification(frozenset(), differs=False))
+
+
+@mutation("M15: an unverified group is no holder", "joiners")
+def unverified_group_is_a_holder(m: pytest.MonkeyPatch) -> None:
+    m.setattr(Replica, "in_sync", Replica.computes)
+
+
+@mutation("M16: a group whose replay hangs ends", "joiners")
+def hung_replay_goes_unnoticed(m: pytest.MonkeyPatch) -> None:
+    m.setattr(StepCore, "rank_recovery", lambda self, rank, report: [])

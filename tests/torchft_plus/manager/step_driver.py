@@ -67,7 +67,7 @@ class Driver:
         def call(*arguments: Any, **named: Any) -> Effects:
             effects = Effects(getattr(self.core, event)(*arguments, **named))
             self.core.validate()
-            if "retry" in effects:
+            if "retry" in effects or "check" in effects:
                 self.round += 1
             elif "log commit" in effects or "log quorum" in effects:
                 self.round = 0

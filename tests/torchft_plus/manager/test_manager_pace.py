@@ -54,13 +54,13 @@ def test_ahead_of_the_boundary_a_joiner_replays_in_a_share_of_what_it_has_to_spa
     """P4: without a budget all others would wait for the whole replay."""
     budgets_ms: list[float | None] = []
 
-    def replay(_report: object, budget_ms: float | None = None) -> bool:
+    def replay(_report: object, budget_ms: float | None, _on_step: object) -> bool:
         budgets_ms.append(budget_ms)
         return False
 
     healing: Any = object.__new__(Healing)
     healing._fetcher = SimpleNamespace(report=object() if state_is_here else None)
-    healing._windowed = windowed
+    healing._windowed, healing._loop = windowed, SimpleNamespace(recovering=lambda activity: None)
     healing._catch_up = SimpleNamespace(nearly_in_sync=nearly_in_sync, replay=replay)
     healing._take_values = lambda: True
     healing._replay_ahead(400.0)

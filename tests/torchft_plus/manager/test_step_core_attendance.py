@@ -15,17 +15,28 @@ from torchft_plus.manager.core.step_core import StepCore
 from torchft_plus.pb import peer_pb2 as pb
 
 
-def test_a_busy_group_stays_until_another_waits_and_is_back_when_it_is_ready() -> None:
+def test_a_busy_group_stays_for_the_grace_time_and_is_back_when_it_is_ready() -> None:
     core = core_of()
     core.rank_busy(0, pb.RankBusy(activity="saving"), 0)
     block(core, 1, weight=0.0)
     assert core.in_force() and core.position().progress.phase == BUSY, "a joiner may wait"
-    (request,) = requests(block(core, 2))
+    assert requests(block(core, 2)) == []
+    grace_ms = core.timeouts.timeout_ms // 4
+    assert core.deadline_ms() == grace_ms and core.tick(grace_ms - 1) == []
+    (request,) = requests(core.tick(grace_ms))
     assert request.position.progress.phase == AWAY and not core.in_force()
     assert requests(core.rank_busy(0, pb.RankBusy(), 9)) == []
     (back,) = requests(core.rank_busy(0, pb.RankBusy(ready=True), 10))
     assert back.position.progress.phase != AWAY
     assert back.position.progress.counter > request.position.progress.counter
+
+
+def test_a_group_whose_save_ends_within_the_grace_time_stays_in_its_quorum() -> None:
+    core = core_of()
+    core.rank_busy(0, pb.RankBusy(activity="saving"), 0)
+    block(core, 1)
+    core.rank_busy(0, pb.RankBusy(), 1)
+    assert core.deadline_ms() is None and core.tick(core.timeouts.timeout_ms) == [] and core.in_force()
 
 
 def ends_within_twice_the_limit(core: StepCore, phase: str, every_ms: int = 80) -> bool:
@@ -106,6 +117,7 @@ def test_one_waiting_script_brings_all_ranks_back() -> None:
     for activity in ("saving", ""):
         for rank in range(2):
             core.rank_busy(rank, pb.RankBusy(activity=activity), 0)
+        core.tick(core.timeouts.timeout_ms // 4)
     (request,) = requests(core.rank_waiting(1, pb.RankWaiting(), 0))
     assert request.position.progress.phase != AWAY
 

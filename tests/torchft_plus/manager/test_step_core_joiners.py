@@ -13,7 +13,7 @@ FETCHES = {"weight": 0, "fetching": from_head(BASE)}
 FAILED = FETCHES | {"fetch_failed": True}
 
 
-def test_a_joiner_is_told_its_donors_votes_without_weight_and_comes_in_sync() -> None:
+def test_a_joiner_is_told_its_donors_votes_without_weight_and_replays() -> None:
     a = Driver("", ranks=2, has_state=False)
     assert a.adopt(7, "bcAD") == ["join", "log catching_up", "log quorum", "ConnectMesh"]
     assert [one.addresses for one in a.connect().of["each donors"]] == [["b0", "c0"], ["b1", "c1"]]
@@ -24,10 +24,11 @@ def test_a_joiner_is_told_its_donors_votes_without_weight_and_comes_in_sync() ->
     assert a.step(FAILED) == ["commit", "log commit"], "a joiner keeps nothing for another"
     assert a.stop(now=False) == ["log revoked"]
     assert a.boundary(0, fetched=True, visit=2) == []
-    assert a.boundary(1, fetched=True, visit=2) == ["log in_sync", "boundary"]
-    assert a.fail_fetch() == [] and a.core.in_sync and a.tells("in sync at step 4")
+    assert a.boundary(1, fetched=True, visit=2).of["boundary"].replay
+    assert a.fail_fetch() == [] and a.tells("replayed up to step 4")
     a.post(0)
-    assert not a.post(1).of["block"].HasField("fetching")
+    block = a.post(1).of["block"]
+    assert block.weight == 1 and not block.HasField("fetching") and not block.fetch_failed
 
 
 def test_reports_of_an_earlier_fetch_are_ignored() -> None:

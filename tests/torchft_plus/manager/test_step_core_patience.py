@@ -22,7 +22,7 @@ def test_each_change_of_phase_is_progress_to_the_lighthouse() -> None:
         (a.busy, "busy"),
         (lambda: a.busy(""), "compute"),
         (a.busy, "busy"),
-        (lambda: a.block(1), "away"),
+        (lambda: (a.block(1), a.tick(3_000)), "away"),
         (a.boundary, "compute"),
         (lambda: a.leave_wanted(idle=True), "finished"),
     ]
@@ -36,7 +36,7 @@ def test_each_change_of_phase_is_progress_to_the_lighthouse() -> None:
 def test_a_group_is_back_when_its_last_busy_rank_is_ready() -> None:
     a = Driver(ranks=2)
     assert a.busy(rank=0).of == {"log busy": {"step": 3, "activity": "saving"}} and a.busy(rank=1) == []
-    assert a.hear(1, waiting=a.at) == ["log away", *FENCE]
+    assert a.hear(1, waiting=a.at) == [] and a.tick(3_000) == ["log away", *FENCE]
     assert a.heard(0) == []
     assert a.adopt(8) == ["log quorum", *FENCE]
     assert a.wait(0) == []

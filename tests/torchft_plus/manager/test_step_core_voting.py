@@ -19,8 +19,8 @@ IDLE = {"weight": 0}
 
 def test_a_step_of_two_ranks_and_a_peer() -> None:
     a = Driver(ranks=2)
-    assert a.post(1, weight=9, scalars={"loss": 2}, positions={"a1": 6}, digest_slices=3) == []
-    assert a.post(0, weight=0.5, scalars={"loss": 1}, positions={"a0": 5}, warns=True).of == {
+    assert a.post(1, weight=0.75, scalars={"loss": 2}, positions={"a1": 6}, digest_slices=3) == []
+    assert a.post(0, weight=0.25, scalars={"loss": 1}, positions={"a0": 5}, warns=True).of == {
         "block": pb.ControlBlock(
             **a.at,
             head=from_head(BASE),

@@ -148,6 +148,8 @@ class SilentAgent:
 def test_a_rank_does_not_wait_for_ever_for_the_others_between_two_inner_steps() -> None:
     nobody = cast(Any, None)
     recorded = RecordedOperations()
-    loop = StepLoop(cast(Any, SilentAgent()), Mailbox(), nobody, nobody, nobody, nobody, recorded, nobody)
+    loop = StepLoop(
+        cast(Any, SilentAgent()), Mailbox(), nobody, nobody, nobody, nobody, recorded, nobody, nobody
+    )
     with pytest.raises(ManagerError, match="inner step 3 within 50 ms"):
         loop.poll(pb.RankPoll(count=3), timeout_ms=50)

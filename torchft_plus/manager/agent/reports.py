@@ -26,6 +26,8 @@ def give_report(core: StepCore, rank: int, frame: pb.RankFrame, now_ms: int) -> 
             return core.rank_configured(rank, frame.configured)
         case "boundary":
             return core.rank_boundary(rank, frame.boundary)
+        case "recovery":
+            return core.rank_recovery(rank, frame.recovery)
         case "busy":
             return core.rank_busy(rank, frame.busy, now_ms)
         case "poll":

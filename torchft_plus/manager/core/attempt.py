@@ -64,10 +64,16 @@ class Attempt:
     phase: Phase = Phase.COMPUTING
     since_ms: int | None = None
     """Since when this group waits for the others in this phase."""
+    awaited_ms: int | None = None
+    """Since when a group with a gradient waits for this one, which is busy."""
     posted: dict[int, pb.RankPosted] = field(default_factory=dict[int, pb.RankPosted])
     done: set[int] = field(default_factory=set[int])
     inspects: bool = False
     """Replicas differ, and this round was repeated to learn in what."""
+    checks: bool = False
+    """This round only adds digests of the whole state to the blocks of the round before (rule M15)."""
+    audited: bool = False
+    """An earlier round has logged the result of this step's audit."""
     watched: bool = False
     scripts: dict[int, int] = field(default_factory=dict[int, int])
     """Ranks whose scripts wait for a result before they post the rest, and how many results they have."""

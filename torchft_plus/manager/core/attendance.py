@@ -1,15 +1,19 @@
-"""Whether a group attends to its steps: it may be busy, hang, or want to leave (rules M9, M10). Pure."""
+"""Whether a group attends to its steps: it may be busy, hang, or want to leave (rules M9, M10, M16). Pure."""
 
 from __future__ import annotations
 
 from enum import Enum, auto
 
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, Progress
+from torchft_plus.pb import peer_pb2 as pb
 
 LEAVE_PATIENCE_MS = 400
 """So long a group that was told to leave waits for others, before it goes without their answer."""
 LOOK_MS = 100
 SCRIPT_PHASE = "reduce"
+RECOVERY_PHASE = "recover"
+"""The phase of a joiner that waits for one of its own ranks. It is no waiting phase, so the group can become overdue."""
+MAX_BUSY_GRACE_MS = 5_000
 
 
 class Intent(Enum):
@@ -25,7 +29,7 @@ class Intent(Enum):
 class Attendance:
     """What the ranks of a group do beside their steps, and what the Lighthouse is told of that."""
 
-    def __init__(self) -> None:
+    def __init__(self, ranks: int) -> None:
         self.training = Progress()
         """What the leader's training thread was last seen to do."""
         self.intent = Intent.STAYING
@@ -39,6 +43,11 @@ class Attendance:
         """What busy ranks do in place of steps."""
         self.waiting_scripts: set[int] = set()
         """Ranks whose scripts wait for a result, under whatever quorum."""
+        self.replaying: dict[int, int] = {}
+        """Ranks that replay a recorded step, each with a number that is new for every step."""
+        self._recovering: dict[int, int] = {}
+        """The ``RankRecovery.Activity`` of the ranks that have one."""
+        self._ranks = ranks
         self._unready: set[int] = set()
         """Ranks that have been busy, and have not come to the end of a step since."""
         self._changes = 0
@@ -62,6 +71,8 @@ class Attendance:
             phase = AWAY
         elif self.activities:
             phase = BUSY
+        elif self._recovering and [*self._recovering.values()] != [pb.RankRecovery.WAITING] * self._ranks:
+            phase = RECOVERY_PHASE
         else:
             phase = SCRIPT_PHASE if self.waiting_scripts else training.phase
         return Progress(training.step, phase, training.counter + self._changes)
@@ -87,6 +98,16 @@ class Attendance:
         """The script of a rank begins or ends to wait for a result."""
         self._changes += 1
         (self.waiting_scripts.add if waits else self.waiting_scripts.discard)(rank)
+
+    def set_recovery(self, rank: int, report: pb.RankRecovery) -> None:
+        """A rank of a joiner begins to wait at a boundary, to load the state or to replay a step, or is done with that."""
+        self._changes += 1
+        self._recovering.pop(rank, None)
+        self.replaying.pop(rank, None)
+        if report.activity:
+            self._recovering[rank] = report.activity
+        if report.activity == pb.RankRecovery.REPLAYING:
+            self.replaying[rank] = self._changes
 
     def set_activity(self, rank: int, activity: str) -> None:
         """A rank begins an activity or, with an empty one, ends it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -145,6 +146,12 @@ def wrong_head(blocks: Sequence[pb.ControlBlock], head: Head) -> int | None:
         if block.weight > 0 and not same_head(to_head(block.head), head):
             return min(ranks_of(blocks, at))
     return None
+
+
+def mean_weight(reports: Sequence[pb.RankPosted]) -> float:
+    """The weight of a group: the mean of its ranks' weights, exact if they are equal."""
+    weights = [report.weight for report in reports]
+    return weights[0] if len(set(weights)) == 1 else math.fsum(weights) / len(weights)
 
 
 def merge_scalars(parts: Sequence[Mapping[str, float]]) -> dict[str, float]:

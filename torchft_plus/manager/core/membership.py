@@ -106,6 +106,7 @@ class Membership:
                 self._refuse_layout(rank, hello)
                 return
         self.hellos, quorum = hellos, self.quorum
+        self._replica.exact_recovery |= any(hello.exact_recovery for hello in hellos.values())
         holders = [rank for rank, member in enumerate(quorum.members) if member.contributor]
         configure = pb.ConfigureCommand(
             quorum_id=quorum.id,
@@ -188,7 +189,9 @@ class Membership:
         """If a quorum is in force, tell its other leaders that it is not any more, and abort its communicators."""
         if self.in_force():
             self.standing = Standing.FENCED
-            self.send(pb.PeerFrame(fenced=self._watch.fenced(self.quorum.id)))
+            fenced = self._watch.fenced(self.quorum.id)
+            fenced.exact_recovery = self._replica.exact_recovery
+            self.send(pb.PeerFrame(fenced=fenced))
             self._out.tell(pb.Command(abort=pb.AbortCommand(quorum_id=self.quorum.id, reason=reason)))
 
     def end(self, reason: str) -> None:

@@ -7,6 +7,7 @@ what it has posted, with which weight, and what it has yet to report. ``StepLoop
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -61,6 +62,8 @@ class _Step:
     begun_on: int = 0
     """The quorum on whose communicator something may have been posted; 0: none."""
     posted: tuple[int, int] | None = None
+    report: pb.RankPosted | None = None
+    """The last one."""
     reported_broken: tuple[int, int] | None = None
     reposts: int | None = None
     reported_wait: pb.RankWaiting | None = None
@@ -82,6 +85,10 @@ class RankCore:
         """The adopted quorum, as far as this rank has been told."""
         self.quorum_id = 0
         self.catching_up = False
+        self.unverified = False
+        """The running step was computed on a replayed state, which may not have passed its check yet (rule M15)."""
+        self.check_may_come = False
+        """A joiner has recorded the step of the head, so this rank may be asked for digests of the head's state."""
         self.join_epoch = 0
         self.digest_slices = 0
         """Into how many slices the state of the head is cut for its digest; 0: there is none."""
@@ -129,6 +136,7 @@ class RankCore:
             self.head, self._round = to_head(command.commit.head), 0
             self.leaving, self.digest_slices = command.commit.leaving, command.commit.digest_slices
             self.shards = tuple(command.commit.shards[:])
+            self.unverified, self.check_may_come = False, command.commit.joiners
             self.phase = RankPhase.BETWEEN_STEPS
         elif body == "configure":
             if self.quorum is None:
@@ -141,12 +149,21 @@ class RankCore:
                 self.head = to_head(command.configure.base)
         elif body == "retry":
             self._round = command.retry.attempt.round
+            if command.retry.rejected:
+                self.catching_up, self.unverified = True, False
+                # Its batch is not to blame for what a wrong state made of it.
+                self._step.weight, self._step.finite = 0.0, True
+                self.abstain("the state that it has replayed was rejected")
             if command.retry.abstains:
                 self.abstain("another rank of this group abstains")
             if command.retry.top_up:
                 self._step.top_up += tuple(command.retry.top_up)
                 self.phase, self._step.posted = RankPhase.COMPUTING, None
+        elif body == "check":
+            self._round = command.check.attempt.round
+            self._step.posted = (self.quorum_id, self._round)
         elif body == "join":
+            self.unverified = self.check_may_come = False
             self.catching_up, self.head, self.join_epoch = (
                 True,
                 to_head(command.join.head),
@@ -155,6 +172,7 @@ class RankCore:
             self.phase, self._reported_fetch, self.shards = RankPhase.BETWEEN_STEPS, None, ()
         elif body == "boundary":
             self.catching_up, self._reported_fetch = not command.boundary.replay, None
+            self.unverified = command.boundary.unverified
             self._visits += 1
         elif body in ("left", "fatal"):
             self.ended = True
@@ -284,7 +302,16 @@ class RankCore:
         report.weight, report.finite, report.reposts = step.weight, step.finite, step.reposts
         if self.batch.shards:
             report.MergeFrom(pb.RankPosted(shards=self.shards + step.top_up, fingerprint=step.fingerprint))
+        step.report = report
         return [pb.RankFrame(posted=report)]
+
+    def digested(self, digests: Mapping[str, int]) -> list[RankEffect]:
+        """The answer to a check command: the last report again, with the digests of the state by name."""
+        frame = pb.RankFrame(posted=self._step.report)
+        frame.posted.attempt.round = self._round
+        frame.posted.state.digests.extend(digests.values())
+        frame.posted.state_names.extend(digests if self.unverified else ())
+        return [frame]
 
     def _end_wait(self) -> list[RankEffect]:
         waiting, self._step.reported_wait = self._step.reported_wait, None

@@ -1,4 +1,4 @@
-"""Which state a group holds: its head, its vote, and how it comes to be in sync (rules M2, M6). Pure."""
+"""Which state a group holds: its head, its vote, and how it comes to be in sync (rules M2, M6, M15). Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from lighthouse.common.messages import Head, Vote
-from torchft_plus.manager.core.control_blocks import Summary, from_head
+from torchft_plus.manager.core.control_blocks import Summary, from_head, same_head
 from torchft_plus.manager.core.effects import Outbox
 from torchft_plus.manager.core.shards import Coverage
 from torchft_plus.pb import peer_pb2 as pb
@@ -18,6 +18,8 @@ class Sync(Enum):
     IN_SYNC = auto()
     FETCHING = auto()
     """It fetches the state of a base, and records the steps since."""
+    UNVERIFIED = auto()
+    """It has replayed recorded steps and computes a gradient, but is no holder until its state has been compared."""
     NEEDS_BASE = auto()
     """It has no state and no fetch that can give one, so it begins anew at the next head."""
 
@@ -42,6 +44,10 @@ class Replica:
         """The head whose state a joiner was told to fetch."""
         self.at_boundary: dict[int, pb.RankBoundary] = {}
         """The ranks of a joiner that wait before their next step."""
+        self.exact_recovery = False
+        """A replay has failed in this run, so joiners take no step before they have the state."""
+        self.suspect: Head | None = None
+        """The head of the last replay, until its result is verified. A checkpoint of it does not count."""
         self._joins = 0
         self._answered_visits = 0
         self._out = out
@@ -50,6 +56,16 @@ class Replica:
     def in_sync(self) -> bool:
         """True if the group holds the state of its head."""
         return self.sync is Sync.IN_SYNC
+
+    @property
+    def unverified(self) -> bool:
+        """True between a replay and the check of its result."""
+        return self.sync is Sync.UNVERIFIED
+
+    @property
+    def computes(self) -> bool:
+        """True if the group posts a gradient of its own."""
+        return self.sync in (Sync.IN_SYNC, Sync.UNVERIFIED)
 
     @property
     def voted(self) -> Vote | None:
@@ -67,7 +83,7 @@ class Replica:
 
     def fetch_failed(self, rank: int, report: pb.RankFetchFailed) -> None:
         """A rank has not got the state. The failure of an earlier fetch is ignored."""
-        if not self.in_sync and report.epoch == self._joins:
+        if not self.computes and report.epoch == self._joins:
             self.sync = Sync.NEEDS_BASE
             self._out.note(f"rank {rank} could not fetch the state: {report.reason}")
 
@@ -92,16 +108,36 @@ class Replica:
         """True if the ranks take no step without the state.
 
         A patient rank waits until other groups wait for it (``awaited``). A rank that cannot replay steps waits even then,
-        because each step would make it begin anew.
+        because each step would make it begin anew. So do all ranks once a replay has failed in this run.
         """
         return self.sync is not Sync.NEEDS_BASE and any(
-            report.whole or (report.patient and not awaited) for report in self.at_boundary.values()
+            self.exact_recovery or report.whole or (report.patient and not awaited)
+            for report in self.at_boundary.values()
         )
 
     def leave_boundary(self, replay: bool) -> None:
-        """The ranks go on together. With ``replay`` the group is in sync."""
+        """The ranks go on together. With ``replay`` they load the state.
+
+        The fetch has checked the base against its donors' digest, so only a state that was moved on from there is unverified.
+        """
         self._answered_visits = max(report.visit for report in self.at_boundary.values())
         self.at_boundary = {}
-        if replay:
-            self.sync, self.base = Sync.IN_SYNC, None
-            self._out.note(f"in sync at step {self.head.step}")
+        if not replay:
+            return
+        base, self.base = self.base, None
+        if base is not None and same_head(base, self.head):
+            self.accept()
+        else:
+            self.sync, self.suspect = Sync.UNVERIFIED, self.head
+            self._out.note(f"has replayed up to step {self.head.step}")
+
+    def accept(self) -> None:
+        """The state is known to be that of the head."""
+        self.sync, self.suspect = Sync.IN_SYNC, None
+        self._out.note(f"in sync at step {self.head.step}")
+        self._out.emit("in_sync", step=self.head.step)
+
+    def reject(self) -> None:
+        """The replayed state has failed its check: fetch again at the next head."""
+        self.sync = Sync.NEEDS_BASE
+        self._out.note(f"its replay up to step {self.head.step} is rejected")

@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M12 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+It follows rules M1-M16 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state lies in four parts, of which each uses only those below it:
 
     Voting        the attempt in flight, and its ``Phase``
@@ -8,7 +8,7 @@ It follows rules M1-M12 of docs/protocol.md. Its methods are events, and each re
     Replica       head and vote, and whether the group is in ``Sync``
     Attendance    busy ranks, and the ``Intent`` to leave
 
-This module hands events to them, and holds the rules that look at several: deadlines, and M8 to M10.
+This module hands events to them, and holds the rules that look at several: deadlines, M8 to M10, and M16.
 """
 
 from __future__ import annotations
@@ -30,7 +30,14 @@ from lighthouse.common.messages import (
 )
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.core.attempt import Phase
-from torchft_plus.manager.core.attendance import LEAVE_PATIENCE_MS, LOOK_MS, Attendance, Intent, Stopwatch
+from torchft_plus.manager.core.attendance import (
+    LEAVE_PATIENCE_MS,
+    LOOK_MS,
+    MAX_BUSY_GRACE_MS,
+    Attendance,
+    Intent,
+    Stopwatch,
+)
 from torchft_plus.manager.core.control_blocks import same_head
 from torchft_plus.manager.core.conversions import fatal
 from torchft_plus.manager.core.effects import ConnectMesh, Effect, Exit, Outbox, SendUp
@@ -57,12 +64,12 @@ class StepCore:
         an answer may have lain in a socket through a pause."""
         self._out, watch = Outbox(), Watch()
         self._pins = Pins(self._out)
-        self._attendance = Attendance()
+        self._attendance = Attendance(group.group_world_size)
         self._replica = Replica(head, disk_head, group.has_state, self._out)
         self._member = Membership(group, self._replica, self._attendance, watch, self._out)
         self._voting = Voting(self._member, self._replica, self._attendance, self._pins, watch, self._out)
         self._polls: dict[int, pb.RankPoll] = {}
-        self._standing_still, self._lingering = Stopwatch(), Stopwatch()
+        self._standing_still, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
         self._look_ms: int | None = None
         """When to look next whether a group that was told to leave only waits."""
         self._declined_a_quorum = False
@@ -83,6 +90,11 @@ class StepCore:
     def in_sync(self) -> bool:
         """True if the group holds the state of its head."""
         return self._replica.in_sync
+
+    @property
+    def exact_recovery(self) -> bool:
+        """True if a replay is known to have failed in this run. The shell puts it into the hellos to other leaders."""
+        return self._replica.exact_recovery
 
     @property
     def voted(self) -> Vote | None:
@@ -335,10 +347,15 @@ class StepCore:
         replay = replica.may_replay()
         if replay or not replica.waits_for_state(awaited=bool(self._voting.attempt.heard.posted)):
             replica.leave_boundary(replay)
-            if replay:
+            if self.in_sync:
                 self._member.update_request()
-                self._out.emit("in_sync", step=self.head.step)
-            self._out.tell(pb.Command(boundary=pb.BoundaryCommand(replay=replay)))
+            boundary = pb.BoundaryCommand(replay=replay, unverified=replica.unverified)
+            self._out.tell(pb.Command(boundary=boundary))
+
+    def rank_recovery(self, rank: int, report: pb.RankRecovery) -> list[Effect]:
+        """A rank of a joiner says what it does between two steps (rule M16)."""
+        self._attendance.set_recovery(rank, report)
+        return []
 
     def rank_poll(self, rank: int, report: pb.RankPoll, now_ms: int) -> list[Effect]:
         """A rank asks between two inner steps whether the window ends here; all ranks get one answer."""
@@ -381,8 +398,9 @@ class StepCore:
 
     def disk_saved(self, head: Head) -> list[Effect]:
         """A checkpoint of ``head`` is complete on disk."""
-        self._replica.disk_head = head
-        self._member.update_request()
+        if head != self._replica.suspect:
+            self._replica.disk_head = head
+            self._member.update_request()
         return self._out.take()
 
     # --- time ---
@@ -393,6 +411,7 @@ class StepCore:
             return self._look_ms if self.ended is None else None
         times = (
             self._look_ms,
+            self._grace_ends_ms(),
             self._member.configure_deadline_ms,
             self._voting.attempt.deadline_ms(self.timeouts),
         )
@@ -400,6 +419,7 @@ class StepCore:
 
     def tick(self, now_ms: int) -> list[Effect]:
         """Act on the deadlines that have passed."""
+        self._step_aside(now_ms)
         member, attempt = self._member, self._voting.attempt
         if member.in_force() and _is_due(member.configure_deadline_ms, now_ms):
             missing = sorted(member.unconfigured)
@@ -419,6 +439,7 @@ class StepCore:
         """A look at the training thread: a group that hangs ends, so that a new one can take its place (rule M9)."""
         self.progress = training
         self._step_aside(now_ms)
+        self._watch_replay(now_ms)
         attempt = self._voting.attempt
         rank_missing = self.in_force() and bool(attempt.posted) and attempt.phase is Phase.COMPUTING
         still = rank_missing or self.progress_from(training).phase not in (*WAITING_PHASES, FINISHED)
@@ -438,6 +459,24 @@ class StepCore:
             self._out.add(Exit(reason))
         return self._out.take()
 
+    def _watch_replay(self, now_ms: int) -> None:
+        """End a group whose replay of one step hangs, and have its next life fetch without a replay (rule M16).
+
+        The limit is below the deadline of the other groups, so that they are still connected to hear of it.
+        """
+        replaying, limit_ms = self._attendance.replaying, self.timeouts.timeout_ms * 3 // 4
+        oldest = min(replaying.values(), default=None)
+        hung_ms = self._replaying.look(oldest, bool(replaying), now_ms, self.timeouts.heartbeat_timeout_ms)
+        if hung_ms >= limit_ms:
+            reason = (
+                f"ranks {sorted(replaying)} have been replaying one optimizer step for {limit_ms} ms. If the step"
+                " communicates with other ranks, set manager.state.steps_are_collective = True"
+            )
+            replaying.clear()
+            self._replica.exact_recovery = True
+            self._member.end(reason)
+            self._out.add(Exit(reason))
+
     # --- rules that several events share ---
 
     def _advance(self, now_ms: int) -> list[Effect]:
@@ -451,18 +490,28 @@ class StepCore:
         return self.last_heard_ms is not None and now_ms - self.last_heard_ms > self.timeouts.outage_limit_ms
 
     def _step_aside(self, now_ms: int) -> None:
-        """A busy group leaves its quorum once another one waits for it: a short save, or one of all, changes nothing.
+        """A busy group leaves its quorum once another one has waited for it for the grace time (rule M9).
 
-        A joiner has nothing else to do, so it may wait for half of its deadline.
+        Until it has caught up again the run has one holder less, so a short save must not make it leave. A joiner has
+        nothing else to do, so it may wait for half of its deadline.
         """
         if not self._attendance.activities or not self.in_force():
             return
-        heard, activity = self._voting.attempt.heard, self._attendance.activity
+        attempt, activity = self._voting.attempt, self._attendance.activity
         self._voting.watch_round()
-        if heard.ended or heard.working or heard.peers_wait(1, now_ms - self.timeouts.timeout_ms // 2):
+        if attempt.awaited_ms is None and (attempt.heard.ended or attempt.heard.working):
+            attempt.awaited_ms = now_ms
+        joiner_waits = attempt.heard.peers_wait(1, now_ms - self.timeouts.timeout_ms // 2)
+        if joiner_waits or _is_due(self._grace_ends_ms(), now_ms):
             self._attendance.go_away()
             self._out.emit("away", step=self.head.step, activity=activity)
             self._member.fence(f"busy: {activity}")
+
+    def _grace_ends_ms(self) -> int | None:
+        since_ms = self._voting.attempt.awaited_ms
+        if since_ms is None or not self._attendance.activities:
+            return None
+        return since_ms + min(MAX_BUSY_GRACE_MS, self.timeouts.timeout_ms // 4)
 
     def _set_ready(self, rank: int) -> None:
         was_away = self._attendance.away
@@ -483,7 +532,7 @@ class StepCore:
             self._member.standing is Standing.CONFIGURING
             or self._voting.attempt.phase is not Phase.COMPUTING
             or bool(self._attendance.waiting_scripts)
-            or not self.in_sync
+            or not self._replica.computes
         )
 
 

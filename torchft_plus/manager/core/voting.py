@@ -1,4 +1,4 @@
-"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14). Pure."""
+"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15). Pure."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from torchft_plus.manager.core.control_blocks import (
     Summary,
     for_verdict,
     from_head,
+    mean_weight,
     merge_scalars,
     same_head,
     summarise,
@@ -25,6 +26,7 @@ from torchft_plus.manager.core.pins import Pins
 from torchft_plus.manager.core.replica import OpenVote, Replica, Sync
 from torchft_plus.manager.core.shards import Coverage, cover
 from torchft_plus.manager.core.tally import blocks_of
+from torchft_plus.manager.core.verification import MAX_DIGESTS, MAX_ITEMS, differing_items, explain, verify
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.scale import next_exponent
 from torchft_plus.sentinel.verdict import Action
@@ -135,6 +137,7 @@ class Voting:
     def hear_verdict(self, fenced: pb.PeerFenced) -> None:
         """A peer had all blocks of a round before this group did, and its fence tells that replicas differ."""
         member, watch = self._member, self._watch
+        self._replica.exact_recovery |= fenced.exact_recovery
         ends = fenced.ends and member.standing is not Standing.ENDED
         news = ends or (fenced.condemned and not watch.condemned)
         if news and member.topology.is_tree and not member.in_force():
@@ -184,7 +187,7 @@ class Voting:
             step=attempt.step,
             round=attempt.round,
             head=from_head(replica.head),
-            weight=reports[0].weight if replica.in_sync and not abstains else 0.0,
+            weight=mean_weight(reports) if replica.computes and not abstains else 0.0,
             stale=taken_back or any(report.stale for report in reports),
             finite=finite,
             nonfinite_too_often=self._nonfinite_skips + 1 >= self._group.max_nonfinite_steps,
@@ -196,10 +199,13 @@ class Voting:
             change_wanted=self._attendance.change_wanted,
             scalars=merge_scalars([report.scalars for report in reports]),
             positions={name: at for report in reports for name, at in report.positions.items()},
+            unverified=replica.unverified,
         )
+        if attempt.checks and replica.computes:
+            block.state.extend(report.state for report in reports)
         if replica.in_sync:
             self._watch.fill(block, reports, attempt.inspects)
-        if replica.in_sync and self._group.batch.shards:
+        if replica.computes and self._group.batch.shards:
             block.work.add(
                 replica_rank=member.rank,
                 shards=reports[0].shards,
@@ -220,6 +226,8 @@ class Voting:
         if stranger is not None:
             member.fail(f"{member.names[stranger]} contributed at another head", stranger)
             return
+        if any(block.unverified for block in blocks) and not self._verify(blocks):
+            return
         summary, coverage = summarise(blocks), self._cover(blocks) if self._group.batch.shards else None
         if not member.in_force():
             return  # The audit has ended this group.
@@ -237,13 +245,42 @@ class Voting:
             vote = pb.PeerVote(quorum_id=member.quorum.id, step=attempt.step, round=attempt.round)
             member.send(pb.PeerFrame(vote=vote))
 
+    def _verify(self, blocks: list[pb.ControlBlock]) -> bool:
+        """Check the unverified members before anything is concluded from their blocks (rule M15).
+
+        Returns:
+            True if all have passed. Otherwise the next round has begun: to get the digests, or to drop a gradient.
+        """
+        attempt, replica = self.attempt, self._replica
+        if not attempt.checks:
+            max_digests = max(1, MAX_DIGESTS // self._group.group_world_size)
+            check = pb.CheckCommand(attempt=self._next_round(), max_digests=max_digests)
+            self.attempt.checks, self.attempt.done = True, attempt.done
+            self._out.tell(pb.Command(check=check))
+            return False
+        result = verify(blocks)
+        replica.exact_recovery |= result.differs
+        rejected = self._member.rank in result.rejected
+        if rejected:
+            items = differing_items([attempt.posted[rank] for rank in sorted(attempt.posted)], blocks)
+            text = explain(items, replica.head.step)
+            self._out.emit("replay_rejected", step=replica.head.step, items=items[:MAX_ITEMS], reason=text)
+            self._out.emit("warning", text=text)
+            replica.reject()
+        elif replica.unverified:
+            replica.accept()
+        if result.rejected:
+            self._retry(keep_recorded=False, rejected=rejected)
+        return not result.rejected
+
     def _cover(self, blocks: list[pb.ControlBlock]) -> Coverage:
         """Which shards a complete round holds, after the verdict of its audit if it has one (rules M13, M14)."""
         member, policy, step = self._member, self._group.batch, self.attempt.step
         work = sorted((one for block in blocks for one in block.work), key=lambda one: one.replica_rank)
         verdict = judge(work, policy.audit_tolerance)
         names = [member.names[rank] for rank in verdict.distrusted]
-        if verdict.compared > 1 and not self.attempt.round:
+        if verdict.compared > 1 and not self.attempt.audited:
+            self.attempt.audited = True
             self._out.emit("audit", step=step, groups=verdict.compared, distrusted=names)
             if not verdict.has_majority:
                 text = (
@@ -260,8 +297,18 @@ class Voting:
             )
         return cover(policy, work, verdict.distrusted)
 
+    def _next_round(self) -> pb.Attempt:
+        audited = self.attempt.audited
+        self._begin(self.attempt.round + 1)
+        self.attempt.audited = audited
+        return pb.Attempt(quorum_id=self._member.quorum.id, step=self.attempt.step, round=self.attempt.round)
+
     def _retry(
-        self, keep_recorded: bool, inspect: pb.SliceDigest | None = None, coverage: Coverage | None = None
+        self,
+        keep_recorded: bool,
+        inspect: pb.SliceDigest | None = None,
+        coverage: Coverage | None = None,
+        rejected: bool = False,
     ) -> None:
         """Reduce the gradients once more, in the same step and quorum.
 
@@ -269,17 +316,15 @@ class Voting:
         so they stay (P1) unless somebody takes a contribution back.
         """
         abstains = self.attempt.heard.blocks[self._member.rank].abstains
-        self._begin(self.attempt.round + 1)
-        self.attempt.inspects = inspect is not None
         retry = pb.RetryCommand(
-            attempt=pb.Attempt(
-                quorum_id=self._member.quorum.id, step=self.attempt.step, round=self.attempt.round
-            ),
+            attempt=self._next_round(),
             abstains=abstains,
             scale_exponent=self.scale_exponent,
             keep_recorded=keep_recorded,
             inspect=inspect,
+            rejected=rejected,
         )
+        self.attempt.inspects = inspect is not None
         if coverage:
             retry.abstains |= self._member.rank in coverage.excluded
             retry.top_up.extend(coverage.top_ups.get(self._member.rank, ()))
@@ -351,6 +396,7 @@ class Voting:
             retries=retries,
             replaced=summary.replaced,
             digest_slices=summary.digest_slices,
+            joiners=bool(summary.bases),
         )
         sharing: dict[str, object] = {}
         if coverage:

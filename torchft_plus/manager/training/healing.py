@@ -18,6 +18,7 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.catch_up import CatchUp
 from torchft_plus.state.joiner.fetch import FetchReport
+from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.state.model.movement import describe_moves
 from torchft_plus.state.model.registry import StateRegistry
 
@@ -110,12 +111,13 @@ class Healing:
         Raises:
             ManagerError: the state is here but cannot be brought up to date.
         """
+        reshard_all()
         self._give_up_what_went_wrong()
         self._replay_ahead(spare_ms)
         if not self._loop.boundary(self._must_wait, self._needs_all, self._has_data, patient=self._windowed):
             return None
         report = self._fetcher.report
-        if report is None or not self._take_values() or not self._catch_up.replay(report):
+        if report is None or not self._take_values() or not self._replay(report):
             raise ManagerError("the state was fetched, but the recorded steps could not be replayed")
         return report
 
@@ -171,7 +173,17 @@ class Healing:
             and not self._catch_up.nearly_in_sync
             and self._take_values()
         ):
-            self._catch_up.replay(report, REPLAY_SHARE * spare_ms)
+            self._replay(report, REPLAY_SHARE * spare_ms)
+
+    def _replay(self, report: FetchReport, budget_ms: float | None = None) -> bool:
+        """Replay under the leader's watch, which ends the group if a step hangs (rule M16)."""
+        self._loop.recovering(pb.RankRecovery.LOADING)
+        try:
+            return self._catch_up.replay(
+                report, budget_ms, lambda: self._loop.recovering(pb.RankRecovery.REPLAYING)
+            )
+        finally:
+            self._loop.recovering(pb.RankRecovery.NONE)
 
     def _give_up_what_went_wrong(self) -> None:
         """Recorded steps, or received bytes, that the training loop has made worthless: start over at another base."""

@@ -31,6 +31,7 @@ from torchft_plus.reduce.recorded import RecordedOperations
 from torchft_plus.reduce.recorded_work import PATIENCE_S
 from torchft_plus.reduce.reduction import Reduction
 from torchft_plus.sentinel.sentinel import Sentinel
+from torchft_plus.sentinel.whole import WholeDigest
 from torchft_plus.state.donor.server import StateServer
 from torchft_plus.state.joiner import kept
 from torchft_plus.state.joiner.catch_up import CatchUp
@@ -89,6 +90,7 @@ class StepLoop:
         server: StateServer,
         recorded: RecordedOperations,
         sentinel: Sentinel,
+        whole: WholeDigest,
         system: System = SYSTEM,
     ) -> None:
         self._agent = agent
@@ -98,6 +100,7 @@ class StepLoop:
         self._catch_up = catch_up
         self._server = server
         self._sentinel = sentinel
+        self._whole = whole
         self._now_s = system.now_s
         self.core = RankCore(round(1000 * PATIENCE_S))
         """Where this rank stands."""
@@ -146,6 +149,7 @@ class StepLoop:
         Returns:
             True if every rank holds the fetched state, and the queue is to be replayed now.
         """
+        self.recovering(pb.RankRecovery.WAITING)
         for command in self._commands():
             self._take(command)
             if command is None:
@@ -158,7 +162,12 @@ class StepLoop:
                     self._carry_out(self.core.at_boundary(fetch_ended, report))
             elif command.HasField("boundary"):
                 break
+        self.recovering(pb.RankRecovery.NONE)
         return not self.core.catching_up
+
+    def recovering(self, activity: pb.RankRecovery.Activity.ValueType) -> None:
+        """Tell the leader what this rank of a joiner does between two steps."""
+        self._agent.report(pb.RankFrame(recovery=pb.RankRecovery(activity=activity)))
 
     def busy(self, activity: str) -> None:
         """This rank begins to do something else than steps; with an empty ``activity`` that is over."""
@@ -190,6 +199,8 @@ class StepLoop:
 
     def begin(self, weight: float) -> None:
         """A step starts. If the communicator is there, data is posted while it is computed."""
+        if self.core.check_may_come and not self.core.catching_up:
+            self._whole.step_begins(self.core.head)
         with self._lock:
             self._retry_failure = None
             communicator = self._adopt("configure")
@@ -402,8 +413,15 @@ class StepLoop:
                 if reduction is not self._recorded or not command.retry.keep_recorded:
                     reduction.retry()
             self._sentinel.retry(command.retry)
+            if command.retry.rejected:
+                self._forget_state()
+                self._catch_up.abandon()  # The command to join follows the commit.
             if command.retry.top_up:
                 return StepOutcome(self.core.head, top_up=tuple(command.retry.top_up))
+        elif body == "check":
+            self._carry_out(
+                self.core.digested(self._whole.digests(self.core.head, command.check.max_digests))
+            )
         elif body == "donors":
             self._fetcher.start(to_head(command.donors.head), list(command.donors.addresses))
         elif body == "left":
@@ -442,9 +460,13 @@ class StepLoop:
             micro_batches=command.micro_batches,
         )
 
-    def _join(self) -> StepOutcome:
+    def _forget_state(self) -> None:
         self._server.withdraw()
         self._sentinel.reset()
+        self._whole.reset()
+
+    def _join(self) -> StepOutcome:
+        self._forget_state()
         self._fetcher.reset()
         self._catch_up.begin(self.core.head)
         self._drop_inputs()

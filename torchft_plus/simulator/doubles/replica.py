@@ -6,11 +6,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from lighthouse.common.messages import Head
-from torchft_plus.simulator.content import TORN, Gradient, State, next_content
+from torchft_plus.simulator.content import TORN, WRONG, Gradient, State, next_content
 from torchft_plus.simulator.network import Life
-from torchft_plus.simulator.threads import Condition
+from torchft_plus.simulator.threads import Condition, sleep
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.catch_up import LEAST_STEPS
+
+HANG_SHARE = 0.15
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,13 +70,13 @@ class Replica:
 class CatchUp:
     """Stands in for the class of that name. The "optimizer" of a recorded step is the tuple of its gradients."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica, self.max_bytes = replica, 1
+    def __init__(self, life: Life, replica: Replica, on_hang: Callable[[], None]) -> None:
+        self._life, self._replica, self._on_hang, self.max_bytes = life, replica, on_hang, 1
         self.reset()
 
     def reset(self) -> None:
         self.base: Head | None = None
-        self.values_taken = self.abandoned = self._loaded = False
+        self.values_taken = self.abandoned = self._loaded = self._wrong = False
         self.applied_steps = 0
         self._steps: list[tuple[Gradient, ...]] = []
 
@@ -101,12 +103,27 @@ class CatchUp:
     def nearly_in_sync(self) -> bool:
         return len(self._steps) <= LEAST_STEPS
 
-    def replay(self, received: Fetched, budget_ms: float | None = None) -> bool:
+    def replay(self, received: Fetched, budget_ms: float | None, on_step: Callable[[], object]) -> bool:
         replica = self._replica
         if not self._loaded:
             replica.content, replica.flips, self._loaded = received.state.content, received.state.flips, True
         count = len(self._steps) if budget_ms is None else LEAST_STEPS + int(budget_ms)
         for gradients in self._steps[:count]:
-            replica.content = next_content(replica.content, gradients)
+            on_step()
+            self._maybe_fail()
+            replica.content = WRONG * self._wrong + next_content(replica.content, gradients)
         del self._steps[:count]
         return not self._steps and not self.abandoned
+
+    def _maybe_fail(self) -> None:
+        """The replay of a step gives another state than the real step did, or never ends."""
+        world = self._life.world
+        chance = world.settings.wrong_replay_chance
+        if not chance or world.calm or not world.chance(chance):
+            return
+        if world.chance(HANG_SHARE):
+            world.hit("a replay hangs")
+            self._on_hang()
+            sleep(self._life, 10**9)
+        world.hit("a replay is wrong")
+        self._wrong = True

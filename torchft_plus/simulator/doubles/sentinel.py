@@ -84,6 +84,24 @@ class Sentinel:
         return {number for number in self._replica.flips if number % slices == slice_}
 
 
+class WholeDigest:
+    """Stands in for the class of that name."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._head: Head | None = None
+
+    def step_begins(self, head: Head) -> None:
+        self._head = head
+
+    def digests(self, head: Head, limit: int) -> dict[str, int]:
+        replica = self._replica
+        return {"content": _digest(replica.content, set(replica.flips))} if head == self._head else {}
+
+    def reset(self) -> None:
+        self._head = None
+
+
 def _digest(content: str, flips: set[int]) -> int:
     text = f"{content} {sorted(flips)}"
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest())

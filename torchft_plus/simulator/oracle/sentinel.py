@@ -8,6 +8,7 @@ from typing import Any
 
 from torchft_plus.manager.core.effects import Effect, Emit, Tell
 from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.simulator.content import WRONG
 from torchft_plus.simulator.doubles.replica import Fetched
 from torchft_plus.simulator.oracle.views import GroupView, RankView
 from torchft_plus.simulator.world import World
@@ -46,6 +47,8 @@ class SentinelOracle:
                 self._told(group, effect.command)
             elif isinstance(effect, Emit) and effect.kind == "divergence":
                 self._verdict(group, effect.fields)
+            elif isinstance(effect, Emit) and effect.kind == "replay_rejected":
+                self._rejected(group, effect.fields)
             elif isinstance(effect, Emit) and effect.kind == "catching_up":
                 self._condemned.discard(group)
 
@@ -55,6 +58,14 @@ class SentinelOracle:
             self._world.hit("a difference is looked into")
             if not any(rank.replica.flips for other in self._groups for rank in other.ranks.values()):
                 self._world.fail("P11", f"{group.process} looks into a difference, and there is none")
+
+    def _rejected(self, group: GroupView, fields: Mapping[str, Any]) -> None:
+        """A replay that was right is not said to differ (M15)."""
+        self._world.hit("a replay is rejected" if fields["items"] else "a replay cannot be compared")
+        wrong = any(rank.replica.content.startswith(WRONG) for rank in group.ranks.values())
+        flipped = any(rank.replica.flips for other in self._groups for rank in other.ranks.values())
+        if fields["items"] and not (wrong or flipped):
+            self._world.fail("M15", f"{group.process} has replayed correctly, and is said to differ")
 
     def _verdict(self, group: GroupView, fields: Mapping[str, Any]) -> None:
         """A leader has come to a verdict: whoever is condemned differs from the majority of those who are in sync."""
@@ -78,6 +89,8 @@ class SentinelOracle:
     def fetched(self, rank: RankView, fetched: Fetched) -> None:
         """A joiner takes a state over: never that of the minority of its donors."""
         state, held, rank.unheeded_commits = fetched.state, fetched.donors_flips, 0
+        if state.content.startswith(WRONG):
+            self._world.fail("M15", f"{rank.name} has fetched a wrongly replayed state")
         if held and 2 * sum(flips == state.flips for flips in held) < len(held):
             self._world.fail("P11", f"{rank.name} takes the state of a minority of {len(held)} donors")
 

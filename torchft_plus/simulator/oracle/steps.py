@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from lighthouse.common.messages import Head, Process, Quorum
 from lighthouse.pb import torchft_pb2
 from torchft_plus.manager.training.outcome import StepOutcome
-from torchft_plus.simulator.content import Gradient, number_of
+from torchft_plus.simulator.content import WRONG, Gradient, number_of
 from torchft_plus.simulator.doubles.collective import Operation
 from torchft_plus.simulator.oracle.batches import check_batch
 from torchft_plus.simulator.oracle.lineage import Key, key_of
@@ -47,8 +47,15 @@ class StepOracle:
         self._torchft_ids: dict[str, int] = {}
 
     def stands(self, rank: RankView) -> None:
-        """An in-sync rank stands at its head: equal heads have equal contents (P1)."""
-        head, own = rank.core.head, rank.replica.content
+        """An in-sync rank stands at its head: equal heads have equal contents (P1).
+
+        Only a group that does not present itself to the Lighthouse as a holder may have replayed wrongly (M15).
+        """
+        head, own, leader = rank.core.head, rank.replica.content, rank.group.core
+        if own.startswith(WRONG):
+            if leader is not None and leader.in_sync:
+                self.world.fail("M15", f"{rank.name} counts as a holder of {head} after a wrong replay")
+            return
         if own != (content := self._contents.setdefault(key_of(head), own)):
             self.world.fail("P1", f"{rank.name} at {head} holds {own}, others {content}")
 
@@ -73,7 +80,7 @@ class StepOracle:
             self.world.fail("M7", f"{rank.name} ended a step as {how}, another rank as {other}")
         if outcome.refused:
             self.lost_gradients += own is not None
-            if own is not None and self.world.settings.only_deaths:
+            if own is not None and self.world.settings.only_deaths and not rank.replayed:
                 self.world.fail("P3", f"{rank.name} lives, and its gradient {own} is lost at {outcome.head}")
             return ()
         if operation is None or operation.result is None:
@@ -124,6 +131,10 @@ class StepOracle:
         self, rank: RankView, outcome: StepOutcome, result: tuple[Gradient, ...], seen: set[float]
     ) -> None:
         what = f"{rank.name} commits {outcome.head} with weight {outcome.total_weight} from {result}"
+        if any(gradient.computed_at.startswith(WRONG) for gradient in result):
+            self.world.fail("M15", f"a gradient of a wrongly replayed state counts: {what}")
+        if not outcome.catching_up and rank.replica.content.startswith(WRONG):
+            self.world.fail("M15", f"a wrongly replayed state is kept: {what}")
         if any(gradient.flaw for gradient in result):
             self.world.fail("M1", f"a flaw that one rank knows of binds all, and {what}")
         if (

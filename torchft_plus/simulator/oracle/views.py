@@ -22,6 +22,8 @@ class RankView:
     core: RankCore
     replica: Replica
     outcomes: int = 0
+    replayed: bool = False
+    """Its running step is the first after a replay."""
     unheeded_commits: int = 0
     """Commits since a bit flipped here, in which at least two other groups that are in sync took part."""
 

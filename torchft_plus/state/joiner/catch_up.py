@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from lighthouse.common.messages import Head
 from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.state.errors import StateError
+from torchft_plus.state.joiner.collective import may_be_collective
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import head_name
@@ -163,7 +164,8 @@ class CatchUp:
     of step s+1 are a function of what an in-sync replica has, too; so are all later ones. The optimizer's state
     and the parameters come from one version, and are changed by nothing but optimizer steps and their hooks: other
     registered tensors would stay at the version, and ``StateRegistry.obstacles_to_catch_up`` names them. Code between
-    backward and optimizer step that reads parameters sees a mixture.
+    backward and optimizer step that reads parameters sees a mixture. So the result of a replay is compared with another
+    group's state before it counts (rule M15).
 
     Hooks of the optimizers run in the replay, and see the state, gradients and options of the step that is replayed, and its
     ``manager.current_step()``. Anything else that a script keeps (its batch, a counter of its own, a registered value, a
@@ -201,7 +203,7 @@ class CatchUp:
         self._base: Head | None = None
         self._values_taken = False
         self._loaded: Head | None = None
-        self._overflown = False
+        self._overflown = self._collective = False
         self._applied = 0
         self._clear()
         self._peak_bytes = self._most_steps = 0
@@ -305,6 +307,7 @@ class CatchUp:
         if self._size_bytes + sum(map(_record_bytes, optimizers)) > self.max_bytes:
             self._overflow()
         update = _Update(tuple(_save_part(optimizer) for optimizer in optimizers), container)
+        self._collective = self._collective or may_be_collective(optimizers, container)
         last = self._steps[-1] if self._steps else None
         if last is not None and head is not None and last.head == head:
             before = last.size_bytes()
@@ -331,17 +334,23 @@ class CatchUp:
     def nearly_in_sync(self) -> bool:
         """What is left to replay takes no longer than the steps that are replayed at a boundary in any case.
 
-        Always so with collective steps, which no rank can replay ahead by itself.
+        Always so with steps that may be collective, which no rank can replay ahead by itself.
         """
-        return len(self._steps) <= LEAST_STEPS or self._registry.steps_are_collective
+        return len(self._steps) <= LEAST_STEPS or self._collective or self._registry.steps_are_collective
 
-    def replay(self, received: FetchReport | LoadPlan, budget_ms: float | None = None) -> bool:
+    def replay(
+        self,
+        received: FetchReport | LoadPlan,
+        budget_ms: float | None = None,
+        on_step: Callable[[], object] = lambda: None,
+    ) -> bool:
         """Load the version if it was not yet, and run recorded steps, at a boundary.
 
         Args:
             received: result of the fetch, of the base or of a head that was recorded.
             budget_ms: stop after the first step that ends later than this, but not before ``LEAST_STEPS``; call again at the
                 next boundary. At each one a step is recorded, so that a single one would come to no end.
+            on_step: called before each recorded step.
 
         Returns:
             True if this replica is in sync now.
@@ -357,6 +366,7 @@ class CatchUp:
         for done in itertools.count(1):
             if not self._steps:
                 break
+            on_step()
             step = self._steps[0]
             self.replaying = step.head
             try:

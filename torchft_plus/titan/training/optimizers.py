@@ -4,20 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
-_LOCAL = ("torch.optim.", "torchtitan.components.optimizer", "torchtitan.train", "torchft_plus.")
+_LOCAL = ("torchtitan.components.optimizer", "torchtitan.train", "torchft_plus.")
 """Modules whose steps and hooks ask no other rank, once ``ExpertBalance`` has joined."""
 
 
-def may_be_collective(container: Any, device: torch.device) -> bool:
-    """True on all ranks of a group if the step of ``container`` runs code on one of them that may talk to the others."""
-    code: list[Any] = []
+def container_may_be_collective(container: Any) -> bool:
+    """True if the class of ``container``, or a hook of it or of its optimizers, is unknown code that may communicate.
+
+    The optimizers' own steps are examined when a step is recorded, by ``state.joiner.collective``.
+    """
+    hooks: list[Any] = []
     for one in (container, *container):
-        code += [type(one), *one._optimizer_step_pre_hooks.values(), *one._optimizer_step_post_hooks.values()]
-    unknown = not all((getattr(one, "__module__", None) or "").startswith(_LOCAL) for one in code)
-    # Stages of a pipeline may have different optimizers.
-    answers = torch.tensor(int(unknown), device=device)
-    dist.all_reduce(answers)
-    return dist.get_world_size() > 1 and bool(answers)
+        hooks += [*one._optimizer_step_pre_hooks.values(), *one._optimizer_step_post_hooks.values()]
+    known = all(
+        (getattr(one, "__module__", None) or "").startswith(_LOCAL) for one in (type(container), *hooks)
+    )
+    return dist.get_world_size() > 1 and not known

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from types import SimpleNamespace
 from typing import Any, Protocol
 
 import torch
@@ -12,13 +11,14 @@ import torch.distributed as dist
 
 from lighthouse.common.messages import Head
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.state.joiner.collective import CheckedContainer
 from torchft_plus.strict_table import ConfigError
 from torchft_plus.titan.seam import gradient_reducer
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.experts import ExpertBalance
 from torchft_plus.titan.training.gradients import IGNORE_INDEX, lay_out_gradient, may_change_after_hooks
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
-from torchft_plus.titan.training.optimizers import may_be_collective
+from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
 from torchft_plus.titan.training.state import TrainingState
 
@@ -132,7 +132,7 @@ class GradientSteps:
         manager.state.register_values("titan", self._state.get, self._state.set)
         manager.attach(gradient_reducer(parameters, may_change_after_hooks(trainer)))
         self._experts.join(manager, trainer.optimizers)
-        manager.state.steps_are_collective = may_be_collective(trainer.optimizers, trainer.device)
+        manager.state.steps_are_collective = container_may_be_collective(trainer.optimizers)
         self._join_data(manager)
         if self._options.budget == "tokens":
             training = trainer.training_config
@@ -233,7 +233,7 @@ class GradientSteps:
             share = (self._outcome.micro_batches or self._outcome.contributors) / self.shares
             with scaled_rates(optimizers, self._options.lr_factor(share)):
                 # A replay runs the container's stock step, with its hooks; the container's attribute leads back here.
-                self._trainer.manager.record_or_step(optimizers, step, SimpleNamespace(step=step))
+                self._trainer.manager.record_or_step(optimizers, step, CheckedContainer(step))
 
     def step_schedulers(self, step: Callable[[], Any]) -> None:
         """See ``StepMode``."""

@@ -1,0 +1,76 @@
+"""Whether a group that has replayed recorded steps holds the same state as the others (rule M15).
+
+Pure, and the same on every member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from torchft_plus.manager.core.control_blocks import ranks_of
+from torchft_plus.pb import peer_pb2 as pb
+
+MAX_DIGESTS = 16_384
+"""Digests in one control block, shared evenly among the ranks of the group."""
+MAX_ITEMS = 20
+_NAMED = 3
+
+
+class Verification(NamedTuple):
+    """The result of a check round."""
+
+    rejected: frozenset[int]
+    """Replica ranks of the unverified members that match no holder."""
+    differs: bool
+    """One of them was compared and differs. Otherwise they were rejected only because digests were missing."""
+
+
+def verify(blocks: Sequence[pb.ControlBlock]) -> Verification:
+    """Accept each unverified member whose digests equal those of one holder, on every group rank."""
+    holders = _holders(blocks)
+    failed = [
+        at
+        for at, block in enumerate(blocks)
+        if block.unverified and not any(block.state == holder.state for holder in holders)
+    ]
+    return Verification(
+        frozenset(rank for at in failed for rank in ranks_of(blocks, at)),
+        bool(holders) and any(_is_complete(blocks[at]) for at in failed),
+    )
+
+
+def differing_items(reports: Sequence[pb.RankPosted], blocks: Sequence[pb.ControlBlock]) -> list[str]:
+    """Return the names of the parts in this group's ``reports`` whose digest no holder has."""
+    holders, items = _holders(blocks), dict[str, None]()
+    for rank, report in enumerate(reports if holders else ()):
+        known = {digest for one in holders for said in one.state[rank : rank + 1] for digest in said.digests}
+        pairs = zip(report.state_names, report.state.digests, strict=False)
+        items.update((name, None) for name, digest in pairs if digest not in known)
+    return list(items)
+
+
+def explain(items: Sequence[str], step: int) -> str:
+    """The log line of a rejected group."""
+    if not items:
+        return (
+            f"the state that this group replayed up to step {step} could not be verified against another group's,"
+            " so its gradient was dropped and it fetches the state again while the others wait"
+        )
+    more = f" and {len(items) - _NAMED} more" if len(items) > _NAMED else ""
+    return (
+        f"after replaying up to step {step}, this group differs from the others in"
+        f" {', '.join(map(repr, items[:_NAMED]))}{more}. Its gradient was dropped and it fetches the state again."
+        " From now on the other groups wait for the download of every returning group. To make the loop replayable,"
+        " move code that reads or changes weights between backward() and optimizer.step() into a hook"
+        " (optimizer.register_step_pre_hook), and let the step and its hooks depend only on registered state, the"
+        " gradients and manager.current_step(), which is also the way to seed random numbers"
+    )
+
+
+def _holders(blocks: Sequence[pb.ControlBlock]) -> list[pb.ControlBlock]:
+    return [block for block in blocks if not block.unverified and _is_complete(block)]
+
+
+def _is_complete(block: pb.ControlBlock) -> bool:
+    return bool(block.state) and all(rank.digests for rank in block.state)

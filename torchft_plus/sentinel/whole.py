@@ -1,0 +1,111 @@
+"""Digests of one rank's whole shared state, by which a group is verified after a replay (rule M15)."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+import torch
+import xxhash
+
+from lighthouse.common.messages import Head
+from torchft_plus.sentinel.options import option_values
+from torchft_plus.sentinel.shared import SharedState
+from torchft_plus.sentinel.slices import Part
+from torchft_plus.sentinel.verdict import LAYOUT
+from torchft_plus.state.model.digest import combine, device_digest, host_digest, unsigned
+from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.sources import OptimizerSource
+
+logger = logging.getLogger(__name__)
+
+Digest = int | torch.Tensor
+"""A digest on an accelerator is not waited for until it is needed."""
+
+
+class WholeDigest:
+    """Digests the state of a head in two parts, on the training thread.
+
+    Whether a check comes is known only at the end of the step. So the boundary digests only what a step may change before
+    its update (plain values, buffers, weights that the loop perturbs), and the bulk is digested when a check asks for it.
+    """
+
+    def __init__(self, registry: StateRegistry) -> None:
+        self._registry = registry
+        self._shared = SharedState(registry)
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the last boundary."""
+        self._head: Head | None = None
+        self._digests: dict[str, list[Digest]] = {}
+        self._later: list[tuple[Part, ...]] = []
+
+    def step_begins(self, head: Head) -> None:
+        """The state is that of ``head``, and no forward has begun. A second call for the same head does nothing."""
+        if head == self._head:
+            return
+        self.reset()
+        self._head = head
+        try:
+            self._digest_boundary()
+        except Exception as error:  # noqa: BLE001 - a user's callable; the joiner then fetches without a replay
+            self._fail(error)
+        finally:
+            self._shared.forget_fresh()
+
+    def digests(self, head: Head, limit: int) -> dict[str, int]:
+        """Return digests by name, or nothing if the boundary of ``head`` was missed. Call it before the update.
+
+        With more than ``limit`` parts, neighbours share one digest.
+        """
+        if head != self._head:
+            return {}
+        try:
+            later, self._later = self._later, []
+            for unit in later:
+                self._digest(unit)
+        except Exception as error:  # noqa: BLE001 - as above
+            self._fail(error)
+        names = list(self._digests)
+        size = max(1, -(-len(names) // limit))
+        chunks = [names[start : start + size] for start in range(0, len(names), size)]
+        return {
+            chunk[0] if len(chunk) == 1 else f"{chunk[0]} to {chunk[-1]}": self._combined(chunk)
+            for chunk in chunks
+        }
+
+    def _digest_boundary(self) -> None:
+        layout, moving = self._shared.lay_out(), self._registry.movement.within_step
+        self._digests = {part.name: [] for unit in layout.units for part in unit}
+        for unit in layout.units:
+            if all(part.steady and not part.whole and part.name not in moving for part in unit):
+                self._later.append(unit)
+            else:
+                self._digest(unit)
+        sources = self._registry.sources.items()
+        optimizers = [(name, one.optimizer) for name, one in sources if isinstance(one, OptimizerSource)]
+        for name, text in sorted(option_values(optimizers).items()):
+            self._digests.setdefault(name, []).append(_of_text(text))
+        self._digests[LAYOUT] = [layout.digest]
+
+    def _digest(self, unit: tuple[Part, ...]) -> None:
+        found = self._shared.find(unit)
+        if found is None:
+            raise LookupError(f"{unit[0].name!r} or a neighbour was removed or resized within the step")
+        for one in found:
+            on_host = one.data.device.type == "cpu"
+            digest = host_digest([one.data]) if on_host else device_digest(one.data)
+            self._digests[one.part.name].append(digest)
+
+    def _combined(self, names: Sequence[str]) -> int:
+        digests = [unsigned(int(digest)) for name in names for digest in self._digests[name]]
+        return combine([_of_text("\0".join(names)), *digests])
+
+    def _fail(self, error: Exception) -> None:
+        logger.warning("the state cannot be digested to verify a returning group: %r", error)
+        self._digests, self._later = {}, []
+
+
+def _of_text(text: str) -> int:
+    return xxhash.xxh3_64_intdigest(text.encode())

@@ -1,0 +1,75 @@
+"""Decides whether a rank may replay an optimizer step without the other ranks of its group."""
+
+# torch has no public way to list the hooks of an optimizer:
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import optim
+from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
+
+_ELEMENTWISE = (
+    optim.ASGD,
+    optim.Adadelta,
+    optim.Adagrad,
+    optim.Adam,
+    optim.AdamW,
+    optim.Adamax,
+    optim.NAdam,
+    optim.RAdam,
+    optim.RMSprop,
+    optim.Rprop,
+    optim.SGD,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedContainer:
+    """The step of a container of optimizers whose owner sets ``steps_are_collective`` for its code and all hooks."""
+
+    step: Callable[[], Any]
+
+
+def may_be_collective(optimizers: Sequence[Optimizer], container: object = None) -> bool:
+    """Return False only if this step, with the present gradients, is known to communicate with no other rank.
+
+    Ranks need not agree: each rank that takes part in a collective finds its own step in doubt.
+    """
+    if not optimizers or not dist.is_initialized() or dist.get_world_size() == 1:
+        return False
+    if container is not None and not isinstance(container, CheckedContainer):
+        return True
+    base = sys.modules[Optimizer.__module__]
+    if base._global_optimizer_pre_hooks or base._global_optimizer_post_hooks:
+        return True
+    hooked = any(one._optimizer_step_pre_hooks or one._optimizer_step_post_hooks for one in optimizers)
+    return (hooked and container is None) or not all(map(_is_local, optimizers))
+
+
+def _is_local(optimizer: Any) -> bool:
+    kind = type(optimizer)
+    # A scheduler wraps the instance's step to count calls. Any other replacement is unknown code.
+    step = vars(optimizer).get("step")
+    stock_step = step is None or (
+        getattr(step, "__globals__", None) is vars(optim.lr_scheduler) and step.__wrapped__ is kind.step
+    )
+    if not stock_step or not kind.__module__.startswith("torch.optim"):
+        return False
+    stepped = [one for group in optimizer.param_groups for one in group["params"] if one.grad is not None]
+    return all(_steps_locally(parameter, kind in _ELEMENTWISE) for parameter in stepped)
+
+
+def _steps_locally(parameter: torch.Tensor, elementwise: bool) -> bool:
+    if not isinstance(parameter, DTensor):
+        return True
+    # A gradient that is placed differently, such as a partial sum, is redistributed by the first operation on it.
+    gradient = parameter.grad
+    return elementwise and isinstance(gradient, DTensor) and gradient.placements == parameter.placements
