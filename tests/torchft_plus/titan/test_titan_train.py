@@ -14,7 +14,7 @@ import pytest
 if importlib.util.find_spec("torchtitan") is None:  # importing it needs our preparations
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from titan_runs import LOSS, ROOT, TENSORBOARD, Runs
+from titan_runs import LOSS, PROCESS, ROOT, TENSORBOARD, Runs
 
 from torchft_plus.strict_table import ConfigError
 from torchft_plus.titan import versions
@@ -190,3 +190,27 @@ def test_one_group_writes_to_disk_and_all_go_on_from_it(runs: Runs) -> None:
     resumed = end("second", start("second", 8, *disk))
     assert (resumed["step"], resumed["tokens"]) == (8, 8 * 2 * 32)
     assert end("straight", straight) == resumed, "a run without a stop comes to the same"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("replay", ["", "wrong"], ids=["right", "wrong"])
+def test_only_a_wrong_replay_is_rejected_and_the_groups_end_equal(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch, replay: str
+) -> None:
+    first, second = "replica_0", "replica_1"
+    steps, environment = 90, {"TRAINER_INNER": str(PROCESS), "TRAINER_REPLAY": replay}
+    monkeypatch.setattr("titan_runs.PROCESS", ROOT / "tests/e2e/slow_replay.py")
+    runs.start_lighthouse(expected=1)
+    survivor = runs.start(first, steps, groups=2, **environment)
+    runs.until(lambda: bool(runs.events(first, "commit")), 120, "a step")
+    joiner = runs.start(second, steps, groups=2, REPLICA_ID=second, **environment)
+    assert [survivor.wait(200), joiner.wait(30)] == [0, 0], runs.tails()
+    assert [event["step"] for event in runs.events(first, "commit") if event["contributed"]] == [
+        *range(1, steps + 1)
+    ]
+    assert (
+        runs.events(second, "caught_up")[0]["recorded_steps"]
+        and runs.events(second, "commit")[-1]["contributed"]
+    )
+    assert len(runs.events(second, "replay_rejected")) == bool(replay)
+    assert runs.result(first) == runs.result(second)

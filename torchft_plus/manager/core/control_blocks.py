@@ -10,6 +10,8 @@ from lighthouse.common.messages import Head
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.slices import agreed_slices
 
+NOTE_PREFIX = "torchft_plus "
+"""Of the scalars that the Manager adds for its own checks."""
 MAX_BASES = 2
 """Versions kept for joiners at once: each costs memory once the donor has moved on."""
 
@@ -148,10 +150,14 @@ def wrong_head(blocks: Sequence[pb.ControlBlock], head: Head) -> int | None:
     return None
 
 
-def mean_weight(reports: Sequence[pb.RankPosted]) -> float:
+def mean_weight(weights: Sequence[float]) -> float:
     """The weight of a group: the mean of its ranks' weights, exact if they are equal."""
-    weights = [report.weight for report in reports]
     return weights[0] if len(set(weights)) == 1 else math.fsum(weights) / len(weights)
+
+
+def script_scalars(sums: Mapping[str, float]) -> dict[str, float]:
+    """The scalars of a step without those that the Manager has added."""
+    return {name: value for name, value in sums.items() if not name.startswith(NOTE_PREFIX)}
 
 
 def merge_scalars(parts: Sequence[Mapping[str, float]]) -> dict[str, float]:

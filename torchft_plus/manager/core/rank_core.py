@@ -173,6 +173,10 @@ class RankCore:
         elif body == "boundary":
             self.catching_up, self._reported_fetch = not command.boundary.replay, None
             self.unverified = command.boundary.unverified
+            if self.unverified:
+                self.digest_slices = (
+                    0  # A logged digest of a state that is then rejected would pass for a divergence.
+                )
             self._visits += 1
         elif body in ("left", "fatal"):
             self.ended = True

@@ -16,6 +16,7 @@ from torchft_plus.manager.core.control_blocks import (
     mean_weight,
     merge_scalars,
     same_head,
+    script_scalars,
     summarise,
     wrong_head,
 )
@@ -187,7 +188,9 @@ class Voting:
             step=attempt.step,
             round=attempt.round,
             head=from_head(replica.head),
-            weight=mean_weight(reports) if replica.computes and not abstains else 0.0,
+            weight=mean_weight([report.weight for report in reports])
+            if replica.computes and not abstains
+            else 0.0,
             stale=taken_back or any(report.stale for report in reports),
             finite=finite,
             nonfinite_too_often=self._nonfinite_skips + 1 >= self._group.max_nonfinite_steps,
@@ -419,7 +422,7 @@ class Voting:
             contributed=contributed,
             skipped=summary.skip,
             retries=retries,
-            scalars=summary.scalars,
+            scalars=script_scalars(summary.scalars),
             **sharing,
         )
         self._retries = 0

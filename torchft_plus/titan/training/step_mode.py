@@ -188,7 +188,8 @@ class GradientSteps:
         """Average over the groups, vote, and note what was committed."""
         outcome = self._outcome = self._finish_step()
         if not outcome.refused:
-            self._head = outcome.head
+            # A group whose replay was rejected in this step has nothing to validate or save.
+            self._head, self._catching_up = outcome.head, outcome.catching_up
         # Every rank of a group moves by the same number, and every group by that of all groups.
         self._add_tokens(round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size()), outcome.head.step)
         self.metrics.finished(outcome, self._trainer.manager.quorum_id())
