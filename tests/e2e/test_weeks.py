@@ -97,7 +97,7 @@ def test_a_save_beyond_the_timeout_evicts_nobody(make_cluster: MakeCluster, leas
 
 
 def test_who_is_away_when_the_run_ends_does_not_train_it_again(make_cluster: MakeCluster) -> None:
-    cluster = started(make_cluster, GROUPS, steps=14, save_at=10, save_ms=9_000)
+    cluster = started(make_cluster, GROUPS, steps=14, save_at=10, save_ms=6_000)
     assert [cluster.wait(B), cluster.wait(A)] == [0, 0]
     assert (cluster.step(A), cluster.step(B)) == (10, 14)
 

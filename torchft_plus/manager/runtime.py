@@ -19,7 +19,7 @@ from lighthouse.common.timeouts import Timeouts
 from torchft_plus import standby
 from torchft_plus.communicators.base import Backend
 from torchft_plus.device.threads import note_training_thread
-from torchft_plus.manager import faults, survivor
+from torchft_plus.manager import exit_report, faults, survivor
 from torchft_plus.manager.agent.agent import Agent, RankAgent
 from torchft_plus.manager.agent.builder import CommunicatorBuilder, serve_store
 from torchft_plus.manager.agent.dispatcher import Dispatcher
@@ -225,6 +225,7 @@ class Runtime:
             incarnation=settings.incarnation,
             hosts=[socket.gethostname()],
         )
+        exit_report.watch(settings)
 
     def _make_agent(self, dispatcher: Dispatcher) -> Agent:
         settings = self.settings

@@ -165,7 +165,7 @@ class StepLoop:
         self.recovering(pb.RankRecovery.NONE)
         return not self.core.catching_up
 
-    def recovering(self, activity: pb.RankRecovery.Activity.ValueType) -> None:
+    def recovering(self, activity: pb.RankRecovery.Activity) -> None:
         """Tell the leader what this rank of a joiner does between two steps."""
         self._agent.report(pb.RankFrame(recovery=pb.RankRecovery(activity=activity)))
 
