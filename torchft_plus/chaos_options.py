@@ -3,9 +3,11 @@
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
+from lighthouse.common.event_schema import events_of
+from lighthouse.compat.events import RENAMED_KINDS
 from lighthouse.history.faults import FAULTS
 from torchft_plus.strict_table import ConfigError, number
 
@@ -69,6 +71,21 @@ def is_drawn(group: str) -> bool:
 def selected(group: str, replica_ids: Sequence[str]) -> list[str]:
     """Those of ``replica_ids`` that ``group`` may stand for."""
     return [name for name in replica_ids if group == "random" or fnmatchcase(name, group)]
+
+
+def respell_chaos(entry: Chaos, where: str) -> tuple[Chaos, list[str]]:
+    """Return a checked entry with its target and event as the launcher spells them, and a warning for an old name."""
+    entry = replace(entry, **{entry.action: entry.target.lower()})
+    kind = (entry.at_event or "").lower()
+    if kind in RENAMED_KINDS:
+        warning = f'{where}.at_event = "{kind}" is deprecated: use "{RENAMED_KINDS[kind]}"'
+        return replace(entry, at_event=RENAMED_KINDS[kind]), [warning]
+    return replace(entry, at_event=kind) if kind in event_kinds(entry) else entry, []
+
+
+def event_kinds(entry: Chaos) -> list[str]:
+    """Return the kinds of events that this package writes into the log of the entry's target."""
+    return sorted(events_of(entry.target))
 
 
 def check_chaos(entry: Chaos, where: str, steps: int | None) -> None:

@@ -9,21 +9,23 @@ each key.
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 
 import difflib
-import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from lighthouse.common.addresses import IN_FILE, NAME_RULE, is_address, is_name
-from lighthouse.common.security import Security, SecurityError
+from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
+from torchft_plus import toml_file
 from torchft_plus.batch_options import BatchOptions, check_batch
-from torchft_plus.chaos_options import Chaos, check_chaos, check_target
+from torchft_plus.chaos_options import Chaos, check_chaos, check_target, respell_chaos
 from torchft_plus.cluster_options import ClusterOptions, check_cluster
 from torchft_plus.communicators.backends import BACKENDS
+from torchft_plus.compat.keys import OldFaultTolerance, OldLaunch, deprecated_keys
 from torchft_plus.options import Options
-from torchft_plus.restart_options import RestartOptions, check_restarts
+from torchft_plus.paths import Expander
+from torchft_plus.restart_options import MAX_HOSTS, RestartOptions, check_restarts
 from torchft_plus.strict_table import (
     ConfigError,
     Override,
@@ -32,7 +34,9 @@ from torchft_plus.strict_table import (
     number,
     override_value,
     parse_overrides,
+    respell,
 )
+from torchft_plus.unused_keys import unused_keys
 from torchft_plus.window_options import WindowOptions, check_windows
 
 __all__ = ["Chaos", "ConfigError", "FaultTolerance", "Launch", "LighthouseTable", "RunFile", "load_table"]
@@ -43,12 +47,14 @@ else:
     BackendName = Literal[*BACKENDS]
 
 DEFAULT_READER_STATE_EVERY = 100
+MAX_REPLICAS = 10_000
+MAX_RANKS_PER_REPLICA = 100_000
 TITAN = "torchft_plus.titan"
 OWN_TABLES = ("fault_tolerance", "launch", "lighthouse", "security", "chaos")
 
 
 @dataclass(frozen=True, kw_only=True)
-class FaultTolerance(Options):
+class FaultTolerance(Options, OldFaultTolerance):
     """``[fault_tolerance]``: torchtitan's names where they exist, and ours."""
 
     enable: bool = False
@@ -88,11 +94,11 @@ class FaultTolerance(Options):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Launch:
+class Launch(OldLaunch):
     """``[launch]``: what the launcher starts and how it restarts it."""
 
-    replicas: int = number(1, 1)
-    ranks_per_replica: int = number(1, 1)
+    replicas: int = number(1, 1, most=MAX_REPLICAS)
+    ranks_per_replica: int = number(1, 1, most=MAX_RANKS_PER_REPLICA)
     module: str = TITAN
     """Run as ``python -m MODULE --job.config_file FILE [overrides]``."""
     command: tuple[str, ...] = ()
@@ -146,14 +152,14 @@ class LighthouseTable:
 
     bind: str = ""
     """By default any port, on loopback for a local run and otherwise on all interfaces."""
-    http_bind: str = ""
+    http_bind: Literal["off"] | str = ""
     """Of its page and its metrics, or "off"; by default the port after that of ``bind``."""
     min_replicas: int = number(0, 0)
     """No quorum has fewer groups than this. With 0, ``fault_tolerance.min_replica_size`` is used."""
     join_timeout_ms: int = number(60_000, 1)
     restart_timeout_ms: int = number(60_000, 1)
     """After the loss of all groups at once: how long to wait for all of them to come back."""
-    store: str = ""
+    store: Literal["memory"] | str = ""
     """SQLite file, or "memory"; by default ``lighthouse.sqlite`` in the run folder."""
 
 
@@ -172,8 +178,15 @@ class SecurityTable:
 
     def resolve(self, environment: Mapping[str, str]) -> Security:
         """With the files read; variables of the environment go before the table. Raises ConfigError."""
+        table: dict[str, str] = {f.name: getattr(self, f.name) for f in fields(self)}
+        for key in ("token_file", "tls_cert", "tls_key", "tls_ca"):
+            # A rank gets its token and certificates by variables, and may lack those that the paths name.
+            is_overridden = environment.get(VARIABLES[key]) or (
+                key == "token_file" and environment.get(TOKEN_VARIABLE)
+            )
+            table[key] = Expander(environment, bool(is_overridden)).path(table[key], f"security.{key}")
         try:
-            return Security.resolve(environment, {f.name: getattr(self, f.name) for f in fields(self)})
+            return Security.resolve(environment, table)
         except SecurityError as error:
             raise ConfigError(f"{error}.") from error
 
@@ -210,12 +223,17 @@ def apply_overrides(document: Mapping[str, Any], overrides: Sequence[Override]) 
             )
         if near := _misspelt(section):
             raise ConfigError(f"--{section}.{key} names no known table; did you mean --{near}.{key}?")
+        if not isinstance(result.get(section, {}), dict):
+            raise ConfigError(
+                f"--{section}.{key} cannot be set, because {section} is not a table: write [{section}]."
+            )
         if section in TABLES:
             kinds = {name: f.type for name, f in keys_of(TABLES[section]).items()}
             head, _, tail = key.partition(".")
             table = cast(dict[str, Any], result.setdefault(section, {}))
             if tail and kinds.get(head) == dict[str, str]:
-                table[head] = {**table.get(head, {}), tail: text or ""}
+                if isinstance(table.setdefault(head, {}), dict):  # Anything else is refused with the table.
+                    table[head] = {**table[head], tail: text or ""}
             else:
                 table[key] = override_value(text, kinds.get(key, str), f"{section}.{key}")
         elif (section, key) == ("training", "steps"):
@@ -241,12 +259,15 @@ class RunFile:
     """All other tables, as they stand in the file: they belong to the trainer."""
     trainer_arguments: tuple[str, ...] = ()
     """The overrides, as the trainer gets them: it reads the same file with the same command line."""
+    warnings: tuple[str, ...] = ()
+    """About deprecated keys and keys that have no effect. ``check`` and the trainer print them."""
 
     @property
     def steps(self) -> int | None:
         """``training.steps``, if the trainer's part has it."""
-        steps = self.training.get("training", {}).get("steps")
-        return steps if isinstance(steps, int) else None
+        table: Any = self.training.get("training")
+        steps = respell(cast(Any, table).get("steps"), int) if isinstance(table, Mapping) else None
+        return steps if type(steps) is int else None
 
     @property
     def commits(self) -> int | None:
@@ -285,15 +306,14 @@ class RunFile:
         return cls.read(path, parse_overrides(arguments))
 
     @classmethod
-    def read(cls, path: Path, overrides: Sequence[Override]) -> "RunFile":
+    def read(cls, path: Path, overrides: Sequence[Override], *, may_be_empty: bool = False) -> "RunFile":
         """As ``load``, for a caller that has parsed the command line itself."""
-        try:
-            document = tomllib.loads(path.read_text(encoding="utf-8"))
-        except OSError as error:
-            raise ConfigError(f"{path} cannot be read: {error.strerror}.") from error
-        except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-            raise ConfigError(f"{path} is not valid TOML: {error}.") from error
-        return cls.from_document(path, apply_overrides(document, overrides), overrides)
+        document = apply_overrides(read_document(path), overrides)
+        if not document and not may_be_empty:
+            raise ConfigError(
+                f"{path} is empty: a run file needs at least [fault_tolerance] with enable = true."
+            )
+        return cls.from_document(path, document, overrides)
 
     @classmethod
     def from_document(
@@ -308,15 +328,10 @@ class RunFile:
                 raise ConfigError(
                     f"{name} stands outside of every table: put it under the [section] it belongs to."
                 )
-        own: object = document.get("fault_tolerance")
-        if isinstance(own, Mapping) and "process_group_timeout_ms" in own:
-            raise ConfigError(
-                "fault_tolerance.process_group_timeout_ms has no meaning here, where the deadline of a collective follows"
-                " from fault_tolerance.timeout_ms: remove it."
-            )
         entries: Any = document.get("chaos", [])
         if not isinstance(entries, list):
             raise ConfigError("chaos is a single table, expected a list of tables: write [[chaos]].")
+        document = _with_numbers_as_text(document)
         run = cls(
             path=path,
             fault_tolerance=load_table(
@@ -340,7 +355,42 @@ class RunFile:
             run = _check_launch(run, "lighthouse" in document)
         elif run.chaos:
             raise ConfigError("[[chaos]] needs a [launch] table: faults are made by the launcher.")
-        return run
+        unused = unused_keys(document, path.name, run.fault_tolerance, run.launch.is_local)
+        return replace(run, warnings=(*deprecated_keys(document), *run.warnings, *unused))
+
+
+def read_document(path: Path) -> dict[str, Any]:
+    """Parse a run file. Raises ConfigError."""
+    try:
+        text = toml_file.read_text(path)
+        document = toml_file.parse(text)
+    except toml_file.TomlError as error:
+        raise ConfigError(f"{path} {error}.") from error
+    # In a variable or an argument, 3.10 must not become "3.1".
+    if isinstance(launch := document.get("launch"), dict):
+        as_written = toml_file.parse(text, parse_float=lambda number: number.replace("_", ""))["launch"]
+        launch |= {key: as_written[key] for key in ("env", "command", "ssh_command") if key in as_written}
+    return document
+
+
+_NUMBERS_AS_TEXT = {"launch": ("command", "ssh_command", "slurm_job"), "fault_tolerance": ("job_id",)}
+
+
+def _with_numbers_as_text(document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy in which integers that stand for a name or an argument are strings."""
+
+    def text(value: Any) -> Any:
+        if isinstance(value, list):
+            return [text(item) for item in cast(list[Any], value)]
+        return str(value) if type(value) is int else value
+
+    result = dict(document)
+    for name, keys in _NUMBERS_AS_TEXT.items():
+        if isinstance(document.get(name), Mapping):
+            result[name] = {
+                key: text(value) if key in keys else value for key, value in document[name].items()
+            }
+    return result
 
 
 def _check_fault_tolerance(table: FaultTolerance) -> None:
@@ -419,6 +469,15 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
             "fault_tolerance.lighthouse names a Lighthouse that runs already, but [lighthouse] describes one"
             " to start: remove one of the two."
         )
+    if launch.host_count > MAX_HOSTS:
+        raise ConfigError(
+            f"launch.replicas x hosts_per_replica + spare_hosts is {launch.host_count}, but the limit is {MAX_HOSTS}."
+        )
+    for name, value in launch.env.items():
+        if not name or "=" in name or "\0" in name + value:
+            raise ConfigError(
+                f"launch.env has {name!r} = {value!r}, which cannot be an environment variable."
+            )
     has_hosts = bool(launch.gpus_per_rank) or not launch.is_local
     check_restarts(launch.restarts, launch.replicas, launch.ranks_per_replica, has_hosts)
     check_cluster(launch.cluster, launch.ranks_per_replica, launch.host_count, launch.folder)
@@ -427,10 +486,16 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
             f"lighthouse.min_replicas ({run.lighthouse.min_replicas}) is more than launch.replicas"
             f" ({launch.replicas}), so no quorum could ever form: lower it."
         )
-    for index, entry in enumerate(run.chaos):
-        check_chaos(entry, f"chaos[{index}]", run.steps)
+    entries: list[Chaos] = []
+    warnings: list[str] = []
+    replica_ids = run.replica_ids
+    for index, written in enumerate(run.chaos):
+        check_chaos(written, f"chaos[{index}]", run.steps)
+        entry, renamed = respell_chaos(written, f"chaos[{index}]")
         name = f"chaos[{index}].{entry.action}"
-        check_target(entry, name, run.replica_ids, launch.ranks_per_replica, not table.lighthouse)
+        check_target(entry, name, replica_ids, launch.ranks_per_replica, not table.lighthouse)
+        entries.append(entry)
+        warnings += renamed
     complete = replace(table, group_size=launch.replicas)
     _check_fault_tolerance(complete)
-    return replace(run, fault_tolerance=complete)
+    return replace(run, fault_tolerance=complete, chaos=tuple(entries), warnings=tuple(warnings))

@@ -7,13 +7,14 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal, get_origin
 
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS, DEFAULT_TIMEOUT_MS, Timeouts
+from torchft_plus.compat.keys import OldOptions
 from torchft_plus.strict_table import load_table, number, override_value
 
 DEFAULT_NONFINITE_STEPS = 10
 
 
 @dataclass(frozen=True, kw_only=True)
-class Options:
+class Options(OldOptions):
     """Each field is a key of ``[fault_tolerance]``, a keyword of the Manager, and a variable that the launcher sets."""
 
     job_id: str = "default"

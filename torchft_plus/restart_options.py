@@ -7,6 +7,8 @@ from typing import Literal
 
 from torchft_plus.strict_table import ConfigError, number
 
+MAX_HOSTS = 100_000
+
 
 @dataclass(frozen=True, kw_only=True)
 class RestartOptions:
@@ -33,7 +35,7 @@ class RestartOptions:
     """A host with more is left out for a time, if a spare is free."""
     max_run_failures: int = number(0, 0)
     """With more in all groups together the run ends; 0: no limit."""
-    spare_hosts: int = number(0, 0)
+    spare_hosts: int = number(0, 0, most=MAX_HOSTS)
     """Places for a group that are kept free. On one machine each is a further slice of the GPUs."""
     host_wait_s: float = number(1800.0, 0, above=True)
     """A group whose host is lost waits so long for it, or for a spare, before it is given up."""

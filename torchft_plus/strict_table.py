@@ -3,11 +3,12 @@
 import difflib
 import math
 import re
-import tomllib
 import types
 from collections.abc import Mapping, Sequence
 from dataclasses import Field, field, fields, is_dataclass
 from typing import Any, Literal, TypeVar, Union, cast, get_args, get_origin
+
+from torchft_plus import toml_file
 
 T = TypeVar("T")
 
@@ -19,9 +20,9 @@ class ConfigError(ValueError):
     """The run file or an override is wrong; the text is one sentence that names the key and the mend."""
 
 
-def number(default: Any, least: float, above: bool = False) -> Any:
-    """A dataclass field with a lower bound (itself excluded if ``above``), which ``load_table`` enforces."""
-    return field(default=default, metadata={"least": least, "above": above})
+def number(default: Any, least: float, above: bool = False, most: float = math.inf) -> Any:
+    """A dataclass field with bounds, which ``load_table`` enforces. With ``above``, ``least`` itself is excluded."""
+    return field(default=default, metadata={"least": least, "above": above, "most": most})
 
 
 def load_table(cls: type[T], table: Mapping[str, Any], where: str) -> T:
@@ -41,7 +42,8 @@ def load_table(cls: type[T], table: Mapping[str, Any], where: str) -> T:
     values: dict[str, Any] = {}
     for key, value in table.items():
         if key not in known:
-            raise ConfigError(f"{where}.{key} is not a known key{_nearest(key, known, where)}")
+            current = [name for name, spec in known.items() if not spec.metadata.get("deprecated")]
+            raise ConfigError(f"{where}.{key} is not a known key{_nearest(key, current, where)}")
         spec = known[key]
         converted = _convert(value, spec.type, f"{where}.{key}")
         _check_range(converted, spec.metadata, f"{where}.{key}")
@@ -58,8 +60,10 @@ def keys_of(cls: Any) -> dict[str, Field[Any]]:
     return {key.name: key for f in fields(cls) for key in (fields(f.type) if is_dataclass(f.type) else [f])}
 
 
-def _nearest(key: str, known: Mapping[str, Any], where: str) -> str:
-    near = difflib.get_close_matches(key, known, n=1, cutoff=0.6)
+def _nearest(key: str, known: Sequence[str], where: str) -> str:
+    # Older torchtitan versions repeat the table's name in a key, as in checkpoint.enable_checkpoint.
+    short = "_".join(word for word in key.lower().split("_") if word != where)
+    near = [short] if short in known else difflib.get_close_matches(key.lower(), known, n=1, cutoff=0.6)
     if near:
         return f"; did you mean {where}.{near[0]}?" if where else f"; did you mean [{near[0]}]?"
     return f"; known are {', '.join(sorted(known))}."
@@ -83,17 +87,33 @@ def _expected(kind: Any) -> str:
     if get_origin(kind) is tuple:
         return "a list of strings" if get_args(kind)[0] is str else "a list of lists of strings"
     if get_origin(kind) is dict:
-        return "a table of strings"
+        return "a table of strings or numbers"
     return {bool: "true or false", int: "a whole number", float: "a number", str: "a string"}[kind]
+
+
+def respell(value: Any, kind: Any) -> Any:
+    """Return ``value`` as the type ``kind`` spells it: 1e3 as an int, or a choice in its own letter case.
+
+    Any other value is returned as it is.
+    """
+    kinds = _alternatives(kind)
+    # Beyond 2**53 a float may not be the number that was written.
+    if type(value) is float and int in kinds and float not in kinds:
+        return int(value) if value.is_integer() and abs(value) < 2**53 else value
+    choices = [choice for one in kinds if get_origin(one) is Literal for choice in get_args(one)]
+    if isinstance(value, str) and value not in choices:
+        return next((one for one in choices if isinstance(one, str) and one.lower() == value.lower()), value)
+    return value
 
 
 def _convert(value: object, kind: Any, name: str) -> Any:
     kinds = [k for k in _alternatives(kind) if k is not types.NoneType]
     for candidate in kinds:
-        accepted, converted = _accept(value, candidate)
+        accepted, converted = _accept(respell(value, kind), candidate)
         if accepted:
             return converted
-    raise ConfigError(f"{name} is {_shown(value)}, expected {' or '.join(_expected(k) for k in kinds)}.")
+    expected = [_expected(k) for k in kinds if not (str in kinds and get_origin(k) is Literal)]
+    raise ConfigError(f"{name} is {_shown(value)}, expected {' or '.join(expected)}.")
 
 
 def _accept(value: object, kind: Any) -> tuple[bool, Any]:
@@ -107,7 +127,8 @@ def _accept(value: object, kind: Any) -> tuple[bool, Any]:
         return all(accepted for accepted, _ in parts), tuple(converted for _, converted in parts)
     if origin is dict:
         table = cast(dict[str, object], value) if isinstance(value, dict) else {}
-        return isinstance(value, dict) and all(isinstance(v, str) for v in table.values()), dict(table)
+        is_text = isinstance(value, dict) and all(type(v) in (str, int, float) for v in table.values())
+        return is_text, {key: str(v) for key, v in table.items()}
     if kind is float and type(value) is int:
         try:
             exact = float(value) == value
@@ -127,6 +148,8 @@ def _check_range(value: object, metadata: Mapping[str, Any], name: str) -> None:
         raise ConfigError(
             f"{name} is {value}, but it must be {'more than' if above else 'at least'} {least}."
         )
+    if value > metadata.get("most", math.inf):
+        raise ConfigError(f"{name} is {value}, but the limit is {metadata['most']}.")
 
 
 def parse_overrides(arguments: Sequence[str]) -> list[Override]:
@@ -158,9 +181,15 @@ def override_value(text: str | None, kind: Any, name: str) -> Any:
         if bool not in _alternatives(kind):
             raise ConfigError(f"--{name} needs a value.")
         return True
+    kinds = _alternatives(kind)
+    wants_text = str in kinds and int not in kinds
+    # Numbers in a list or table of strings keep their spelling.
+    parse_float = str if get_origin(kind) in (tuple, dict) else float
+    source = text.lower() if text.lower() in ("true", "false") else text
     try:
-        value = tomllib.loads(f"value = {text.lower() if text in ('True', 'False') else text}")["value"]
-    except tomllib.TOMLDecodeError:
+        value = toml_file.parse(f"value = {source}", parse_float)["value"]
+    except toml_file.TomlError as error:
+        if isinstance(error, toml_file.TooDeep) and not wants_text:
+            raise ConfigError(f"--{name} {error}.") from error
         value = text
-    wants_text = str in _alternatives(kind) and int not in _alternatives(kind)
-    return text if wants_text and not isinstance(value, str) else value
+    return text if wants_text and not isinstance(value, str) else respell(value, kind)

@@ -20,6 +20,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from lighthouse.common.text_files import decode
+from lighthouse.compat.old_names import with_old_security_names
+
 logger = logging.getLogger(__name__)
 
 TOKEN_VARIABLE = "TORCHFT_PLUS_TOKEN"
@@ -68,6 +71,7 @@ class Tls:
     """Every certificate carries it as a DNS name (subjectAltName)."""
 
 
+@with_old_security_names
 @dataclass(frozen=True, slots=True)
 class Security:
     """What a process shows, and what it asks of others. Without arguments: nothing."""
@@ -230,7 +234,7 @@ def _resolve_tls(settings: Mapping[str, tuple[str, str]]) -> Tls | None:
 
 def _read(path: Path, name: str) -> str:
     try:
-        return path.read_text(encoding="ascii")
+        return decode(path.read_bytes())
     except OSError as error:
         raise SecurityError(f"{name}: {path} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError:

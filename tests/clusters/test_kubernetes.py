@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import json
 import os
 import shutil
 import subprocess
@@ -27,7 +28,8 @@ VARIANTS = {
     "plain": PLAIN,
     "gated": f"{PLAIN} --restart-job --token-secret mine --lighthouse-replicas 2",
     "all": f"{PLAIN} --tls-secret tls --data-claim data --queue q --topology example.org/rack --launch.gpus_per_rank 4"
-    " --launch.hosts_per_replica 2 --launch.spare_hosts 1 --fault_tolerance.process_group rccl",
+    " --launch.hosts_per_replica 2 --launch.spare_hosts 1 --fault_tolerance.process_group rccl"
+    " --job.description $(HOST)$$ --optimizer.lr 3e-4",
 }
 Render = Callable[[str], list[dict[str, Any]]]
 
@@ -104,7 +106,7 @@ def test_the_chart_makes_the_same_objects(render: Render, options: str, tmp_path
     ours, (values,) = render(options), render(f"{options} --values")
     token = next((made["stringData"]["token"] for made in ours if made["kind"] == "Secret"), "")
     assert values.keys() == yaml.safe_load((ROOT / "configs/helm/values.yaml").read_text()).keys()
-    (tmp_path / "values.yaml").write_text(yaml.dump(values | {"token": token}))
+    (tmp_path / "values.yaml").write_text(json.dumps(values | {"token": token}))
     command = [
         "helm",
         "template",

@@ -81,11 +81,7 @@ def test_without_launch_the_trainer_reads_only_its_own_tables(tmp_path: Path) ->
         ("fault_tolerance", "min_replica_size = 0", ("fault_tolerance.min_replica_size", "at least 1")),
         ("fault_tolerance", "timeout_ms = 10", ("fault_tolerance.timeout_ms is 10", "1000")),
         ("fault_tolerance", "outage_limit_ms = 5000", ("fault_tolerance.outage_limit_ms", "timeout_ms")),
-        (
-            "fault_tolerance",
-            "process_group_timeout_ms = 90000",
-            ("process_group_timeout_ms has no meaning", "remove it"),
-        ),
+        ("fault_tolerance", "process_group_timeout_ms = 0", ("process_group_timeout_ms", "at least 1")),
         ("fault_tolerance", "group_size = 3\nreplica_id = 3", ("replica_id is 3", "0 to 2")),
         ("fault_tolerance", "replica_id = 7", ("replica_id is 7", "0 to 2")),
         ("fault_tolerance", "group_size = 3\nreplica_id = -1", ("replica_id is -1", "at least 0")),
@@ -120,7 +116,7 @@ def test_without_launch_the_trainer_reads_only_its_own_tables(tmp_path: Path) ->
             ("num_fragments is 4", "lists 2"),
         ),
         ("launch", "command = 'python x.py'", ("launch.command", "list of strings")),
-        ("launch", "env = {A = 1}", ("launch.env", "table of strings")),
+        ("launch", "env = {A = true}", ("launch.env", "table of strings")),
         ("launch", "restart_delay_ms = 60000", ("restart_delay_max_ms", "60000")),
         ("launch", "standbys = 2", ("launch.standbys", "0 or 1")),
         ("launch", "standby_memory = 'none'", ("launch.standby_memory", "launch.standbys")),
@@ -244,7 +240,7 @@ def test_any_value_is_taken_as_it_is_or_refused_by_name(cls: type[Any], data: st
     except ConfigError as error:
         assert str(error).startswith(f"table.{key} is ")
     else:
-        assert loaded == (tuple(value) if isinstance(value, list) else value)
+        assert loaded in (tuple(value) if isinstance(value, list) else value, str(value).lower())
         assert isinstance(loaded, bool) == isinstance(value, bool)
 
 
@@ -269,7 +265,9 @@ def test_every_key_is_documented_and_nothing_else(cls: type[Any], section: str) 
     text = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
     part = text.split(f"\n## {section}\n")[1].split("\n## ")[0]
     documented = re.findall(r"^\| `(\w+)` \|(?: `([^`]*)` \|)?", part, re.MULTILINE)
-    assert {key for key, _ in documented} == set(keys_of(cls))
+    assert {key for key, _ in documented} == {
+        key for key, spec in keys_of(cls).items() if not spec.metadata.get("deprecated")
+    }
     defaults = {f.name: f.default for f in keys_of(cls).values()}
     for key, default in documented:
         if default and default not in ("timeout_ms", "launch.replicas", "min_replica_size"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Callable
 from pathlib import Path
@@ -154,3 +155,48 @@ def test_the_batch_script_asks_for_a_last_checkpoint_only_where_the_trainer_take
     call: Call, text: str, words: str, saves: bool
 ) -> None:
     assert ("--fault_tolerance.checkpoint_on_sigterm true" in call(f"slurm {words}", text)) == saves
+
+
+def test_no_parser_can_take_a_string_for_a_number_or_a_boolean(call: Call) -> None:
+    words = ["3e-4", "1e3", "y", "0o17", "1_000"]
+    overrides = " ".join(f"--mine.key{index} {word}" for index, word in enumerate(words))
+    for line in (KUBERNETES, f"{KUBERNETES} --values"):
+        printed = call(f"{line} {overrides} --gpu-resource y --launch.gpus_per_rank 1", f"\ufeff{PLAIN}")
+        scalars = [token for token in yaml.scan(printed) if isinstance(token, yaml.ScalarToken)]
+        assert {token.value for token in scalars if not token.plain} >= {*words, PLAIN}
+        assert not {token.value for token in scalars if token.plain} & {*words}
+
+
+def test_kubernetes_gives_back_the_dollar_signs_of_an_override(call: Call) -> None:
+    text = "$(HOST) $(TORCHFT_PLUS_TOKEN) $$ $DATA/x $"
+    *_, job_set = yaml.safe_load_all(call(f"{KUBERNETES} --mine.note '{text}'"))
+    pod = job_set["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
+    # The kubelet reduces $$ to $ and replaces $(NAME), from left to right.
+    seen = [
+        re.sub(r"\$\$|\$\(\w+\)", lambda found: "$" if found[0] == "$$" else "0", word)
+        for word in pod["containers"][0]["args"]
+    ]
+    assert text in seen and "--host=host-0-0" in seen
+
+
+@pytest.mark.parametrize(
+    ("option", "words"),
+    [
+        *(
+            (f"--comment={text}", [f"--comment={text}"])
+            for text in ("my first run", "it's", 'a "b" c', "run#2", "a\\b", "plain")
+        ),
+        ("-J my run", ["-J", "my run"]),
+        ("--comment='a b'", ["--comment=a b"]),
+        ("--partition=gpu --qos high", ["--partition=gpu", "--qos", "high"]),
+    ],
+)
+def test_an_sbatch_line_keeps_its_value_whole(call: Call, option: str, words: list[str]) -> None:
+    lines = call(f"slurm {shlex.quote(f'--for-launcher={option}')}").splitlines()
+    last = [line for line in lines if line.startswith("#SBATCH")][-1]
+    assert shlex.split(last.removeprefix("#SBATCH"), comments=True) == words
+
+
+@pytest.mark.parametrize("line", RENDERERS)
+def test_paths_are_left_for_the_cluster_to_expand(call: Call, line: str) -> None:
+    assert "~/$ONLY_THERE/runs" in call(line, f"{PLAIN}folder = '~/$ONLY_THERE/runs'")

@@ -6,6 +6,7 @@ import argparse
 
 from lighthouse.common.command_line import GOOD, Parser
 from lighthouse.tools import Command
+from torchft_plus.compat.keys import ADVICE
 from torchft_plus.config import TABLES
 from torchft_plus.strict_table import keys_of
 
@@ -24,7 +25,8 @@ def choices(parser: Parser, begun: str) -> list[str]:
     """What a word of a command may be. Files are left to the shell."""
     if not begun.startswith("-"):
         return list(_SCRIPTS) if parser.prog.endswith(" completion") else []
-    keys = [f"--{table}.{key}" for table, kind in TABLES.items() for key in keys_of(kind)]
+    names = [f"{table}.{key}" for table, kind in TABLES.items() for key in keys_of(kind)]
+    keys = [f"--{name}" for name in names if name not in ADVICE]
     return parser.flags + ([] if parser.get_default("overrides") is None else keys)
 
 

@@ -7,7 +7,6 @@ import re
 import secrets
 import shutil
 import sys
-import tomllib
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -16,8 +15,9 @@ import yaml
 
 from lighthouse.common.command_line import GOOD, Parser, whole
 from lighthouse.tools import Command
+from torchft_plus import toml_file
 from torchft_plus.commands.running import file_parser
-from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.config import ConfigError, RunFile, read_document
 from torchft_plus.launch.check import check_for_elsewhere
 from torchft_plus.launch.lighthouse_keeper import quorum_arguments
 from torchft_plus.launch.run import load_for_launch
@@ -28,19 +28,32 @@ _LABEL = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
 _QUALIFIED_NAME = rf"({_LABEL}(\.{_LABEL})*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{{0,61}}[A-Za-z0-9])?"
 
 
+_PLAIN_KEY = re.compile(r"(?!(yes|off|true|false|null)$)[a-z][\w./-]{2,}", re.IGNORECASE)
+
+
 class _Dumper(yaml.SafeDumper):
+    """Quotes every string value, because YAML parsers disagree on whether ``3e-4`` or ``y`` is one."""
+
     def ignore_aliases(self, data: Any) -> bool:
         return True
 
     def represent_text(self, data: str) -> yaml.ScalarNode:
-        return self.represent_scalar("tag:yaml.org,2002:str", data, style="|" if "\n" in data else None)
+        return self.represent_scalar("tag:yaml.org,2002:str", data, style="|" if "\n" in data else '"')
+
+    def represent_table(self, data: dict[str, Any]) -> yaml.MappingNode:
+        node = self.represent_dict(data)
+        for key, _ in node.value:
+            if _PLAIN_KEY.fullmatch(key.value):
+                key.style = None
+        return node
 
 
 _Dumper.add_representer(str, _Dumper.represent_text)
+_Dumper.add_representer(dict, _Dumper.represent_table)
 
 
 def _print_yaml(*documents: object) -> int:
-    yaml.dump_all(documents, sys.stdout, _Dumper, sort_keys=False, width=120)
+    yaml.dump_all(documents, sys.stdout, _Dumper, sort_keys=False, width=1 << 16)
     return GOOD
 
 
@@ -60,7 +73,7 @@ def _load(options: argparse.Namespace, backend: str) -> tuple[RunFile, str]:
     as_read = load_for_launch(options.file, [*options.overrides, f"--launch.backend={backend}"])
     run = replace(as_read, trainer_arguments=as_read.trainer_arguments[:-2])
     overridden = any(word.startswith("--launch.") for word in run.trainer_arguments)
-    if not overridden and "launch" not in tomllib.loads(run.path.read_text(encoding="utf-8")):
+    if not overridden and "launch" not in read_document(run.path):
         raise ConfigError(f"{run.path} has no [launch] table: it says how many replica groups to start.")
     name = options.name or re.sub("[^a-z0-9]+", "-", options.file.stem.lower()).strip("-")
     if not re.fullmatch(rf"(?=[a-z]){_LABEL}", name) or len(name) > kubernetes.MAX_NAME_CHARS:
@@ -162,7 +175,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
     vendor = "amd" if run.fault_tolerance.process_group == "rccl" else "nvidia"
     values = kubernetes.Values(
         name=name,
-        run_file=run.path.read_text(encoding="utf-8"),
+        run_file=toml_file.read_text(run.path),
         arguments=list(run.trainer_arguments),
         groups=-(-launch.host_count // size),
         hosts_per_group=size,

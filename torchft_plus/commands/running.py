@@ -20,7 +20,9 @@ from torchft_plus.launch.chaos_plan import KINDS, ChaosPlan, PlanOptions, Trial
 from torchft_plus.launch.check import check
 from torchft_plus.launch.host.main import serve
 from torchft_plus.launch.run import load_for_launch, run, supervise
+from torchft_plus.launch.run_paths import for_host, for_launcher
 from torchft_plus.launch.view import standard_console
+from torchft_plus.paths import Expander
 
 _RUN = """\
 Start a Lighthouse and the replica groups that the TOML file describes, on this machine or on the hosts of
@@ -73,9 +75,15 @@ def _check_parser() -> Parser:
 
 def _check(options: argparse.Namespace) -> int:
     checked = RunFile.load(options.file, options.overrides)
+    if checked.has_launch:
+        checked = for_launcher(checked, os.environ)
     unchecked, groups = check(checked, thorough=True), checked.fault_tolerance.group_size or 1
     if options.json:
-        print(json.dumps({"groups": groups, "faults": len(checked.chaos), "not_checked": unchecked}))
+        print(
+            json.dumps(
+                {"format": 1, "groups": groups, "faults": len(checked.chaos), "not_checked": unchecked}
+            )
+        )
     else:
         print(f"{options.file} is good: {groups} groups, faults to inject: {len(checked.chaos)}.")
         print(f"Not checked: {'; '.join(unchecked)}.")
@@ -101,8 +109,9 @@ def _agent(options: argparse.Namespace) -> int:
     if options.variables_from_stdin:
         os.environ.update(json.load(sys.stdin))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s agent: %(message)s")
-    run_file = load_for_launch(options.file, options.overrides)
-    return serve(run_file, options.folder.absolute(), options.host, options.launcher, os.environ)
+    run_file = for_host(load_for_launch(options.file, options.overrides), os.environ)
+    folder = Path(Expander(os.environ).path(str(options.folder), "--folder"))
+    return serve(run_file, folder.absolute(), options.host, options.launcher, os.environ)
 
 
 def _chaos_parser() -> Parser:
@@ -180,7 +189,7 @@ def _chaos(options: argparse.Namespace) -> int:
             for one in plan.trials
         ]
         options.json.write_text(
-            json.dumps({"good": is_good, "run": wrong, "trials": trials}, indent=1) + "\n"
+            json.dumps({"format": 1, "good": is_good, "run": wrong, "trials": trials}, indent=1) + "\n"
         )
     return GOOD if is_good else FAILED
 

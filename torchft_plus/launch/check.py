@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import difflib
 import os
+import re
 import shutil
 import sys
 from importlib.machinery import PathFinder
@@ -10,16 +12,20 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from lighthouse.common.command_line import PROGRAM
+from torchft_plus.chaos_options import event_kinds
 from torchft_plus.communicators.backends import BACKENDS
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.device.environment import VISIBLE, slice_devices
+from torchft_plus.launch.program import entry_point
 
 
 def check(run: RunFile, *, thorough: bool) -> list[str]:
     """Check what ``RunFile.load`` has not: the trainer's part and, for a file with [launch], this machine.
 
+    If nothing is wrong, the file's warnings are printed to standard error.
+
     Args:
-        run: the run file.
+        run: the run file, with its paths expanded by ``run_paths.for_launcher``.
         thorough: also what needs torch and torchtitan, whose imports take seconds. ``run`` leaves that to the trainers.
 
     Returns:
@@ -31,9 +37,11 @@ def check(run: RunFile, *, thorough: bool) -> list[str]:
     unchecked = (
         ["whether the Lighthouse answers"] if run.fault_tolerance.lighthouse or not run.has_launch else []
     )
+    warnings = list(run.warnings)
     if run.has_launch:
         run.security.resolve(os.environ)
         _check_program(run)
+        _check_events(run)
         if run.launch.is_local:
             _check_visible_devices(run)
         else:
@@ -44,7 +52,7 @@ def check(run: RunFile, *, thorough: bool) -> list[str]:
         # Imported here: a launcher for other trainers needs no torchtitan.
         from torchft_plus.titan.check import check_run
 
-        unchecked += check_run(run, thorough=thorough, with_files=run.has_launch)
+        unchecked += check_run(run, warnings, thorough=thorough, elsewhere=not run.has_launch)
     else:
         tables = "".join(f", and [{name}], which is left to it" for name in run.training)
         unchecked.append(f"the program itself{tables}")
@@ -52,22 +60,43 @@ def check(run: RunFile, *, thorough: bool) -> list[str]:
     is_counted = any(name in os.environ or name in run.launch.env for name in VISIBLE)
     if run.has_launch and run.launch.is_local and run.uses_gpus and (thorough or not is_counted):
         _check_gpus(run)
+    _warn(warnings)
     return unchecked
 
 
 def check_for_elsewhere(run: RunFile) -> None:
-    """TorchTitan's part of a run that is about to wait in a queue, without its files. Raises ConfigError."""
-    if not run.launch.runs_titan:
-        return
-    if find_spec("torchtitan") is None:
-        print(
-            f"{PROGRAM}: TorchTitan's tables are not checked, since it is not installed here.",
-            file=sys.stderr,
-        )
-        return
-    from torchft_plus.titan.check import check_run
+    """Check a run that is about to wait in a queue, without its files, and print its warnings. Raises ConfigError."""
+    warnings = list(run.warnings)
+    _check_events(run)
+    if run.launch.runs_titan and find_spec("torchtitan") is None:
+        warnings.append("TorchTitan's tables are not checked, since it is not installed here")
+    elif run.launch.runs_titan:
+        from torchft_plus.titan.check import check_run
 
-    check_run(run, thorough=True, with_files=False)
+        check_run(run, warnings, thorough=True, elsewhere=True)
+    _warn(warnings)
+
+
+def _warn(warnings: list[str]) -> None:
+    for warning in dict.fromkeys(warnings):
+        print(f"{PROGRAM}: warning: {warning.removesuffix('.')}.", file=sys.stderr)
+
+
+def _check_events(run: RunFile) -> None:
+    """Each ``at_event`` must be a kind of ours, or one that the run's script emits."""
+    for index, entry in enumerate(run.chaos):
+        kind, known = entry.at_event, event_kinds(entry)
+        if kind is None or kind in known or (entry.target != "lighthouse" and _script_names(run, kind)):
+            continue
+        near = difflib.get_close_matches(kind.lower(), known, n=1)
+        hint = f'did you mean "{near[0]}"?' if near else f"known are {', '.join(known)}."
+        raise ConfigError(f"chaos[{index}].at_event is {kind!r}, which {entry.target} never logs; {hint}")
+
+
+def _script_names(run: RunFile, kind: str) -> bool:
+    scripts = [word for word in run.launch.command if word.endswith(".py") and os.path.isfile(word)]
+    quoted = re.compile(f"[\"']{re.escape(kind)}[\"']")
+    return any(quoted.search(Path(script).read_text(errors="replace")) for script in scripts)
 
 
 def _check_program(run: RunFile) -> None:
@@ -79,22 +108,58 @@ def _check_program(run: RunFile) -> None:
     for name in launch.preload or ():
         _check_module("launch.preload has", name, folders + beside_scripts)
     if not launch.command:
-        _check_module("launch.module is", launch.module, folders)
+        _check_module("launch.module is", launch.module, folders, whole=launch.is_local)
         return
-    program, *arguments = launch.command
+    program = launch.command[0]
     if program != "python" and shutil.which(program, path=launch.env.get("PATH")) is None:
         raise ConfigError(
             f"launch.command: {program} cannot be run: there is no such program, or it is not executable."
         )
-    script = next(iter(arguments), "-")
-    if program == "python" and not script.startswith("-") and not Path(script).exists():
-        raise ConfigError(f"launch.command: there is no {script} (paths count from {os.getcwd()}).")
+    kind, place = entry_point(launch.command)
+    word = launch.command[place]
+    if kind == "nothing":
+        raise ConfigError(f"launch.command gives {program} nothing to run: add the script.")
+    # The hosts of a cluster may have files that this machine lacks, but a plain "python SCRIPT" is expected here too.
+    if kind == "script" and (launch.is_local or (program, place) == ("python", 1)):
+        in_path = program.endswith("sh") and shutil.which(word, os.F_OK, launch.env.get("PATH"))
+        if not word or not (os.path.exists(word) or in_path):
+            raise ConfigError(
+                f"launch.command: there is no {word or repr(word)} (paths count from {os.getcwd()})."
+            )
+    # Another interpreter has other packages.
+    if kind == "module" and launch.is_local and _is_own_interpreter(program, launch.env.get("PATH")):
+        _check_module("launch.command runs", word, folders, whole=True)
 
 
-def _check_module(subject: str, name: str, folders: list[str]) -> None:
-    package = name.partition(".")[0]
-    if not package or not (PathFinder.find_spec(package, folders) or find_spec(package)):
+def _is_own_interpreter(program: str, path: str | None) -> bool:
+    found = shutil.which(program, path=path) or ""
+    is_beside = os.path.dirname(found) == os.path.dirname(sys.executable)
+    return program == "python" or (is_beside and os.path.samefile(found, sys.executable))
+
+
+def _check_module(subject: str, name: str, folders: list[str], whole: bool = False) -> None:
+    """Look for the top package of ``name``, and with ``whole`` for its submodules, without importing anything."""
+    package, *inner = name.split(".")
+    spec = (PathFinder.find_spec(package, folders) or find_spec(package)) if package else None
+    places = list(spec.submodule_search_locations or ()) if spec else []
+    is_found = spec is not None
+    # A namespace package can have parts that only an import hook finds.
+    if whole and inner and spec is not None and spec.origin is not None:
+        is_found = any(
+            any(Path(place, *inner[:-1]).glob(f"{inner[-1]}.*")) or Path(place, *inner).is_dir()
+            for place in places
+        )
+        # These serve old module names by an import hook.
+        is_found = is_found or (package in ("lighthouse", "torchft_plus") and _is_importable(name))
+    if not is_found:
         raise ConfigError(f"{subject} {name!r}, which cannot be imported: install it, or set PYTHONPATH.")
+
+
+def _is_importable(name: str) -> bool:
+    try:
+        return find_spec(name) is not None
+    except (ImportError, ValueError):
+        return False
 
 
 def _gpus_wanted(run: RunFile) -> str:

@@ -28,8 +28,10 @@ from torchft_plus.launch.chaos import Schedule
 from torchft_plus.launch.check import check
 from torchft_plus.launch.event_folder import read_history
 from torchft_plus.launch.launcher_page import LauncherPage
+from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.launch.supervisor import LighthouseFailed, RunResult, Supervisor
 from torchft_plus.launch.view import View, standard_console
+from torchft_plus.paths import escape
 
 _GREETING_S = 1.0
 
@@ -87,7 +89,7 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
         return security
     path = folder / TOKEN_FILE
     if run.launch.cluster.adopt and path.exists():
-        return replace(run.security, token_file=str(path)).resolve(environment)
+        return replace(run.security, token_file=escape(str(path))).resolve(environment)
     security = replace(security, token=secrets.token_hex(32))
     try:
         with os.fdopen(
@@ -135,6 +137,7 @@ def supervise(
     run_file: RunFile, environment: Mapping[str, str], console: Console, chaos: Schedule | None = None
 ) -> Summary | None:
     """As ``run``. With ``chaos`` its faults are made, and the verdict is the caller's. Returns None if no Lighthouse came up."""
+    run_file = for_launcher(run_file, environment)
     check(run_file, thorough=False)
     folder = make_folder(run_file)
     history = read_history(folder) if run_file.launch.cluster.adopt else RunHistory()

@@ -16,6 +16,7 @@ from lighthouse.common.addresses import NAME_RULE, candidates, is_name, parse_ad
 from lighthouse.common.security import Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.bind import numeric
+from torchft_plus.compat.keys import warn_of_keywords
 from torchft_plus.options import Options, resolve_options
 
 logger = logging.getLogger(__name__)
@@ -89,6 +90,7 @@ class Settings(Options):
                 "MASTER_ADDR and MASTER_PORT are needed to find the other ranks of the group: start it by torchrun"
             )
         name = replica_id or env.get("REPLICA_ID") or f"replica_{uuid.uuid4().hex[:8]}"
+        warn_of_keywords(options)
         try:
             chosen = resolve_options(options, env)
             timeouts = Timeouts(chosen.timeout_ms, chosen.outage_limit_ms)

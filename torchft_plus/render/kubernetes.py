@@ -156,7 +156,9 @@ def _of_the_run(values: Values) -> dict[str, tuple[str, Object]]:
 
 def _run_arguments(values: Values) -> list[str]:
     lighthouse = f"--fault_tolerance.lighthouse={values.name}-lighthouse:{DEFAULT_PORT}"
-    return [_RUN_FILE, *values.arguments, "--launch.backend=kubernetes", lighthouse]
+    # Kubernetes replaces $(NAME) in a container's arguments by a variable, and $$ by $.
+    arguments = [word.replace("$", "$$") for word in values.arguments]
+    return [_RUN_FILE, *arguments, "--launch.backend=kubernetes", lighthouse]
 
 
 def _lighthouse(values: Values) -> Object:

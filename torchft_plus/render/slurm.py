@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import cast
 
 from torchft_plus.config import RunFile
 from torchft_plus.strict_table import parse_overrides
@@ -75,6 +77,17 @@ def saves(run: RunFile) -> bool:
     return enabled
 
 
+def _directive(option: str) -> str:
+    """Quote an option's value for an ``#SBATCH`` line, which sbatch splits at spaces and ends at a ``#``."""
+    flag, value = cast(re.Match[str], re.match(r"(--[\w-]*(?:=| *)|-\w? *)(.*)", option)).groups()
+    plain = r"""[^\s"'\\#]"""
+    is_quoted = re.fullmatch(r""""[^"\\]*"|'[^'\\]*'""", value)
+    # Several options in one, as in "--partition=gpu --qos high", stay several.
+    if is_quoted or re.fullmatch(rf"{plain}*( +-{plain}+( +(?!-){plain}+)?)*", value):
+        return option
+    return flag + '"' + re.sub(r'["\\]', r"\\\g<0>", value) + '"'
+
+
 def batch_script(run: RunFile, name: str, python: str, directory: Path, options: SlurmOptions) -> str:
     """For ``sbatch``. ``python`` and ``directory`` must be the same on all nodes."""
     launch = run.launch
@@ -88,7 +101,7 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         name=name,
         minutes=options.minutes,
         warning_s=options.warning_s,
-        launcher_options="".join(f"#SBATCH {option}\n" for option in options.for_launcher),
+        launcher_options="".join(f"#SBATCH {_directive(option)}\n" for option in options.for_launcher),
         directory=shlex.quote(str(directory)),
         salloc=shlex.join(salloc),
         launcher=shlex.join(launcher),

@@ -30,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         config, version = _read(sys.argv[1:] if arguments is None else arguments)
         adapter = load_adapter(version)
         unused = [adapter.settings(config)]
-        for note in (*versions.warnings(), *config.notes):
+        for note in (*versions.warnings(), *config.warnings, *config.notes):
             print(f"torchft-plus: {note}", file=sys.stderr)
         # These import torch, and mistakes are told before that.
         from torchft_plus.manager import survivor

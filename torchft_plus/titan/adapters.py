@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import importlib
+from dataclasses import replace
 from typing import Any, Protocol, cast
 
 from torchft_plus.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig
+from torchft_plus.titan.unused_keys import drop_unused
 
 ADAPTERS = {(0, 2): "torchft_plus.titan.v02.trainer", (0, 3): "torchft_plus.titan.v03.trainer"}
 
@@ -40,13 +42,16 @@ def load_adapter(torchtitan: tuple[int, int]) -> Adapter:
 
 
 def complete(config: TitanConfig, torchtitan: tuple[int, int]) -> TitanConfig:
-    """``config`` with what its config function says, if it has one; only then is torchtitan imported.
+    """Return ``config`` as this version of torchtitan will run it.
+
+    A config function is called, which imports torchtitan. Otherwise the keys that have no effect are dropped.
 
     Raises:
         ConfigError: the function or its result is refused.
     """
     if not config.function:
-        return config
+        tables, warnings = drop_unused(config.tables, torchtitan, config.fault_tolerance.enable)
+        return replace(config, tables=tables, warnings=(*config.warnings, *warnings))
     if torchtitan < (0, 3):
         raise ConfigError(
             f"{config.function} is a config function, and those came with torchtitan 0.3: install that, or describe the"

@@ -5,27 +5,39 @@ from __future__ import annotations
 import math
 import os
 import sys
+from dataclasses import replace
 from importlib.metadata import version as installed
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.strict_table import override_value, parse_overrides, respell
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
-from torchft_plus.titan.config import TitanConfig, read
+from torchft_plus.titan.config import TitanConfig, read, share_batch
 
 _DEGREES = ("data_parallel_replicate", "context_parallel", "tensor_parallel", "pipeline_parallel")
 
 
-def check_run(run: RunFile, *, thorough: bool, with_files: bool) -> list[str]:
-    """TorchTitan's part of ``launch.check.check``. ``with_files``: tokenizer and data must be on this machine."""
+def check_run(run: RunFile, warnings: list[str], *, thorough: bool, elsewhere: bool) -> list[str]:
+    """TorchTitan's part of ``launch.check.check``.
+
+    Args:
+        warnings: is extended by those that are found.
+        elsewhere: tokenizer, data and the variables in their paths need not be on this machine.
+    """
     version = versions.check_installed()
-    environment = {"TORCHFT_LIGHTHOUSE": run.fault_tolerance.lighthouse or "127.0.0.1:1"}
-    config = read(["--job.config_file", str(run.path), *run.trainer_arguments], environment)
-    for warning in versions.warnings():
-        print(f"torchft-plus: {warning}", file=sys.stderr)
+    environment = {
+        name: value for name, value in (os.environ | run.launch.env).items() if name != "REPLICA_ID"
+    }
+    environment["TORCHFT_LIGHTHOUSE"] = run.fault_tolerance.lighthouse or "127.0.0.1:1"
+    config = read(
+        ["--job.config_file", str(run.path), *run.trainer_arguments], environment, elsewhere=elsewhere
+    )
+    warnings += versions.warnings()
     if config.function and not thorough and version >= (0, 3):
+        warnings += _with_given_batch(config).warnings
         return [f"what {config.function} returns"]
     # A user's own modules are looked for where the ranks will find them.
     folders = [os.getcwd(), *run.launch.env.get("PYTHONPATH", "").split(os.pathsep), *sys.path]
@@ -34,9 +46,22 @@ def check_run(run: RunFile, *, thorough: bool, with_files: bool) -> list[str]:
         check_layout(config, version, run.launch.ranks_per_replica if run.has_launch else None)
         if thorough:
             load_adapter(version).settings(config)
-    if with_files:
+    if not elsewhere:
         _check_files(config)
+    warnings += config.warnings
     return ["the contents of data, tokenizer and checkpoints", "whether the model fits into memory"]
+
+
+def _with_given_batch(config: TitanConfig) -> TitanConfig:
+    """Share the global batch that the file or an override sets in a config function's result, without calling it."""
+    training: Any = config.function_values.get("training")
+    size = config.function_values["training"].get("global_batch_size") if isinstance(training, dict) else None
+    for section, key, text in parse_overrides(config.native):
+        if (section, key) == ("training", "global_batch_size"):
+            size = override_value(text, int, "training.global_batch_size")
+    if type(size := respell(size, int)) is not int or config.group_size == 1:
+        return config
+    return share_batch(replace(config, tables={"training": {"global_batch_size": size}}))
 
 
 def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | None) -> None:

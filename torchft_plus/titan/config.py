@@ -11,10 +11,12 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
+from lighthouse.common.addresses import IN_FILE
 from lighthouse.common.security import Security
 from torchft_plus.config import FaultTolerance, RunFile, apply_overrides, check_lighthouse
+from torchft_plus.paths import Expander
 from torchft_plus.strict_table import ConfigError, load_table, parse_overrides
 from torchft_plus.titan.command_line import split
 from torchft_plus.titan.schema import Tables, check_tables, override
@@ -42,6 +44,8 @@ class TitanConfig:
     security: Security = field(default_factory=Security)
     notes: tuple[str, ...] = ()
     """For the log: where this differs from what the file seems to say."""
+    warnings: tuple[str, ...] = ()
+    """About the file itself, on whichever machine it runs. ``check`` and ``run`` print them too."""
 
     @property
     def replica_name(self) -> str:
@@ -54,44 +58,58 @@ class TitanConfig:
         return max(1, self.fault_tolerance.group_size)
 
 
-def read(arguments: Sequence[str], environment: Mapping[str, str] = os.environ) -> TitanConfig:
+def read(
+    arguments: Sequence[str], environment: Mapping[str, str] = os.environ, *, elsewhere: bool = False
+) -> TitanConfig:
     """Read ``--job.config_file FILE``, ``--module M --config C`` or both, and ``[--section.key value]...``.
 
     Args:
         arguments: the command line without the program.
         environment: ``REPLICA_ID`` goes before the file's ``replica_id`` (an override before both),
-            ``TORCHFT_LIGHTHOUSE`` before its ``lighthouse``.
+            ``TORCHFT_LIGHTHOUSE`` before its ``lighthouse``. Paths are expanded with its variables.
+        elsewhere: the run is only checked here, so the files and variables that it names need not exist.
 
     Raises:
         ConfigError: one sentence that names the key and the mend.
     """
     line = split(arguments)
-    if line.file is None:  # noqa: SIM108 - One line of this would be hard to read.
+    if line.file is None:
         run = RunFile.from_document(Path(), apply_overrides({}, line.own))
     else:
-        run = RunFile.read(line.file, line.own)
+        run = RunFile.read(line.file, line.own, may_be_empty=bool(line.function or line.theirs))
     named = any((section, key) == ("fault_tolerance", "replica_id") for section, key, _ in line.own)
     table = run.fault_tolerance if named else _named_by_launcher(run.fault_tolerance, environment)
-    lighthouse = environment.get("TORCHFT_LIGHTHOUSE", "") or table.lighthouse
+    paths = Expander(environment, elsewhere)
+    given = environment.get("TORCHFT_LIGHTHOUSE", "")
+    written = table.lighthouse
+    if written.startswith(IN_FILE):
+        file = Expander(environment, elsewhere or bool(given) or not table.enable)
+        written = IN_FILE + file.path(written.removeprefix(IN_FILE), "fault_tolerance.lighthouse")
     config = TitanConfig(
         fault_tolerance=table,
         replica_index=_index(table),
-        lighthouse=re.sub(r"^https?://|/$", "", lighthouse),
+        lighthouse=re.sub(r"^https?://|/$", "", given or written),
     )
     if table.enable:
         config = replace(
-            config, security=run.security.resolve(environment), notes=_overruled(run.fault_tolerance, config)
+            config,
+            security=Security() if elsewhere else run.security.resolve(environment),
+            notes=_overruled(replace(run.fault_tolerance, lighthouse=written), config),
         )
     if (function := line.function or run.training.get("run")) is not None:
         if not isinstance(function, str) or not re.fullmatch(r"\w+(\.\w+)*:\w+", function):
             raise ConfigError(f'run is {function!r}, expected "package.module:function".')
-        values = {key: value for key, value in run.training.items() if key != "run"}
-        return replace(config, function=function, function_values=values, native=tuple(line.theirs))
-    document, native = override(run.training, parse_overrides(line.theirs))
-    custom = bool(document.get("job", {}).get("custom_config_module"))
+        values = paths.table({key: value for key, value in run.training.items() if key != "run"})
+        native = tuple(paths.flags(line.theirs))
+        warnings = (*run.warnings, *paths.warnings)
+        return replace(config, function=function, function_values=values, native=native, warnings=warnings)
+    document, rest = override(run.training, parse_overrides(line.theirs))
+    job: Any = document.get("job")
+    custom = isinstance(job, dict) and bool(document["job"].get("custom_config_module"))
     tables = check_tables(document, open_ended=custom)
     tables.get("job", {}).pop("config_file", None)
-    return for_group(replace(config, tables=tables, native=tuple(native)))
+    config = replace(config, tables=paths.table(tables), native=tuple(paths.flags(rest)))
+    return for_group(replace(config, warnings=(*run.warnings, *paths.warnings)))
 
 
 def for_group(config: TitanConfig) -> TitanConfig:
@@ -103,7 +121,7 @@ def for_group(config: TitanConfig) -> TitanConfig:
     _check_enabled(config)
     if config.group_size == 1:
         return config
-    return _share_batch(replace(config, tables=own_folder(tables, config.replica_name)))
+    return share_batch(replace(config, tables=own_folder(tables, config.replica_name)))
 
 
 def _check_finite(tables: Tables) -> None:
@@ -127,7 +145,7 @@ def _overruled(written: FaultTolerance, config: TitanConfig) -> tuple[str, ...]:
     return tuple(notes)
 
 
-def _share_batch(config: TitanConfig) -> TitanConfig:
+def share_batch(config: TitanConfig) -> TitanConfig:
     """``training.global_batch_size`` counts over all groups; the stock trainer knows only its own."""
     training, groups = config.tables.get("training", {}), config.group_size
     size = training.get("global_batch_size", -1)
@@ -142,7 +160,7 @@ def _share_batch(config: TitanConfig) -> TitanConfig:
         f" torchft_plus used to count it for each group: write {size * groups} to train as before"
     )
     tables = {**config.tables, "training": {**training, "global_batch_size": size // groups}}
-    return replace(config, tables=tables, notes=(*config.notes, note))
+    return replace(config, tables=tables, warnings=(*config.warnings, note))
 
 
 def own_folder(tables: Tables, replica_name: str) -> Tables:
@@ -206,14 +224,6 @@ def _check_enabled(config: TitanConfig) -> None:
         raise ConfigError(
             "optimizer.early_step_in_backward steps before the groups' gradients are averaged: remove it, "
             "or set fault_tolerance.enable = false."
-        )
-    linear: Any = config.tables.get("quantize", {}).get("linear", {})
-    if isinstance(linear, dict) and cast(Any, linear).get("float8", {}).get(
-        "precompute_float8_dynamic_scale_for_fsdp"
-    ):
-        raise ConfigError(
-            "quantize.linear.float8.precompute_float8_dynamic_scale_for_fsdp leaves scales behind that a group which"
-            " comes back does not have: remove it, or set fault_tolerance.enable = false."
         )
     _check_semi_sync(config)
     if config.tables.get("comm", {}).get("mode", "default") != "default":

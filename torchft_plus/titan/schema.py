@@ -11,9 +11,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import make_dataclass
 from typing import Any, Literal, cast
 
-from torchft_plus.strict_table import ConfigError, Override, load_table, override_value
+from torchft_plus.strict_table import ConfigError, Override, load_table, override_value, respell
 
 Dtype = Literal["bfloat16", "float32"]
+Dataset = Literal["c4", "c4_test", "c4_validation"] | str
 Strings = tuple[str, ...]
 LOADER: dict[str, Any] = {
     "num_workers": int,
@@ -49,7 +50,7 @@ SECTIONS: dict[str, dict[str, Any]] = {
         "enable_wandb": bool,
     },
     "model": {
-        "name": str,
+        "name": Literal["llama3", "llama3_ft", "llama4", "qwen3", "deepseek_v3", "gpt_oss"] | str,
         "flavor": str,
         "hf_assets_path": str,
         "tokenizer_path": str,
@@ -74,7 +75,7 @@ SECTIONS: dict[str, dict[str, Any]] = {
         "min_lr_factor": float,
     },
     "training": {
-        "dataset": str,
+        "dataset": Dataset,
         "dataset_path": str,
         "local_batch_size": int,
         "global_batch_size": int,
@@ -106,7 +107,7 @@ SECTIONS: dict[str, dict[str, Any]] = {
         "pipeline_parallel_microbatch_size": int,
         "pipeline_parallel_expert_parallel_overlap": bool,
         "context_parallel_degree": int,
-        "context_parallel_load_balancer": str,
+        "context_parallel_load_balancer": Literal["headtail", "ptrr"] | str,
         "context_parallel_rotate_method": Literal["allgather", "alltoall"],
         "expert_parallel_degree": int,
         "expert_tensor_parallel_degree": int,
@@ -134,13 +135,13 @@ SECTIONS: dict[str, dict[str, Any]] = {
     },
     "activation_checkpoint": {
         "mode": Literal["selective", "full", "memory_budget", "none"],
-        "selective_ac_option": str,
+        "selective_ac_option": Literal["op"] | str,
         "per_op_sac_force_recompute_mm_shapes_by_fqns": Strings,
         "early_stop": bool,
         "memory_budget": float,
         "visualize_memory_budget_pareto": bool,
         "preserve_rng_state": bool,
-        "determinism_check": str,
+        "determinism_check": Literal["default", "none"] | str,
         "debug": bool,
     },
     "compile": {"enable": bool, "components": Strings, "backend": str},
@@ -157,7 +158,7 @@ SECTIONS: dict[str, dict[str, Any]] = {
     "experimental": {"custom_import": str, "custom_args_module": str},
     "validation": {
         "enable": bool,
-        "dataset": str,
+        "dataset": Dataset,
         "dataset_path": str,
         "local_batch_size": int,
         "seq_len": int,
@@ -172,7 +173,10 @@ SECTIONS: dict[str, dict[str, Any]] = {
         "moe_force_load_balance": bool,
     },
 }
-"""Table -> key -> type; a dot in a table's name is a table inside a table; ``object``: left to torchtitan."""
+"""Table -> key -> type; a dot in a table's name is a table inside a table; ``object``: left to torchtitan.
+
+Choices beside ``str`` are the stock values, which are listed so that they are recognized in any letter case.
+"""
 
 Tables = dict[str, dict[str, Any]]
 """Table -> key -> value, only what was given; tables inside tables under their dotted name."""
@@ -188,6 +192,11 @@ def check_tables(document: Mapping[str, Any], *, open_ended: bool) -> Tables:
     Raises:
         ConfigError: unknown table or key (the nearest known one is named), or wrong type.
     """
+    model: Any = document.get("model")
+    if isinstance(model, dict) and str(document["model"].get("name")).lower() == "flux":
+        raise ConfigError(
+            "model.name is 'flux', which has a trainer of its own: only language models are supported."
+        )
     tables: Tables = {}
     for name, table in document.items():
         if name not in SECTIONS or "." in name:
@@ -209,11 +218,17 @@ def check_tables(document: Mapping[str, Any], *, open_ended: bool) -> Tables:
 def _check(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
     """Keys and types of one table; lists stay lists."""
     kinds = SECTIONS[name]
+    if not isinstance(cast(object, table), Mapping):
+        raise ConfigError(f"{name} is a single value or a list, expected a table: write [{name}].")
+    if type(layers := respell(table.get("selective_ac_option"), int)) is int:
+        table = {**table, "selective_ac_option": str(layers)}
     plain: dict[str, Any] = {k: v for k, v in table.items() if kinds.get(k) is not object}
     fields = [(key, kind, None) for key, kind in kinds.items() if kind is not object]
     checked = load_table(make_dataclass("Table", fields), plain, name)
     result = {key: getattr(checked, key) for key in plain}
     result = {key: list(cast(Any, v)) if isinstance(v, tuple) else v for key, v in result.items()}
+    if name == "compile" and "components" in result:
+        result["components"] = [respell(one, Literal["model", "loss"]) for one in result["components"]]
     return result | {k: v for k, v in table.items() if k not in plain}
 
 
@@ -251,6 +266,8 @@ def override(document: Mapping[str, Any], overrides: Sequence[Override]) -> tupl
         table = result
         for part in path.split("."):
             table = cast(dict[str, Any], table.setdefault(part, {}))
+            if not isinstance(cast(object, table), dict):
+                raise ConfigError(f"--{section}.{key} cannot be set, because {part} is not a table.")
         table[leaf] = value
     return result, rest
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import fields, replace
 from typing import Any
 
 import torch
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from torchft_plus.communicators.backends import backend, prepare
+from torchft_plus.compat.keys import OldOptions
 from torchft_plus.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig
 
@@ -45,18 +47,20 @@ def connect(config: TitanConfig) -> Any:
     from torchft_plus.manager.settings import Settings, SettingsError
 
     table = config.fault_tolerance
+    # These are set afterwards, because the run file's warning about them has been printed already.
+    old = {field.name: getattr(table, field.name) for field in fields(OldOptions)}
     settings = Settings.resolve(
         min_replica_size=table.min_replica_size,
         lighthouse_address=config.lighthouse,
         replica_id=config.replica_name,
         security=config.security,
-        **table.options(),
+        **table.options() | dict.fromkeys(old),
     )
     try:
         chosen = backend(table.process_group)
     except ValueError as error:
         raise SettingsError(str(error)) from error
-    return Manager(chosen, settings)
+    return Manager(chosen, replace(settings, **old))
 
 
 def peers_hold_state(config: TitanConfig) -> bool:

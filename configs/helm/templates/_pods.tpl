@@ -17,7 +17,7 @@ app.kubernetes.io/component: {{ last . }}
 {{- define "runArguments" -}}
 - /etc/torchft-plus/run/run.toml
 {{- range .Values.arguments }}
-- {{ quote . }}
+- {{ toString . | replace "$" "$$" | quote }}
 {{- end }}
 - --launch.backend=kubernetes
 - --fault_tolerance.lighthouse={{ .Release.Name }}-lighthouse:29510

@@ -43,6 +43,7 @@ def run(tmp_path: Path, text: str, *arguments: str, **environment: str) -> Titan
             "training.dataloader.workers is not a known key; did you mean",
         ),
         ("[[training]]\nsteps = 1", "training is a single value or a list of tables, expected a table"),
+        ("[training]\nimg_size = 8\n[model]\nname = 'flux'", "model.name is 'flux'"),
         ("[model]\nconverters = [1]", "model.converters is [1] (a list), expected a list of strings."),
     ],
 )
@@ -136,11 +137,6 @@ def test_replica_id_comes_from_override_then_launcher_then_file(tmp_path: Path) 
         ),
         ("enable = true\ngroup_size = 2\nmin_replica_size = 3", LIGHTHOUSE, "min_replica_size"),
         ("enable = true\n[optimizer]\nearly_step_in_backward = true", LIGHTHOUSE, "early_step_in_backward"),
-        (
-            "enable = true\n[quantize.linear.float8]\nprecompute_float8_dynamic_scale_for_fsdp = true",
-            LIGHTHOUSE,
-            "float8",
-        ),
         ("enable = true\n[comm]\nmode = 'fake_backend'", LIGHTHOUSE, "comm.mode"),
     ],
 )

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from torchft_plus.config import RunFile
 from torchft_plus.launch.fleet import Loss
+from torchft_plus.paths import escape
 
 _END_S = 2.0
 
@@ -33,7 +34,7 @@ class AgentCommand:
         """The command line for ``host``, which has the launcher's interpreter and the run file at the same paths."""
         return [
             *(sys.executable, "-m", "torchft_plus", "agent", str(self.run.path.absolute())),
-            *("--host", host, "--folder", str(self.folder)),
+            *("--host", host, "--folder", escape(str(self.folder))),
             *("--launcher", self.address_in_file if shared_folder else self.address),
             *self.run.trainer_arguments,
         ]

@@ -9,13 +9,13 @@ import dataclasses
 import importlib
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, Literal, cast
 
 import torch
 import torchtitan.train as stock
 from torchtitan.distributed import utils as dist_utils
 
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.strict_table import ConfigError, respell
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.training.joiner import without_drawing_weights
 from torchft_plus.titan.training.mixin import FaultTolerantMixin
@@ -81,7 +81,8 @@ def _check_model(settings: Any) -> None:
         raise ConfigError(
             f"model.name is {name!r}, which torchtitan 0.2 cannot load here ({error})."
         ) from error
-    if flavor not in flavors:
+    settings.model.flavor = respell(flavor, cast(Any, Literal)[*flavors])
+    if settings.model.flavor not in flavors:
         raise ConfigError(f"model.flavor is {flavor!r}, expected one of {', '.join(flavors)} for {name}.")
 
 

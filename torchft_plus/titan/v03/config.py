@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import importlib
 import importlib.util
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, cast
+from typing import Any, Literal, cast, get_type_hints
 
 import torch
 import tyro
@@ -26,23 +27,12 @@ from torchtitan.models.common.config_utils import decoder_vocab_size
 from torchtitan.tools.profiler import Profiler
 from torchtitan.trainer import Trainer
 
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.strict_table import ConfigError, override_value, respell
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.schema import SECTIONS, Tables
 from torchft_plus.titan.versions import numbers
 
 Values = Mapping[str, Any]
-
-WITHOUT_EFFECT = {
-    ("job", "description"),
-    ("job", "custom_config_module"),
-    ("checkpoint", "enable_ft_dataloader_checkpoints"),
-    ("memory_estimation", "disable_fake_mode"),
-    ("activation_checkpoint", "selective_ac_option"),
-    ("activation_checkpoint", "early_stop"),
-    ("model", "print_after_conversion"),
-}
-"""Keys that say nothing under 0.3: dropped."""
 
 AS_IN_0_2: dict[tuple[str, str], Any] = {
     ("parallelism", "disable_loss_parallel"): False,
@@ -66,8 +56,7 @@ class Table:
         self._name = name
         self._values = dict(tables.get(name, {}))
         for key in list(self._values):
-            as_before = (name, key) in AS_IN_0_2 and self._values[key] == AS_IN_0_2[name, key]
-            if as_before or (name, key) in WITHOUT_EFFECT:
+            if (name, key) in AS_IN_0_2 and self._values[key] == AS_IN_0_2[name, key]:
                 del self._values[key]
 
     def take(self, key: str, default: Any = None) -> Any:
@@ -141,7 +130,7 @@ def apply_command_line(made: Any, arguments: Sequence[str]) -> Any:
     """
     ConfigManager()  # registers torchtitan's rules for lists with custom_registry
     try:
-        made = tyro.cli(type(made), args=list(arguments), default=made, registry=custom_registry)
+        made = tyro.cli(type(made), args=_respelled(made, arguments), default=made, registry=custom_registry)
     except (ValueError, AssertionError) as error:
         raise ConfigError(f"torchtitan refuses the run: {' '.join(str(error).split())}") from error
     if _lacks_spmd_types(made):
@@ -161,11 +150,47 @@ def apply_command_line(made: Any, arguments: Sequence[str]) -> Any:
     return made
 
 
+def field_kind(target: Any, key: str) -> Any:
+    """Return the type of a field of one of torchtitan's configs, or of its value if there is no usable annotation."""
+    kind = next((one.type for one in dataclasses.fields(target) if one.name == key), "")
+    if not isinstance(kind, str):
+        return kind
+    with contextlib.suppress(NameError, KeyError, TypeError, AttributeError):
+        return get_type_hints(cast(Any, type(target)))[key]
+    value = getattr(target, key, None)
+    return Any if value is None else cast(Any, type(value))
+
+
+def _respelled(made: Any, arguments: Sequence[str]) -> list[str]:
+    """Return ``arguments`` with whole numbers such as 1e3, and choices, as torchtitan's command line spells them."""
+    words = list(arguments)
+    for place, word in enumerate(arguments):
+        flag, equals, text = word.partition("=")
+        if not flag.startswith("--") or not (equals or place + 1 < len(words)):
+            continue
+        *tables, key = flag[2:].replace("-", "_").split(".")
+        target = made
+        for name in tables:
+            target = getattr(target, name, None)
+        if not dataclasses.is_dataclass(target):
+            continue
+        kind, text = field_kind(target, key), text if equals else words[place + 1]
+        value = override_value(text, float, flag[2:])
+        if (spelled := respell(value, kind)) is not value:
+            words[place + (not equals)] = f"{flag}={spelled}" if equals else str(spelled)
+    return words
+
+
 def _lacks_spmd_types(made: Any) -> bool:
     return made.parallelism.spmd_backend == "spmd_types" and numbers(torch.__version__) < (2, 14, 0)
 
 
 def _map(tables: Tables) -> Trainer.Config:
+    if converters := tables.get("model", {}).get("converters"):
+        raise ConfigError(
+            f"model.converters is {converters}, but torchtitan 0.3 quantizes by other recipes and only in a config"
+            ' function: remove it, name a function such as run = "llama3:llama3_405b", or use torchtitan 0.2.2.'
+        )
     for name in ("quantize", "memory_estimation", "experimental"):
         Table(tables, name).finish()
     unknown = set(tables) - set(SECTIONS)
@@ -208,17 +233,18 @@ def _map(tables: Tables) -> Trainer.Config:
 
 def _model_spec(name: str, flavor: str) -> Any:
     """torchtitan's model ``name`` in size ``flavor``; a flavor may end in 0.2.2's attention suffix."""
+    if (
+        name == "llama3_ft"
+    ):  # The same model, with a function for DiLoCo's fragments that the plugin does not need.
+        name = "llama3"
     try:
         module = importlib.import_module(f"torchtitan.models.{name}")
         registry = cast(Callable[..., Any], module.model_registry)
     except (ModuleNotFoundError, AttributeError) as error:
         raise ConfigError(
-            f"model.name is {name!r}, which torchtitan 0.3 cannot load here ({error})."
+            f"model.name is {name!r}, which torchtitan 0.3 cannot load here ({error})"
+            f"{': use torchtitan 0.2.2' if name == 'llama4' else ''}."
         ) from error
-    if name == "flux":
-        raise ConfigError(
-            "model.name is 'flux', which has a trainer of its own: only language models are supported."
-        )
     flavors = next((v for k, v in vars(module).items() if k.endswith("_configs") and isinstance(v, dict)), {})
     options: dict[str, str] = {}
     for suffix, backend in (
@@ -227,9 +253,9 @@ def _model_spec(name: str, flavor: str) -> Any:
         ("_varlen_attn", "varlen"),
         ("_varlen", "varlen"),
     ):
-        if flavor not in flavors and flavor.endswith(suffix):
-            flavor, options = flavor.removesuffix(suffix), {"attn_backend": backend}
-    if flavors and flavor not in flavors:
+        if flavor not in flavors and flavor.lower().endswith(suffix):
+            flavor, options = flavor[: -len(suffix)], {"attn_backend": backend}
+    if flavors and (flavor := respell(flavor, cast(Any, Literal)[*flavors])) not in flavors:
         raise ConfigError(
             f"model.flavor is {flavor!r}, expected one of {', '.join(map(str, flavors))} for {name}."
         )

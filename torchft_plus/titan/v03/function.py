@@ -12,11 +12,11 @@ from typing import Any, Literal, Union, get_args, get_origin
 from torchtitan.config.manager import ConfigManager
 from torchtitan.trainer import Trainer
 
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.strict_table import ConfigError, respell
 from torchft_plus.titan.config import TitanConfig, for_group
 from torchft_plus.titan.schema import Tables
 from torchft_plus.titan.setup_errors import setting_up
-from torchft_plus.titan.v03.config import apply_command_line, fit_to_machine
+from torchft_plus.titan.v03.config import apply_command_line, field_kind, fit_to_machine
 
 _SAME_NAMES = ("training", "parallelism", "checkpoint", "comm", "debug")
 """Tables that this plugin reads, and whose keys have in 0.3 the names of 0.2.2."""
@@ -97,7 +97,7 @@ def _set(target: Any, values: Mapping[str, Any], prefix: str) -> None:
     present: dict[str, Any]
     kinds: dict[str, Any] = {}
     if dataclasses.is_dataclass(target):
-        kinds = {one.name: one.type for one in dataclasses.fields(target)}
+        kinds = {one.name: field_kind(target, one.name) for one in dataclasses.fields(target)}
         present = {key: getattr(target, key, None) for key in kinds}
     elif isinstance(target, list | dict):
         present = dict(target) if isinstance(target, dict) else {str(i): one for i, one in enumerate(target)}
@@ -115,9 +115,8 @@ def _set(target: Any, values: Mapping[str, Any], prefix: str) -> None:
         if isinstance(value, dict):
             _set(present[key], value, f"{prefix}{key}.")
             continue
-        kind = kinds.get(key, "")
-        if isinstance(kind, str):  # There is no annotation, or it was not evaluated.
-            kind = Any if present[key] is None else type(present[key])
+        kind = kinds.get(key, Any if present[key] is None else type(present[key]))
+        value = respell(value, kind)
         if dataclasses.is_dataclass(present[key]) or not _fits(value, kind):
             wanted = kind.__name__ if isinstance(kind, type) else str(kind).replace("typing.", "")
             wanted = "a table" if dataclasses.is_dataclass(present[key]) else wanted
