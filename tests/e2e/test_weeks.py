@@ -32,9 +32,9 @@ def test_a_slow_reader_comes_back_from_its_state_while_the_others_train(
     make_cluster: MakeCluster, ranks: int
 ) -> None:
     cluster = started(make_cluster, GROUPS, ranks, state_every=40)
-    cluster.until_step(B, 60)
+    cluster.until_step(B, 90)
     killed = cluster.kill(B)
-    cluster.start(B, ranks, read_ms=150)
+    cluster.start(B, ranks, read_ms=70)
     first = cluster.until_event(B, "trained", after=killed)
     position = sum(
         event["contributors"] == 2 for event in cluster.events(A, "commit") if event["step"] < first["step"]
@@ -45,7 +45,7 @@ def test_a_slow_reader_comes_back_from_its_state_while_the_others_train(
         for event in cluster.events(B, "read")
         if event["time"] > killed and 2 <= event["number"] < position
     ]
-    assert 2 <= len(again) <= 40
+    assert len(again) >= 32 and again[0]["number"] >= 48, "it starts at a state that it can check"
     assert cluster.events(B, "in_sync")[-1]["time"] > again[-1]["time"]
     meanwhile = [
         event for event in cluster.events(A, "commit") if again[0]["time"] < event["time"] < again[-1]["time"]
@@ -97,7 +97,7 @@ def test_a_save_beyond_the_timeout_evicts_nobody(make_cluster: MakeCluster, leas
 
 
 def test_who_is_away_when_the_run_ends_does_not_train_it_again(make_cluster: MakeCluster) -> None:
-    cluster = started(make_cluster, GROUPS, steps=14, save_at=10, save_ms=6_000)
+    cluster = started(make_cluster, GROUPS, steps=14, save_at=10, save_ms=9_000)
     assert [cluster.wait(B), cluster.wait(A)] == [0, 0]
     assert (cluster.step(A), cluster.step(B)) == (10, 14)
 

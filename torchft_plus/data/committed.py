@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import torch
 from torch.utils._pytree import tree_leaves, tree_map
 
+from lighthouse.common.events import EventLog
 from torchft_plus.manager.training.readers import Reader, ReaderState
 from torchft_plus.manager.training.step_data import DataOfSteps
 
@@ -40,6 +41,8 @@ class Source(Protocol):
 
 class FollowedManager(Protocol):
     """What is needed of a Manager."""
+
+    events: EventLog
 
     def follow(self, data: DataOfSteps) -> None:
         """Let the steps carry the positions of ``data``."""

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import functools
+import json
 import logging
 from typing import Any, cast
 
 import torch
 
+from lighthouse.common.formats import check_format
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.memory import dtype_by_name, dtype_name
-from torchft_plus.state.model.values import Json, canonical, decode, encode, parse_json, reference
+from torchft_plus.state.model.values import Json, decode, encode, parse_json, reference
 
 logger = logging.getLogger(__name__)
 
+FORMAT = 2
+"""Of everything that readers store. Format 1 has no version field and no fingerprints."""
 _NAME = "the state of the data loader"
 
 
@@ -28,21 +32,49 @@ def to_json(state: object) -> str | None:
         return reference(str(len(tensors) - 1))
 
     try:
-        return canonical([encode(state, _NAME, keep), tensors])
+        document = {"format": FORMAT, "state": encode(state, _NAME, keep), "tensors": tensors}
+        return json.dumps(document, separators=(",", ":"))
     except StateError as error:
         _warn_once(str(error).partition(":")[0])
         return None
 
 
-def from_json(text: str) -> Any:
-    """Inverse of ``to_json``. Raises StateError."""
-    state, tensors = cast("list[Any]", parse_json(text.encode(), _NAME))
+def from_json(text: str) -> tuple[int, Any]:
+    """Inverse of ``to_json``. Return the format version and the state.
+
+    Raises:
+        FormatError: a later release wrote it.
+        StateError: it cannot be decoded.
+    """
+    parsed = parse_json(text.encode(), _NAME)
+    document = dict(zip(("state", "tensors"), parsed, strict=True)) if isinstance(parsed, list) else parsed
+    document = cast("dict[str, Any]", document)
+    version = check_format(_NAME, document.get("format"), FORMAT)
+    tensors = document["tensors"]
 
     def tensor(index: str) -> torch.Tensor:
         dtype, shape, values = tensors[int(index)]
         return torch.tensor(decode(values, _NAME), dtype=dtype_by_name(dtype)).reshape(shape)
 
-    return decode(state, _NAME, tensor)
+    return version, decode(document["state"], _NAME, tensor)
+
+
+def to_stored(layout: object, states: object) -> str:
+    """Return a checkpoint's entry for the ``reader_states`` of one rank, which apply only under ``layout``."""
+    return json.dumps({"format": FORMAT, "layout": layout, "states": states})
+
+
+def from_stored(text: str) -> tuple[Any, dict[str, Any]]:
+    """Inverse of ``to_stored``.
+
+    Raises:
+        FormatError: a later release wrote it.
+    """
+    stored: Any = json.loads(text)
+    if text.startswith("["):
+        stored = dict(zip(("layout", "states"), stored, strict=True))
+    check_format("the checkpoint's entry for the states of the data readers", stored.get("format"), FORMAT)
+    return stored["layout"], stored["states"]
 
 
 @functools.lru_cache(maxsize=16)

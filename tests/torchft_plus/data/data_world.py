@@ -22,6 +22,14 @@ class Numbers:
         return index
 
 
+class Events:
+    def __init__(self) -> None:
+        self.emitted: list[tuple[str, dict[str, Any]]] = []
+
+    def emit(self, kind: str, **fields: Any) -> None:
+        self.emitted.append((kind, fields))
+
+
 class FakeManager:
     """Positions as the quorum has committed them, or, before the state has arrived, none."""
 
@@ -29,6 +37,7 @@ class FakeManager:
         self._group = group
         self._committed = committed
         self.knows = knows
+        self.events = Events()
         self.followed: list[DataOfSteps] = []
         self.reader_states: dict[str, list[Any]] = {}
 

@@ -139,12 +139,12 @@ def test_every_batch_is_committed_once(
     )
 
 
-@pytest.mark.parametrize(("kind", "expected"), [(Lines, 41), (Stateful, 2)])
+@pytest.mark.parametrize(("kind", "expected"), [(Lines, 82), (Stateful, 34)])
 def test_a_noted_place_saves_reading(kind: type[Lines], expected: int) -> None:
     positions: dict[str, int] = {}
     manager = FakeManager(0, positions, True)
     data = CommittedStream(manager, kind(100), groups=1)
-    for _ in range(40):
+    for _ in range(80):
         next(data)
         positions.update(data.positions())
         data.step_ended()
@@ -152,8 +152,8 @@ def test_a_noted_place_saves_reading(kind: type[Lines], expected: int) -> None:
     later = kind(100)
     again = CommittedStream(FakeManager(0, positions, True), later, groups=1)
     again.load_state_dict(note)
-    assert next(again) == (0, 40)
-    assert later.reads in (expected, expected + 1), "one is read ahead"
+    assert next(again) == (0, 80)
+    assert later.reads == expected, "32 are checked, and one is read ahead"
 
 
 def test_a_state_that_changes_later_is_not_the_noted_one() -> None:
@@ -167,14 +167,14 @@ def test_a_state_that_changes_later_is_not_the_noted_one() -> None:
             return self.live
 
     positions: dict[str, int] = {}
-    data = CommittedStream(FakeManager(0, positions, True), Aliasing(9), groups=1)
-    for _ in range(4):
+    data = CommittedStream(FakeManager(0, positions, True), Aliasing(99), groups=1)
+    for _ in range(50):
         next(data)
         positions.update(data.positions())
         data.step_ended()
     note = data.state_dict()
     next(data)
-    assert note["position"] == 4 and note["state"] == {"next": 4}
+    assert note["position"] == 16 and note["state"] == {"next": 16}
 
 
 def test_data_that_cannot_be_iterated_again_is_named() -> None:

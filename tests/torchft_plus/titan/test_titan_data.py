@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,12 +16,10 @@ class Source:
 
     def __init__(self, length: int = 10_000) -> None:
         self.length = length
-        self.starts = 0
         self.counted = 0
 
-    def load(self, state: Any) -> Iterator[Batch]:
-        self.starts += 1
-        return (({"input": n}, n) for n in range(state.position if state else 0, self.length))
+    def load(self, position: int) -> Iterator[Batch]:
+        return (({"input": n}, n) for n in range(position, self.length))
 
     def prepare(self, reader: Iterable[Batch]) -> Iterator[Batch]:
         for batch in reader:
@@ -59,18 +56,6 @@ def test_a_step_starts_at_the_first_batch_that_is_not_committed(
         assert batches.committed == position
 
 
-def test_seeking_forward_reads_on_and_backward_starts_again() -> None:
-    source = Source()
-    batches = source.batches()
-    batches.seek(5)
-    batches.seek(8)
-    assert source.starts == 1
-    assert next(batches.step())[1] == 8
-    batches.seek(2)
-    assert source.starts == 2
-    assert next(batches.step())[1] == 2
-
-
 def test_skipped_batches_are_not_counted_and_refused_ones_once() -> None:
     source = Source()
     batches = source.batches()
@@ -95,11 +80,6 @@ def test_what_the_trainer_puts_into_a_batch_does_not_stay() -> None:
     inputs["input"] = "on another device"
     again: dict[str, Any] = next(batches.step())[0]
     assert again == {"input": 0}
-
-
-def test_a_position_beyond_the_data_is_an_error() -> None:
-    with pytest.raises(ValueError, match="ends after 3 batches"):
-        Source(3).batches().seek(4)
 
 
 @given(st.integers(1, 8), st.integers(1, 8))

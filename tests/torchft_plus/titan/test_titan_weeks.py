@@ -45,13 +45,13 @@ def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
     def contributions() -> int:
         return sum(event["contributed"] for event in runs.events(B, "commit"))
 
-    runs.until(lambda: contributions() >= 15, 200, "fifteen steps")
+    runs.until(lambda: contributions() >= 48, 200, "48 steps")
     victim.terminate()
     assert victim.wait(100) == 0, runs.tails()
     position, catching_up = contributions(), len(runs.events(B, "commit")) - contributions()
     (left_behind,) = (runs.folder / "dump" / "checkpoint").glob("step-*/.metadata")
     left_behind.write_bytes(b"damaged")
-    again = runs.start("second", 10_000, groups=2, REPLICA_ID=B, TITAN_READ_S="1")
+    again = runs.start("second", 10_000, groups=2, REPLICA_ID=B, TITAN_READ_S="0.15")
     runs.until(lambda: contributions() > position or again.poll() is not None, 200, "its return")
     for process in (survivor, again):
         process.terminate()
@@ -62,7 +62,10 @@ def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
     assert "no checkpoint is read" in runs.log("second")
     # A worker may read the first batches twice: it begins when the state of the beginning is taken.
     first, second = list(dict.fromkeys(batches(runs, "first"))), batches(runs, "second")
-    assert first[9] not in second and second[second.index(first[10]) :][:5] == first[10:15]
+    state = position // 16 * 16 - 32  # The last one that 32 checked batches have followed.
+    assert first[state - 1] not in second
+    assert second[second.index(first[state]) :][:32] == first[state : state + 32]
+    assert not runs.events(B, "samples_lost")
     last = max(runs.events(name, "commit")[-1]["step"] for name in (A, B))
     assert (runs.folder / "dump" / "checkpoint" / f"step-{last}" / ".metadata").exists()
 
@@ -87,7 +90,7 @@ def test_a_damaged_checkpoint_is_passed_over_and_one_of_a_model_only_is_refused(
     assert run("resumed") == 0, runs.tails()
     assert "step-8 is damaged" in str(runs.events(A, "warning"))
     assert runs.result("resumed") == runs.result("straight")
-    assert batches(runs, "resumed") == batches(runs, "straight")[3:]
+    assert batches(runs, "resumed") == batches(runs, "straight")
     resumed, calm = runs.metrics(), "ft/seconds_since_failure"
     assert resumed[LOSS] == straight[LOSS] and len(resumed[LOSS]) == 8
     assert resumed[calm][5] == 0 < straight[calm][5], "the new points replace those that were rolled back"
@@ -145,5 +148,5 @@ def test_diloco_leaves_within_a_window_and_goes_on_from_its_last_sync(runs: Runs
     assert first.wait(100) == 0, runs.tails()
     assert [path.name for path in (runs.folder / "dump" / "checkpoint").iterdir()] == ["step-10"]
     assert runs.start("second", 20, TITAN_READ_S="0").wait(200) == 0, runs.tails()
-    assert batches(runs, "second")[:2] == batches(runs, "first")[10:12]
+    assert batches(runs, "second")[:12] == batches(runs, "first")[:12]
     assert [event["step"] for event in runs.events(A, "commit")] == [1, 2]

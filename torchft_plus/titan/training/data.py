@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from torchft_plus.manager.training.readers import ReaderState
-
 Batch = tuple[dict[str, Any], Any]
 """(inputs by name, labels), as torchtitan's dataloaders give it."""
 
@@ -33,18 +31,17 @@ class CommittedBatches:
     """Batches of one rank's share; what was taken for a step that was not committed is given again.
 
     Args:
-        load: starts to read the share at a state, or with None from its beginning.
+        load: returns the batches of the share after a position.
         prepare: torchtitan's generator around a reader (it counts tokens and loading times).
     """
 
     def __init__(
         self,
-        load: Callable[[ReaderState | None], Iterator[Batch]],
+        load: Callable[[int], Iterator[Batch]],
         prepare: Callable[[Iterable[Batch]], Iterator[Batch]],
     ) -> None:
         self._load = load
         self._prepare = prepare
-        self._reader: Iterator[Batch] | None = None
         self._batches: Iterator[Batch] | None = None
         self._held: list[Batch] = []
         self._sample: Batch | None = None
@@ -62,37 +59,16 @@ class CommittedBatches:
         """The batches of the present step so far."""
         return self._held[: self._given]
 
-    @property
-    def taken(self) -> int:
-        """The position of the reader."""
-        return self.committed + len(self._held)
-
     def is_at(self, position: int) -> bool:
         """True if the next step starts there."""
-        return self._reader is not None and position == self.committed
+        return self._batches is not None and position == self.committed
 
-    def seek(self, position: int, state: ReaderState | None = None) -> None:
-        """Make ``position`` the place where the next step starts; what is held for another place is dropped.
-
-        It reads on from where it is, or from ``state`` if that is nearer.
-
-        Raises:
-            ValueError: the share is shorter than that.
-        """
+    def seek(self, position: int) -> None:
+        """Make ``position`` the place where the next step starts; what is held for another place is dropped."""
         if self.is_at(position):
             return
-        taken = self.taken
-        state = state if state is not None and state.position <= position else None
-        start = 0 if state is None else state.position
         self._held.clear()
-        if self._reader is None or not start <= taken <= position:
-            self._reader, taken = self._load(state), start
-            self._batches = self._prepare(self._reader)
-        for count in range(taken, position):
-            if next(self._reader, None) is None:
-                raise ValueError(
-                    f"this share of the data ends after {count} batches, before position {position}"
-                )
+        self._batches = self._prepare(self._load(position))
         self.committed = position
 
     def prefetch(self, count: int) -> list[Batch]:

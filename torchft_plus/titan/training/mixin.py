@@ -8,7 +8,6 @@ is copied. What a step is to the other groups is the business of its ``StepMode`
 
 from __future__ import annotations
 
-import json
 import logging
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
@@ -23,6 +22,7 @@ from torch.distributed.fsdp import FSDPModule
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
 from torchft_plus import standby
+from torchft_plus.data.reader_state import from_stored, to_stored
 from torchft_plus.manager import survivor
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Ended, Left
@@ -292,7 +292,7 @@ class FaultTolerantMixin(_Stock):
             state[KEY] = replace(saved, metrics=self._mode.metrics.to_save()).to_text()
             if self.checkpoints.expects_readers:
                 readers = {} if self._manager is None else self.manager.reader_states
-                state[f"{READERS}{dist.get_rank()}"] = json.dumps([self._layout, readers])
+                state[f"{READERS}{dist.get_rank()}"] = to_stored(self._layout, readers)
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -309,7 +309,7 @@ class FaultTolerantMixin(_Stock):
         else:
             saved = SavedHead(self.step, 0)
         self._saved = saved.for_shares(self._shares).for_steps_per_commit(self._mode.steps_per_commit)
-        layout, readers = json.loads(state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]"))
+        layout, readers = from_stored(state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]"))
         self._saved_readers = readers if layout == self._layout and self._saved.positions else {}
 
     @property

@@ -2,16 +2,37 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from torchft_plus.data.reader_state import from_json, to_json
+from torchft_plus.data.checked_reader import CheckedReader
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.titan.training.data import Batch, CommittedBatches
+
+
+class _LoaderState:
+    """The state of torchtitan's dataloader as plain values."""
+
+    def __init__(self, loader: Any) -> None:
+        from torchtitan.components.dataloader import ParallelAwareDataloader
+
+        self._loader = loader
+        # torchtitan's class only pickles what torchdata's gives, and no pickle goes over a wire (P9).
+        pickles = type(loader).state_dict is ParallelAwareDataloader.state_dict
+        self._class: Any = StatefulDataLoader if pickles else type(loader)
+        self._taken = False
+
+    def state_dict(self) -> Any:
+        first, self._taken = not self._taken, True
+        # The first call makes an iterator, which draws a seed.
+        with torch.random.fork_rng(devices=[], enabled=first):
+            return self._class.state_dict(self._loader)
+
+    def load_state_dict(self, state: Any) -> None:
+        self._class.load_state_dict(self._loader, state)
 
 
 class ShareReader:
@@ -25,23 +46,27 @@ class ShareReader:
 
     def __init__(self, trainer: Any, loader: Any, name: str) -> None:
         # Not above: torchtitan can be imported only when it has been prepared for this machine (cpu.py).
-        from torchtitan.components.dataloader import DataloaderExhaustedError, ParallelAwareDataloader
+        from torchtitan.components.dataloader import DataloaderExhaustedError
 
         self.exhausted = DataloaderExhaustedError
         """What is raised at the end of the data."""
-        self._trainer, self._loader, self._name = trainer, loader, name
-        state_every = trainer.plugin.fault_tolerance.reader_state_every
-        # torchtitan's class only pickles what torchdata's gives, and no pickle goes over a wire (P9).
-        pickles = type(loader).state_dict is ParallelAwareDataloader.state_dict
-        self._stateful: Any = StatefulDataLoader if pickles else type(loader)
+        self._trainer, self._name = trainer, name
+        options = trainer.plugin.fault_tolerance
+        state_every = options.reader_state_every
         if hasattr(
             loader, "snapshot_every_n_steps"
         ):  # A state is only as new as the last snapshot of the workers.
             loader.snapshot_every_n_steps = min(loader.snapshot_every_n_steps or state_every, state_every)
-        self._state_every = state_every
-        self._beginning: Any = None
-        self._stated_at = 0
-        self._states: dict[str, ReaderState] = {}
+        self._checked = CheckedReader(
+            loader,
+            name,
+            lambda kind, **fields: trainer.manager.events.emit(kind, **fields),
+            saver=_LoaderState(loader),
+            epochs=1,
+            # With a constant batch another group may take the share over at any step, and needs a recent state.
+            note_every=1 if options.batching.is_constant else state_every,
+            state_every=state_every,
+        )
         self.batches = CommittedBatches(self._load, trainer.batch_generator)
 
     def seek(self, position: int | None = None) -> None:
@@ -54,33 +79,28 @@ class ShareReader:
         position = self._trainer.manager.positions.get(self._name, 0) if wanted is None else wanted
         if self.batches.is_at(position):
             return None
-        kept = self._trainer.manager.reader_states.get(self._name)
-        state = None if kept is None else ReaderState(*kept)
-        self._stated_at, self._states = 0 if state is None else state.position, {}
+        kept = self._trainer.manager.reader_states
 
         def seek() -> None:
-            self.batches.seek(position, state)
+            self._checked.adopt(kept, bare=True)
+            self.batches.seek(position)
             self.batches.prefetch(1)
 
         return seek
 
     def states(self, newest: bool = False) -> Mapping[str, ReaderState]:
-        """See ``Reader``. With ``newest`` a state is taken although none is due."""
-        position, every = self.batches.position, 1 if newest else self._state_every
-        if position == self.batches.taken and position - self._stated_at >= every:
-            self._stated_at, text = position, to_json(self._stateful.state_dict(self._loader))
-            self._states = {} if text is None else {self._name: ReaderState(position, text)}
-        return self._states
+        """See ``Reader``. With ``newest`` a state is shared although none is due."""
+        return self._checked.states(self.batches.position, newest)
 
     def close(self) -> None:
         """Let the loader and its workers go. This object is in a cycle, and torchtitan switches the collector off."""
-        del self.batches, self._loader
+        self._checked.close()
+        del self.batches, self._checked
 
-    def _load(self, state: ReaderState | None) -> Iterator[Batch]:
-        if self._beginning is None:
-            with torch.random.fork_rng(devices=[]):  # Taking the state makes a reader, which draws a seed.
-                self._beginning = copy.deepcopy(self._stateful.state_dict(self._loader))
-        self._stateful.load_state_dict(
-            self._loader, copy.deepcopy(self._beginning) if state is None else from_json(state.json)
-        )
-        return iter(self._loader)
+    def _load(self, position: int) -> Iterator[Batch]:
+        self._checked.seek(position)
+        if self._checked.position < position:
+            raise ValueError(
+                f"this share of the data ends after {self._checked.position} batches, before position {position}"
+            )
+        return (batch for batch, _ in self._checked)

@@ -1,0 +1,333 @@
+"""Reads an iterable from any position, and checks that a restored loader gives the batches that it gave before.
+
+A loader's ``state_dict`` can be lossy: a shuffle buffer is usually not part of it. So the reader keeps a running sum of
+the fingerprints of all batches, and shares two things with the other groups. The *reference* is a loader state that at
+least ``CHECKED_BATCHES`` batches have followed, or the start of an epoch. The *check* is the sum at a recent position.
+A restored reader must reproduce the check. If it does not, it reads again from the start of the epoch, and then from the
+start of the data.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from lighthouse.common.formats import check_format
+from torchft_plus.data.batch_digest import batch_digest
+from torchft_plus.data.hugging_face import HuggingFaceStreams
+from torchft_plus.data.reader_state import FORMAT, from_json, to_json
+from torchft_plus.manager.training.readers import ReaderState
+from torchft_plus.state.errors import StateError
+from torchft_plus.state.model.digest import MASK
+
+logger = logging.getLogger(__name__)
+
+CHECKED_BATCHES = 32
+"""A loader state is used only after this many batches have followed it, or four for each worker if that is more."""
+CHECK_EVERY = 16
+"""Batches between two checks. A check in every step would add to each control block for each rank of the run."""
+_EARLY_CHECKS = (1, 2, 4, 8)
+_CHECK = " (check)"
+_END = object()
+
+
+class _Place(NamedTuple):
+    """A point from which a loader can continue."""
+
+    position: int
+    epoch: int
+    state: Any = None
+    """The loader's ``state_dict``; None stands for a loader that has read nothing."""
+    digest: int = 0
+    """Sum of the fingerprints of all earlier batches."""
+    first: int | None = None
+    """At the start of an epoch, the fingerprint of its first batch."""
+
+
+_BEGINNING = _Place(0, 0)
+
+
+class CheckedReader:
+    """An iterator over (batch, epoch) that can seek.
+
+    Args:
+        loader: an iterable that gives the same batches in every process.
+        name: of its position.
+        emit: writes an event.
+        saver: has ``state_dict`` and ``load_state_dict`` for ``loader``; None if there is no such thing.
+        epochs: how often ``loader`` is iterated; None: without end.
+        note_every: batches between two calls of ``state_dict``; at least ``CHECK_EVERY`` are used.
+        state_every: batches between two references that are shared with the other groups.
+        identify: returns the part of a batch that is fingerprinted; None: all of it.
+    """
+
+    def __init__(
+        self,
+        loader: Any,
+        name: str,
+        emit: Callable[..., None],
+        *,
+        saver: Any,
+        epochs: int | None,
+        note_every: int,
+        state_every: int,
+        identify: Callable[[Any], object] | None = None,
+    ) -> None:
+        self._loader, self._name, self._emit, self._saver = loader, name, emit, saver
+        self._epochs, self._identify = epochs, identify
+        self._note_every, self._state_every = max(note_every, CHECK_EVERY), state_every
+        self._lag = max(CHECKED_BATCHES, 4 * getattr(loader, "num_workers", 0))
+        self._streams = HuggingFaceStreams(loader)
+        self._pristine: Any = None
+        """The loader's state before anything was read."""
+        self._batches: Iterator[tuple[Any, int]] | None = None
+        self.position = self._digest = self._keep_from = 0
+        self._reference = self._epoch_start = _BEGINNING
+        self._first: int | None = None
+        """Fingerprint of the very first batch."""
+        self._places: list[_Place] = []
+        """Noted after the reference, in order."""
+        self._checks: dict[int, int] = {}
+        self._shared: tuple[int, int] | None = None
+        """Positions of the reference and of the epoch's start in ``_states``."""
+        self._states: dict[str, ReaderState] = {}
+
+    def __iter__(self) -> Iterator[tuple[Any, int]]:
+        return self
+
+    def __next__(self) -> tuple[Any, int]:
+        assert self._batches is not None, "seek comes first"
+        return next(self._batches)
+
+    def close(self) -> None:
+        """Drop the running iteration, which ends the loader's workers."""
+        self._batches = None
+
+    # --- saving ---
+
+    def state_dict(self, position: int) -> dict[str, Any]:
+        """Return what is needed to seek to ``position``, which must be committed or about to be."""
+        check = self._settle(position)
+        reference, start = self._reference, self._epoch_start
+        saved = {"position": reference.position, "epoch": reference.epoch, "state": reference.state}
+        if check is None and reference is _BEGINNING:
+            # torch.distributed.checkpoint uses this as its template, and refuses keys that an older checkpoint lacks.
+            return saved
+        return saved | {
+            "format": FORMAT,
+            "digest": reference.digest,
+            "epoch_start": list(start._replace(state=None) if start is reference else start),
+            "first": self._first,
+            "check": check and list(check),
+        }
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Take over the result of ``state_dict``, unless a later one is known.
+
+        Raises:
+            FormatError: a later release wrote it.
+        """
+        check_format(f"the saved state of the data {self._name!r}", saved.get("format"), FORMAT)
+        reference = _Place(saved["position"], saved["epoch"], saved["state"], saved.get("digest", 0))
+        if reference.position < self._reference.position:
+            return
+        start = _Place(*saved.get("epoch_start", _BEGINNING))
+        if start.position == reference.position:
+            reference = start = reference._replace(first=start.first)
+        self._reference, self._epoch_start, self._first = reference, start, saved.get("first")
+        if saved.get("check"):
+            self._add_check(*saved["check"])
+
+    def states(self, position: int, newest: bool = False) -> Mapping[str, ReaderState]:
+        """See ``Reader``. With ``newest`` the reference is shared although none is due."""
+        check = self._settle(position)
+        if check is None:
+            return self._states
+        now = self._reference.position, self._epoch_start.position
+        every = 1 if newest else self._state_every
+        if self._shared is None or self._shared[1] != now[1] or not 0 <= now[0] - self._shared[0] < every:
+            self._shared = now
+            self._share(self._name, now[0], self.state_dict(position))
+        shared = self._states.get(self._name + _CHECK)
+        if shared is None or shared.position != check[0]:
+            self._share(self._name + _CHECK, *check)
+        return self._states
+
+    def _share(self, name: str, position: int, value: object) -> None:
+        if (text := to_json(value)) is not None:
+            self._states[name] = ReaderState(position, text)
+
+    def adopt(self, states: Mapping[str, Sequence[Any]], bare: bool = False) -> None:
+        """Take over what the other groups have kept of ``states``.
+
+        Args:
+            states: ``Manager.reader_states``.
+            bare: format 1 holds only the loader's own state, as on the TorchTitan path.
+
+        Raises:
+            FormatError: a later release wrote them.
+        """
+        try:
+            if self._name in states:
+                position, text = states[self._name]
+                version, saved = from_json(text)
+                wrap = bare and version == 1
+                self.load_state_dict({"position": position, "epoch": 0, "state": saved} if wrap else saved)
+        except StateError as error:
+            logger.warning("%s; %r is read from its beginning", error, self._name)
+        if self._name + _CHECK in states:
+            position, text = states[self._name + _CHECK]
+            self._add_check(position, from_json(text)[1])
+
+    def _add_check(self, position: int, digest: int) -> None:
+        if self._checks.get(position, digest) != digest:
+            self._batches, self._places = None, []  # This process has read something else there.
+        self._checks = {**self._checks, position: digest}
+
+    def _settle(self, position: int) -> tuple[int, int] | None:
+        """Advance the reference as far as ``position`` allows, and return the last check that is not after it."""
+        checks = dict(self._checks)  # A script may save while another thread seeks.
+        last = max((at for at in checks if at <= position), default=None)
+        if last is None:
+            return None
+        for place in tuple(self._places):
+            lag = self._lag if place.first is None else 1
+            if self._reference.position < place.position <= last - lag or (
+                place.position == self._reference.position == 0 and self._reference.first is None
+            ):
+                self._reference = place
+                if place.first is not None:
+                    self._epoch_start = place
+                if place.position == 0:
+                    self._first = place.first
+        self._places = [place for place in self._places if place.position > self._reference.position]
+        for at in checks:
+            if at < last:
+                self._checks.pop(at, None)
+        return last, checks[last]
+
+    # --- seeking ---
+
+    def seek(self, position: int) -> None:
+        """Make the batch after ``position`` the next one. ``self.position`` stays below it if the data is too short."""
+        if position < self._reference.position:
+            self._reference = self._epoch_start = _BEGINNING
+            self._places, self._checks = [], {}
+        check = self._settle(position)
+        reference, start = self._reference, self._epoch_start
+        if check is not None and check[0] <= reference.position:
+            check = None
+        self._keep_from = position - self._lag - CHECK_EVERY - self._note_every
+        # Without a state, only reading through all earlier epochs leaves a loader as it was.
+        nearest = reference if self._saver is not None else _BEGINNING
+        if self._batches is None or not nearest.position <= self.position <= position:
+            self._open(nearest)
+        elif self._saver is not None and check is not None:
+            if self._read_to(position, check, strict=True):
+                return
+            self._open(nearest)
+        if self._saver is not None and check is not None:
+            if self._read_to(position, check, strict=True):
+                return
+            earlier = [start] if start is not reference and start.state is not None else []
+            earlier += [start._replace(state=None)] if start.position else []
+            for place in (*earlier, _BEGINNING):
+                logger.warning(
+                    "%r does not repeat its batches after load_state_dict (a shuffle buffer is usually not part of a "
+                    "loader's state): reading again from batch %d",
+                    self._name,
+                    place.position,
+                )
+                self._open(place)
+                if self._read_to(position, check, strict=True):
+                    return
+            self._open(nearest)
+        if not self._read_to(position, check, strict=False) and self.position == position:
+            self._report_loss(start.position, position)
+
+    def _read_to(self, position: int, check: tuple[int, int] | None, *, strict: bool) -> bool:
+        """Read and drop batches up to ``position``. Return False if they differ; with ``strict``, as soon as they do."""
+        if position > self.position:
+            logger.info(
+                "reading on by %d batches, from %d to %d", position - self.position, self.position, position
+            )
+        reference = self._reference
+        firsts = {0: self._first, self._epoch_start.position: self._epoch_start.first}
+        same = True
+        while True:
+            if self.position == reference.position:
+                self._digest = reference.digest
+            if check is not None and self.position == check[0]:
+                if self._digest != check[1]:
+                    if strict:
+                        return False
+                    same, self._digest, self._places = False, check[1], []
+                self._checks[check[0]] = check[1]
+            if self.position == position:
+                return same
+            first, before = firsts.get(self.position), self._digest
+            if next(self, None) is None or (strict and first not in (None, (self._digest - before) & MASK)):
+                return False
+
+    def _report_loss(self, start: int, end: int) -> None:
+        text = (
+            f"the data {self._name!r} cannot be reproduced: batches {start} to {end} are not the ones that were trained "
+            "on, so samples may be lost or repeated. Seed its shuffling; if only random augmentation differs, seed that "
+            "by the sample, or give CommittedStream an identify= function that returns the ids of a batch"
+        )
+        logger.warning("%s", text)
+        self._emit("samples_lost", data=self._name, start=start, end=end, text=text)
+
+    # --- reading ---
+
+    def _open(self, place: _Place) -> None:
+        self._batches = None  # This ends the workers of the last iteration.
+        self._places, self._checks = [], {}
+        if self._saver is not None:
+            if self._pristine is None:
+                self._pristine = self._loader_state()
+            else:
+                self._streams.rewind()
+            self._saver.load_state_dict(copy.deepcopy(self._pristine if place.state is None else place.state))
+            if place.state is not None:
+                self._streams.state_loaded()
+        self.position, self._digest = place.position, place.digest
+        self._batches = self._read(place.epoch, mid_epoch=place.state is not None and place.first is None)
+
+    def _loader_state(self) -> Any:
+        return None if self._saver is None else copy.deepcopy(self._saver.state_dict())
+
+    def _read(self, first_epoch: int, mid_epoch: bool) -> Iterator[tuple[Any, int]]:
+        for epoch in (
+            itertools.count(first_epoch) if self._epochs is None else range(first_epoch, self._epochs)
+        ):
+            if hasattr(self._loader, "set_epoch"):
+                self._loader.set_epoch(epoch)
+            began, iterator = self.position, iter(self._loader)
+            while True:
+                position = self.position
+                starts_epoch = position == began and not mid_epoch
+                due = position > began and position % self._note_every == 0 and position >= self._keep_from
+                state = self._loader_state() if starts_epoch or due else None
+                batch = next(iterator, _END)
+                # A state from the end of an epoch is dropped, because loaders differ in what loading it means.
+                if batch is _END:
+                    break
+                self._streams.batch_read()
+                digest = batch_digest(self._identify(batch) if self._identify else batch, position, epoch)
+                if starts_epoch or state is not None:
+                    first = digest if starts_epoch else None
+                    self._places.append(_Place(position, epoch, state, self._digest, first))
+                self.position, self._digest = position + 1, (self._digest + digest) & MASK
+                if self.position >= self._keep_from and (
+                    self.position % CHECK_EVERY == 0 or self.position - began in _EARLY_CHECKS
+                ):
+                    self._checks[self.position] = self._digest
+                yield batch, epoch
+            if self.position == began and epoch > first_epoch:
+                raise ValueError(f"the data has no batches in epoch {epoch}: it cannot be iterated again")
+            self._streams.epoch_ended()
+            mid_epoch = False

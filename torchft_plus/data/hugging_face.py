@@ -1,0 +1,80 @@
+"""Makes a state that was loaded into a Hugging Face ``IterableDataset`` apply to one pass only.
+
+Such a dataset starts *every* pass at the loaded state until its own epoch changes. Calling its ``set_epoch`` is no
+way out, because that reorders the shards of a dataset that the script reads in a fixed order.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from typing import Any, cast
+
+from torch.utils.data import DataLoader, Dataset
+
+_MAX_DEPTH = 6
+_MAX_ITEMS = 1024
+
+
+class HuggingFaceStreams:
+    """The Hugging Face streams inside ``loader``: the loader itself, its dataset, or attributes of these."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+        kind = getattr(sys.modules.get("datasets"), "IterableDataset", None)
+        self._streams = [] if kind is None else _find(loader, kind)
+        self._first_epochs = [stream.epoch for stream in self._streams]
+        self._loaded = False
+        self._unread: list[tuple[Any, object]] = []
+        """Streams that have not started from the loaded state yet, each with its state from before."""
+
+    def rewind(self) -> None:
+        """Put the streams back to their first epoch, before any state is loaded."""
+        for stream, epoch in zip(self._streams, self._first_epochs, strict=True):
+            stream.set_epoch(epoch)
+            stream.load_state_dict({})
+        self._loaded, self._unread = False, []
+
+    def state_loaded(self) -> None:
+        """Note that the loader was given a state from the middle of its data."""
+        self._loaded = bool(self._streams)
+        if not getattr(self._loader, "num_workers", 0):
+            self._unread = [(stream, stream.state_dict()) for stream in self._streams]
+
+    def batch_read(self) -> None:
+        """Clear the loaded state of streams that have started, since a dataset may loop over them by itself."""
+        unread, self._unread = self._unread, []
+        for stream, before in unread:
+            if stream.state_dict() == before:
+                self._unread.append((stream, before))
+            else:
+                stream.load_state_dict({})
+
+    def epoch_ended(self) -> None:
+        """Clear the loaded state everywhere."""
+        if not self._loaded:
+            return
+        self._loaded, self._unread = False, []
+        for stream in self._streams:
+            stream.load_state_dict({})
+        if getattr(self._loader, "persistent_workers", False):
+            self._loader.load_state_dict({})  # This ends the workers, whose copies hold the state.
+
+
+def _find(loader: object, kind: type) -> list[Any]:
+    found: dict[int, Any] = {}
+    level: dict[int, object] = {id(loader): loader}
+    for _ in range(_MAX_DEPTH):
+        found |= {key: one for key, one in level.items() if isinstance(one, kind)}
+        level = {id(part): part for key, one in level.items() if key not in found for part in _parts(one)}
+    return list(found.values())
+
+
+def _parts(value: object) -> Iterable[object]:
+    if isinstance(value, dict):
+        value = list(cast("dict[object, object]", value).values())
+    if isinstance(value, list | tuple):
+        return cast("list[object]", value)[:_MAX_ITEMS]
+    if isinstance(value, Dataset | DataLoader) or hasattr(type(value), "state_dict"):
+        return list(getattr(cast("object", value), "__dict__", {}).values())
+    return ()
