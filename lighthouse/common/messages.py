@@ -158,7 +158,15 @@ class Fault:
     reason: str
 
 
-Up = Hello | QuorumRequest | Heartbeat | Fault
+@dataclass(frozen=True, slots=True)
+class Probed:
+    """The answer to a ``Probe``."""
+
+    reached: tuple[Process, ...]
+    unreached: tuple[Process, ...] = ()
+
+
+Up = Hello | QuorumRequest | Heartbeat | Fault | Probed
 
 
 # --- down: from the Lighthouse to a member's leader ---------------------------------------------------------
@@ -197,4 +205,11 @@ class Announce:
     text: str
 
 
-Down = Revoke | QuorumFormed | Retired | Announce
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """Asks an evicted group to connect to these members' leaders, and to report whom it reached (rule L8)."""
+
+    members: tuple[Member, ...]
+
+
+Down = Revoke | QuorumFormed | Retired | Announce | Probe

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -25,6 +25,8 @@ from lighthouse.common.messages import (
     Hello,
     Member,
     Position,
+    Probe,
+    Probed,
     Process,
     Progress,
     Quorum,
@@ -104,7 +106,7 @@ class Order:
     stop: bool
 
 
-SessionUp = Open | QuorumRequest | Heartbeat | Fault | Pong | Events
+SessionUp = Open | QuorumRequest | Heartbeat | Fault | Probed | Pong | Events
 SessionDown = Down | Ping | HeartbeatAnswer | Limits | Order
 
 # --- up -----------------------------------------------------------------------------------------------------
@@ -136,6 +138,9 @@ def encode_up(message: SessionUp) -> bytes:
                 quorum_id=message.quorum_id, peer=message.peer or "", reason=shorten(message.reason)
             )
             up = pb.SessionUp(fault=fault)
+        case Probed(reached, unreached):
+            probed = pb.Probed(reached=map(process_out, reached), unreached=map(process_out, unreached))
+            up = pb.SessionUp(probed=probed)
         case Pong():
             up = pb.SessionUp(pong=pb.Pong())
         case Events():
@@ -157,6 +162,11 @@ def decode_up(data: bytes) -> SessionUp:
             peer = name_in(up.fault.peer, "fault.peer") if up.fault.peer else None
             return Fault(
                 number_in(up.fault.quorum_id, "fault.quorum_id"), peer, _text(up.fault.reason, "fault.reason")
+            )
+        case "probed":
+            return Probed(
+                _processes_in(up.probed.reached, "probed.reached"),
+                _processes_in(up.probed.unreached, "probed.unreached"),
             )
         case "pong":
             return Pong()
@@ -204,6 +214,8 @@ def encode_down(message: SessionDown) -> bytes:
             down = pb.SessionDown(retired=retired)
         case Announce():
             down = pb.SessionDown(announce=pb.Announce(text=shorten(message.text)))
+        case Probe():
+            down = pb.SessionDown(probe=pb.Probe(members=map(_member_out, message.members)))
         case Order():
             down = pb.SessionDown(order=pb.Order(stop=message.stop))
         case Ping():
@@ -238,6 +250,8 @@ def decode_down(data: bytes) -> SessionDown:
             )
         case "announce":
             return Announce(_text(down.announce.text, "announce.text"))
+        case "probe":
+            return Probe(_members_in(down.probe.members, "probe.members"))
         case "order":
             return Order(down.order.stop)
         case "ping":
@@ -255,13 +269,9 @@ def decode_down(data: bytes) -> SessionDown:
 
 def quorum_out(quorum: Quorum) -> pb.Quorum:
     """Quorum to protobuf."""
-    members = [
-        pb.Member(process=process_out(m.process), address=m.address, contributor=m.contributor)
-        for m in quorum.members
-    ]
     return pb.Quorum(
         id=quorum.id,
-        members=members,
+        members=map(_member_out, quorum.members),
         base=_head_out(quorum.base),
         reload=quorum.reload,
         reason=shorten(quorum.reason),
@@ -270,16 +280,7 @@ def quorum_out(quorum: Quorum) -> pb.Quorum:
 
 def quorum_in(quorum: pb.Quorum, field: str = "quorum") -> Quorum:
     """Quorum from protobuf, checked; raises WireError."""
-    if not 1 <= len(quorum.members) <= MAX_MEMBERS:
-        raise WireError(f"{field}.members has {len(quorum.members)} entries: give 1 to {MAX_MEMBERS}")
-    members = tuple(
-        Member(
-            process_in(m.process, f"{field}.members[{i}].process"),
-            _address(m.address, f"{field}.members[{i}].address"),
-            m.contributor,
-        )
-        for i, m in enumerate(quorum.members)
-    )
+    members = _members_in(quorum.members, f"{field}.members")
     if len({m.process.replica_id for m in members}) != len(members):
         raise WireError(f"{field}.members names a replica_id twice: every member needs its own")
     return Quorum(
@@ -328,6 +329,31 @@ def _parse(kind: Callable[[], M], data: bytes) -> M:
 def process_out(process: Process) -> pb.Process:
     """Process to protobuf."""
     return pb.Process(replica_id=process.replica_id, incarnation=process.incarnation)
+
+
+def _processes_in(processes: Sequence[pb.Process], field: str) -> tuple[Process, ...]:
+    if len(processes) > MAX_MEMBERS:
+        raise WireError(f"{field} has {len(processes)} entries, more than {MAX_MEMBERS}")
+    return tuple(process_in(process, f"{field}[{i}]") for i, process in enumerate(processes))
+
+
+def _member_out(member: Member) -> pb.Member:
+    return pb.Member(
+        process=process_out(member.process), address=member.address, contributor=member.contributor
+    )
+
+
+def _members_in(members: Sequence[pb.Member], field: str) -> tuple[Member, ...]:
+    if not 1 <= len(members) <= MAX_MEMBERS:
+        raise WireError(f"{field} has {len(members)} entries: give 1 to {MAX_MEMBERS}")
+    return tuple(
+        Member(
+            process_in(m.process, f"{field}[{i}].process"),
+            _address(m.address, f"{field}[{i}].address"),
+            m.contributor,
+        )
+        for i, m in enumerate(members)
+    )
 
 
 def _head_out(head: Head) -> pb.Head:

@@ -137,7 +137,7 @@ class Admission:
             roster.close(peer, "the process opened a newer session")
         peer.liveness, peer.session, peer.address = new.liveness, new.session, hello.address
         peer.adopted, peer.offered, peer.revoked, peer.request = hello.quorum, None, None, None
-        peer.protocol, peer.timeout_ms = hello.protocol, hello.timeout_ms
+        peer.protocol, peer.timeout_ms, peer.probe_ms = hello.protocol, hello.timeout_ms, 0
         peer.had_quorum |= bool(hello.quorum or hello.position.fenced_id)
         self._detector.on_position(peer, hello.position)
         fields = {"replica_id": name, "incarnation": process.incarnation}

@@ -17,58 +17,69 @@ class Blame:
 
     def __init__(self, first_delay_ms: int) -> None:
         self._first_delay_ms = first_delay_ms
-        self._faults: Counter[tuple[str, str]] = Counter()
-        self._counted: set[tuple[int, str, str]] = set()
-        """Of the last two quorums: who named whom; each counts once a quorum."""
-        self._fruitless: deque[frozenset[Process]] = deque(maxlen=2)
-        """The members of the last quorums that committed nothing."""
+        self._faults: dict[tuple[int, str, str], str] = {}
+        """The reason of each fault of the last quorums, by quorum id, reporter and the member that it names."""
+        self._ended_id = 0
+        self._fruitless: deque[frozenset[tuple[Process, bool]]] = deque(maxlen=2)
+        """The members of the last quorums that committed nothing, and whether each held the state."""
         self._delay_ms: dict[str, int] = {}
         self._out_until_ms: dict[str, int] = {}
+        self._unprobed: dict[str, None] = {}
+        """Evicted groups that have yet to reach every member."""
 
-    def fault(self, quorum_id: int, reporter: str, peer: str) -> None:
+    def fault(self, quorum_id: int, reporter: str, peer: str, reason: str = "") -> None:
         """``reporter`` names ``peer`` as the one it could not work with under ``quorum_id``."""
-        if (quorum_id, reporter, peer) not in self._counted:
-            self._counted.add((quorum_id, reporter, peer))
-            self._faults[reporter, peer] += 1
+        self._faults.setdefault((quorum_id, reporter, peer), reason)
 
     def quorum_ended(self, quorum: Quorum, committed: bool) -> None:
         """Take note of what became of a quorum, once, when the next one is formed."""
-        members = frozenset(m.process for m in quorum.members)
-        self._counted = {fault for fault in self._counted if fault[0] >= quorum.id}
+        self._faults = {key: reason for key, reason in self._faults.items() if key[0] >= self._ended_id}
+        self._ended_id = quorum.id
         if committed:
             self._fruitless.clear()
             self._faults.clear()
-            for replica_id in (EVERYBODY, *(m.replica_id for m in members)):
+            for replica_id in (EVERYBODY, *(m.process.replica_id for m in quorum.members)):
                 self._delay_ms.pop(replica_id, None)
         else:
-            self._fruitless.append(members)
+            self._fruitless.append(frozenset((m.process, m.contributor) for m in quorum.members))
 
-    def must_leave_one_out(self, members: Sequence[Process]) -> bool:
-        """True if these members have failed together twice (and nothing has been committed between)."""
-        return self._fruitless.count(frozenset(members)) == self._fruitless.maxlen
+    def failures(self, members: Sequence[Process], holders: Collection[Process]) -> int:
+        """How many of the last two quorums in a row had these members in these roles, and committed nothing.
 
-    def most_blamed(
-        self, members: Sequence[Process], candidates: Sequence[Process], holders: Collection[Process]
-    ) -> Process:
+        A death changes the members, and a finished recovery changes the roles, so neither counts.
+        """
+        seats = frozenset((member, member in holders) for member in members)
+        return self._fruitless.count(seats) if self._fruitless and self._fruitless[-1] == seats else 0
+
+    def candidates(self, members: Sequence[Process], holders: Collection[Process]) -> list[Process]:
+        """The members of whom one must be evicted, in their order; empty if they may try again.
+
+        Joiners go first, because they have no step to lose, and the faults cannot tell a holder that waits for two slow
+        joiners from a joiner that reaches nobody (F49). A joiner that has not committed since its last eviction goes
+        after one failure.
+        """
+        failures, joiners = self.failures(members, holders), [m for m in members if m not in holders]
+        if failures == 1:
+            return [joiner for joiner in joiners if joiner.replica_id in self._delay_ms]
+        return (joiners or list(members)) if failures else []
+
+    def most_blamed(self, members: Sequence[Process], candidates: Sequence[Process]) -> Process:
         """The candidate that explains most of the faults between ``members``.
 
-        A fault says that a link has failed, and not at which end: whoever reaches nobody names everybody (F49). So it is
-        the one at most of the failed links. Among equals it is one that several name, then one that is not among the
-        ``holders`` of the state and so has no work to lose, then the one named most often, then one that names who
-        names it, and then the last (the order is oldest membership first).
+        A fault says that a link has failed, and not at which end: a group that reaches nobody names everybody. So it is
+        the one at most of the failed links. Among equals it is one that several name, then the one named most often,
+        then one that names who names it, and then the last (the order is oldest membership first).
         """
         names = {m.replica_id for m in members}
-        faults = {pair: count for pair, count in self._faults.items() if names.issuperset(pair)}
+        faults = Counter((one, other) for _, one, other in self._faults if one in names and other in names)
         links = Counter(name for link in set(map(frozenset, faults)) for name in link)
         accusers = Counter(peer for _, peer in faults)
         mutual = Counter(peer for reporter, peer in faults if (peer, reporter) in faults)
-        votes: Counter[str] = Counter()
-        for (_, peer), count in faults.items():
-            votes[peer] += count
+        votes = Counter(peer for _, peer in faults.elements())
 
         def suspicion(candidate: Process) -> tuple[int, ...]:
             name = candidate.replica_id
-            return links[name], accusers[name] > 1, candidate not in holders, votes[name], mutual[name]
+            return links[name], accusers[name] > 1, votes[name], mutual[name]
 
         return max(reversed(candidates), key=suspicion)
 
@@ -77,23 +88,35 @@ class Blame:
         delay_ms = min(2 * self._delay_ms.get(replica_id, self._first_delay_ms // 2), MAX_DELAY_MS)
         self._delay_ms[replica_id] = delay_ms
         self._out_until_ms[replica_id] = now_ms + delay_ms
+        if replica_id != EVERYBODY:
+            self._unprobed[replica_id] = None
         self._fruitless.clear()
         return delay_ms
 
-    def out_until_ms(self, replica_id: str) -> int:
-        """Until when ``replica_id`` is left out; 0 if it is not."""
-        return self._out_until_ms.get(replica_id, 0)
+    def is_out(self, replica_id: str, now_ms: int) -> bool:
+        """Return whether ``replica_id`` is evicted and not yet readmitted."""
+        return replica_id in self._unprobed or now_ms < self._out_until_ms.get(replica_id, 0)
+
+    def awaiting_probe(self, now_ms: int) -> list[str]:
+        """The evicted groups whose delay is over."""
+        return [name for name in self._unprobed if self._out_until_ms[name] <= now_ms]
+
+    def readmit(self, replica_id: str) -> None:
+        """End the eviction of a group that ``awaiting_probe`` has returned."""
+        del self._unprobed[replica_id]
 
     def readmissions_ms(self) -> Iterable[int]:
-        """When each replica that was left out may come back."""
+        """When the delay of each evicted group is over."""
         return self._out_until_ms.values()
 
-    def link(self, replica_id: str) -> str:
-        """Who could not work with whom, for people."""
-        counts = Counter({pair: n for pair, n in self._faults.items() if replica_id in pair})
-        if not counts:
-            return f"nobody was named by a fault, {replica_id} joined last"
-        (reporter, peer), count = counts.most_common()[0]
+    def evidence(self, replica_id: str) -> str:
+        """Describe the most frequent fault that ``replica_id`` reported or was named in."""
+        reasons = {key[1:]: reason for key, reason in self._faults.items() if replica_id in key[1:]}
+        if not reasons:
+            return f"no fault names {replica_id}"
+        (reporter, peer), count = Counter(
+            key[1:] for key in self._faults if key[1:] in reasons
+        ).most_common()[0]
         return (
-            f"{reporter} named {peer} in {count} fault{'s' if count > 1 else ''}: check the link between them"
+            f"{reporter} named {peer} in {count} fault{'s' if count > 1 else ''}: {reasons[reporter, peer]}"
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
@@ -41,6 +41,8 @@ class Wait:
     """When time alone may change the decision."""
     awaited: Sequence[Peer] = ()
     """Nothing can form before these have asked (or time has passed)."""
+    could_form: bool = False
+    """A quorum could form now, and only waits a moment for a standby."""
     release_leavers: bool = False
     """Nobody needs those who want to leave, although nothing forms."""
     total_loss: bool = False
@@ -70,9 +72,7 @@ class View:
 
 def admissible(peer: Peer, blame: Blame, roster: Roster) -> bool:
     """May this process be in a quorum now? Not while it is overdue (F26), away (M9) or left out (L8)."""
-    return (
-        not peer.overdue and peer.phase != AWAY and blame.out_until_ms(peer.replica_id) <= roster.timer.now_ms
-    )
+    return not peer.overdue and peer.phase != AWAY and not blame.is_out(peer.replica_id, roster.timer.now_ms)
 
 
 def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
@@ -96,7 +96,7 @@ def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
         and roster.timer.now_ms < until_ms
         and (names := _taking_over(roster))
     ):
-        return Wait(f"for the standby of {', '.join(names)} to take over", until_ms)
+        return Wait(f"for the standby of {', '.join(names)} to take over", until_ms, could_form=True)
     return plan
 
 
@@ -283,11 +283,3 @@ def natural(name: str) -> tuple[str | int, ...]:
     """Sort key that orders the numbers in names by value."""
     parts = re.split(r"([0-9]+)", name)
     return tuple(int(part) if index % 2 else part for index, part in enumerate(parts))
-
-
-def most_blamed(plan: Plan, blame: Blame, seniority: Mapping[Process, int]) -> Peer:
-    """Whom to leave out if these members have failed together (rule L8). The state must stay in the quorum."""
-    members = {peer.process: peer for peer in plan.members}
-    candidates = [process for process in members if plan.holders - {process}] or list(members)
-    candidates.sort(key=seniority.__getitem__)
-    return members[blame.most_blamed(list(members), candidates, plan.holders)]

@@ -6,7 +6,17 @@ import math
 from dataclasses import dataclass, field
 from typing import Any
 
-from lighthouse.common.messages import Down, Fault, Heartbeat, Hello, Position, Process, Quorum, QuorumRequest
+from lighthouse.common.messages import (
+    Down,
+    Fault,
+    Heartbeat,
+    Hello,
+    Position,
+    Probed,
+    Process,
+    Quorum,
+    QuorumRequest,
+)
 from lighthouse.common.timeouts import Timeouts
 
 
@@ -90,7 +100,7 @@ class Received:
 
     process: Process
     session: int
-    message: QuorumRequest | Heartbeat | Fault
+    message: QuorumRequest | Heartbeat | Fault | Probed
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from lighthouse.common.messages import Head, Hello, Position, Process, Progress, Quorum, QuorumRequest, Revoke
+from lighthouse.common.messages import (
+    Head,
+    Hello,
+    Member,
+    Position,
+    Process,
+    Progress,
+    Quorum,
+    QuorumRequest,
+    Revoke,
+)
 
 NOWHERE = Position(0, Head(), progress=Progress(counter=-1))
 """The position of a process that has not said hello. Whatever it says first counts as a movement."""
@@ -58,6 +68,9 @@ class Peer:
     """The protocol that it speaks; None until it has said hello."""
     timeout_ms: int = 0
     """Its own setting; see ``Timeouts.for_trainer``."""
+    reached: frozenset[Process] = frozenset()
+    """While it is evicted: the members that its last probe reached (rule L8)."""
+    unreached: tuple[Member, ...] = ()
 
     # The rest belongs to its newest session.
     session: int = -1
@@ -69,6 +82,8 @@ class Peer:
     """The last revocation that was sent to it."""
     request: QuorumRequest | None = None
     requested_ms: int = 0
+    probe_ms: int = 0
+    """When it is next asked to probe, if it is evicted."""
 
     @property
     def replica_id(self) -> str:

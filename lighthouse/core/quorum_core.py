@@ -14,12 +14,13 @@ from lighthouse.common.messages import (
     Heartbeat,
     Hello,
     Member,
+    Probed,
     Process,
     Quorum,
     QuorumFormed,
     QuorumRequest,
 )
-from lighthouse.core import forming, rounds
+from lighthouse.core import forming, readmission, rounds
 from lighthouse.core.admission import Admission
 from lighthouse.core.blame import EVERYBODY, Blame
 from lighthouse.core.clock import NEVER_MS, Timer
@@ -209,6 +210,10 @@ class QuorumCore:
             case Peer() as peer, Fault() as fault:
                 self._on_fault(peer, fault)
                 return True
+            case Peer() as peer, Probed() as probed:
+                if text := readmission.on_probed(self._roster, peer, probed):
+                    self._decisions.announce(text)
+                return True
             case Pending() as pending, Heartbeat():
                 pending.liveness = Liveness.PRESENT
             case Pending() as pending, QuorumRequest() as request:
@@ -240,13 +245,13 @@ class QuorumCore:
             named = self._roster.peers.get(fault.peer or peer.replica_id, peer)
             if named is not peer and self._roster.is_member(named):
                 named.suspected = True
-                self._blame.fault(fault.quorum_id, peer.replica_id, named.replica_id)
+                self._blame.fault(fault.quorum_id, peer.replica_id, named.replica_id, fault.reason)
             about = f" about {fault.peer}" if fault.peer else ""
             self._fault = f"{peer.replica_id} reports a fault{about}: {fault.reason}"
         # The other end of a broken link may report after the next quorum has formed. It still counts for rule L8.
         names = self._previous.get(fault.quorum_id, set[str]())
         if peer.replica_id in names and fault.peer in names and fault.peer != peer.replica_id:
-            self._blame.fault(fault.quorum_id, peer.replica_id, fault.peer)
+            self._blame.fault(fault.quorum_id, peer.replica_id, fault.peer, fault.reason)
 
     def _on_exit(self, process: Process) -> None:
         exited = process if process.incarnation else self._find(process)
@@ -325,6 +330,7 @@ class QuorumCore:
         self._adopt_reported()
         if self._reported is None:
             self._release_leavers(roster.ranks)
+            readmission.probe_links(roster, self._blame)
             self._open_round()
             if self._round is not None:
                 self._form(self._round)
@@ -393,12 +399,19 @@ class QuorumCore:
 
     def _form(self, round_: Round) -> None:
         """Rules L4, L5, L8, R3."""
-        if self._timer.now_ms < self._blame.out_until_ms(EVERYBODY):
+        if self._blame.is_out(EVERYBODY, self._timer.now_ms):
             self._decisions.wait("before the next try: these members have failed to work together (rule L8)")
             return
         since_ms = min(round_.total_loss_since_ms, self._timer.now_ms)
         view = View(self.config, round_.first_request_ms, since_ms, self._highest_step)
         plan = forming.decide(view, self._roster, self._blame)
+        stuck = isinstance(plan, Wait) and not (plan.awaited or plan.could_form)
+        if stuck and (evicted := self._blame.awaiting_probe(self._timer.now_ms)):
+            for (
+                replica_id
+            ) in evicted:  # Nobody trains whom they could stall, and they may hold the only state.
+                self._blame.readmit(replica_id)
+            plan = forming.decide(view, self._roster, self._blame)
         round_.awaited = set(plan.awaited) if isinstance(plan, Wait) else set()
         if isinstance(plan, Wait):
             round_.total_loss_since_ms = since_ms if plan.total_loss else NEVER_MS
@@ -416,22 +429,27 @@ class QuorumCore:
         """Rule L8. Returns None if nobody can be spared, so that the next quorum has to wait."""
         if self.q_last is not None:
             self._blame.quorum_ended(self.q_last, plan.committed)
-        if not self._blame.must_leave_one_out([peer.process for peer in plan.members]):
+        members = [peer.process for peer in plan.members]
+        if not (candidates := self._blame.candidates(members, plan.holders)):
             return plan
-        blamed = forming.most_blamed(plan, self._blame, self._seniority)
-        what, link = (
-            "the same members failed twice to commit a step together",
-            self._blame.link(blamed.replica_id),
-        )
+        blamed = self._blame.most_blamed(members, sorted(candidates, key=self._seniority.__getitem__))
+        name, twice = blamed.replica_id, self._blame.failures(members, plan.holders) > 1
+        what = f"the same members failed {'twice' if twice else 'again'} to commit a step together"
+        why = self._blame.evidence(name)
         if len(plan.members) <= self.config.min_replicas:
+            if not twice:
+                return plan
             delay_ms = self._blame.leave_out(EVERYBODY, self._timer.now_ms)
-            text = f"{what} and none can be spared; next try in {delay_ms} ms; {link}"
+            text = f"{what} and none can be spared; next try in {delay_ms} ms; {why}"
             self._decisions.announce(text, cause="failed_together")
             return None
-        delay_ms = self._blame.leave_out(blamed.replica_id, self._timer.now_ms)
-        text = f"{what}; {blamed.replica_id} is left out for {delay_ms} ms; {link}"
-        self._decisions.announce(text, cause="failed_together", replica_id=blamed.replica_id)
-        return replace(plan, members=tuple(peer for peer in plan.members if peer is not blamed))
+        delay_ms = self._blame.leave_out(name, self._timer.now_ms)
+        evicted = self._roster.peers[name]
+        evicted.reached, evicted.unreached, evicted.probe_ms = frozenset(), (), 0
+        role = "" if blamed in plan.holders else ", because it is still joining and has no step to lose"
+        text = f"{what}; {name} is left out for at least {delay_ms} ms{role}; {why}"
+        self._decisions.announce(text, cause="failed_together", replica_id=name)
+        return replace(plan, members=tuple(peer for peer in plan.members if peer is not evicted))
 
     def _set_last(self, quorum: Quorum) -> None:
         self._roster.set_last(quorum)

@@ -24,7 +24,7 @@ def _peer_view(peer: Peer, roster: Roster, blame: Blame, now_ms: int) -> PeerVie
         state = "lost"
     elif peer.overdue:
         state = "overdue"
-    elif blame.out_until_ms(peer.replica_id) > now_ms:
+    elif blame.is_out(peer.replica_id, now_ms):
         state = "excluded"
     else:
         state = "member" if roster.is_member(peer) else "joiner"

@@ -163,21 +163,31 @@ class Events(_message.Message):
     sent_s: float
     def __init__(self, first_line: _Optional[int] = ..., lines: _Optional[_Iterable[bytes]] = ..., group_ranks: _Optional[_Iterable[int]] = ..., sent_s: _Optional[float] = ...) -> None: ...
 
+class Probed(_message.Message):
+    __slots__ = ("reached", "unreached")
+    REACHED_FIELD_NUMBER: _ClassVar[int]
+    UNREACHED_FIELD_NUMBER: _ClassVar[int]
+    reached: _containers.RepeatedCompositeFieldContainer[Process]
+    unreached: _containers.RepeatedCompositeFieldContainer[Process]
+    def __init__(self, reached: _Optional[_Iterable[_Union[Process, _Mapping]]] = ..., unreached: _Optional[_Iterable[_Union[Process, _Mapping]]] = ...) -> None: ...
+
 class SessionUp(_message.Message):
-    __slots__ = ("open", "quorum_request", "heartbeat", "fault", "pong", "events")
+    __slots__ = ("open", "quorum_request", "heartbeat", "fault", "pong", "events", "probed")
     OPEN_FIELD_NUMBER: _ClassVar[int]
     QUORUM_REQUEST_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     FAULT_FIELD_NUMBER: _ClassVar[int]
     PONG_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
+    PROBED_FIELD_NUMBER: _ClassVar[int]
     open: Open
     quorum_request: QuorumRequest
     heartbeat: Heartbeat
     fault: Fault
     pong: Pong
     events: Events
-    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., quorum_request: _Optional[_Union[QuorumRequest, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., fault: _Optional[_Union[Fault, _Mapping]] = ..., pong: _Optional[_Union[Pong, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ...) -> None: ...
+    probed: Probed
+    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., quorum_request: _Optional[_Union[QuorumRequest, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., fault: _Optional[_Union[Fault, _Mapping]] = ..., pong: _Optional[_Union[Pong, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., probed: _Optional[_Union[Probed, _Mapping]] = ...) -> None: ...
 
 class Revoke(_message.Message):
     __slots__ = ("quorum_id", "now", "reason")
@@ -233,8 +243,14 @@ class Order(_message.Message):
     stop: bool
     def __init__(self, stop: bool = ...) -> None: ...
 
+class Probe(_message.Message):
+    __slots__ = ("members",)
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    members: _containers.RepeatedCompositeFieldContainer[Member]
+    def __init__(self, members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ...) -> None: ...
+
 class SessionDown(_message.Message):
-    __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order")
+    __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order", "probe")
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FORMED_FIELD_NUMBER: _ClassVar[int]
     RETIRED_FIELD_NUMBER: _ClassVar[int]
@@ -243,6 +259,7 @@ class SessionDown(_message.Message):
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
+    PROBE_FIELD_NUMBER: _ClassVar[int]
     revoke: Revoke
     quorum_formed: QuorumFormed
     retired: Retired
@@ -251,7 +268,8 @@ class SessionDown(_message.Message):
     heartbeat: Heartbeat
     limits: Limits
     order: Order
-    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., quorum_formed: _Optional[_Union[QuorumFormed, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., order: _Optional[_Union[Order, _Mapping]] = ...) -> None: ...
+    probe: Probe
+    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., quorum_formed: _Optional[_Union[QuorumFormed, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., order: _Optional[_Union[Order, _Mapping]] = ..., probe: _Optional[_Union[Probe, _Mapping]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ("job_id",)

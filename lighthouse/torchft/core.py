@@ -28,6 +28,7 @@ from lighthouse.common.messages import (
     Retired,
     Revoke,
 )
+from lighthouse.common.versions import UNVERSIONED
 from lighthouse.core.interface import (
     Close,
     Connected,
@@ -243,7 +244,7 @@ class TorchftCore:
         replica.connected = True
         address, size = replica.participant.address, replica.participant.world_size
         known = address if is_address(address) else UNKNOWN_ADDRESS
-        hello = Hello(self._position(replica, 0), known, size)
+        hello = Hello(self._position(replica, 0), known, size, protocol=UNVERSIONED)
         self._core.note(Connected(replica.process, replica.session, hello), now_ms)
         self._say(replica, Heartbeat(replica.progress), now_ms)  # its connection is in use
 

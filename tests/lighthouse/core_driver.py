@@ -13,6 +13,8 @@ from lighthouse.common.messages import (
     Heartbeat,
     Hello,
     Position,
+    Probe,
+    Probed,
     Process,
     Progress,
     Quorum,
@@ -65,6 +67,9 @@ class Driver:
         """What heartbeats say."""
         self.hellos: dict[str, dict[str, int]] = defaultdict(dict)
         """By name: further fields of its hello."""
+        self.cut: set[frozenset[str]] = set()
+        """Pairs of replica_ids whose probes fail. Probes are answered at once."""
+        self.probes = 0
         self.quorums: list[Quorum] = []
         self.log: list[Emit] = []
         self._ended: set[tuple[Process, int]] = set()
@@ -199,6 +204,7 @@ class Driver:
 
     def _carry_out(self, effects: list[Effect]) -> None:
         self.core.validate()
+        answers: list[Received] = []
         for effect in effects:
             match effect:
                 case Store():
@@ -212,13 +218,24 @@ class Driver:
                         assert Close(*stream, effect.message.reason) in effects
                     if isinstance(effect.message, QuorumFormed):
                         self._sent(effect.message.quorum)
-                    self.inbox[effect.process].append(effect.message)
+                    if isinstance(effect.message, Probe):
+                        answers.append(Received(*stream, self._probe(effect.process, effect.message)))
+                    else:
+                        self.inbox[effect.process].append(effect.message)
                 case SendPing():
                     self.pings.append(effect.process)
                 case Close():
                     self.closed.append((effect.process, effect.session))
                 case Emit():
                     self.log.append(effect)
+        for answer in answers:
+            self.event(answer)
+
+    def _probe(self, who: Process, probe: Probe) -> Probed:
+        self.probes += 1
+        members = [member.process for member in probe.members]
+        unreached = tuple(one for one in members if {who.replica_id, one.replica_id} in self.cut)
+        return Probed(tuple(one for one in members if one not in unreached), unreached)
 
     def _sent(self, quorum: Quorum) -> None:
         assert self.record is not None, "stored before anyone is told (L1)"

@@ -15,6 +15,8 @@ from lighthouse.common.messages import (
     Heartbeat,
     Hello,
     Position,
+    Probe,
+    Probed,
     Process,
     Progress,
     Quorum,
@@ -245,6 +247,9 @@ class World:
                 self._adopt(node, form.quorum)
             case Revoke() as revoke:
                 self._revoked(node, revoke)
+            case Probe(members):
+                answer = Probed(tuple(member.process for member in members))
+                node.up[node.session].append(Received(node.who, node.session, answer))
             case Retired():
                 self._die(node)
             case _:

@@ -9,6 +9,7 @@ from core_driver import START, process
 
 from lighthouse.common.addresses import is_name
 from lighthouse.common.messages import (
+    Head,
     Member,
     Quorum,
 )
@@ -79,12 +80,12 @@ def test_a_fault_counts_once_a_quorum_and_until_a_commit() -> None:
     blame.fault(1, "a", "b")
     ended(blame, 1, committed=False)
     blame.fault(1, "a", "b")
-    assert "a named b in 1 fault:" in blame.link("b")
+    assert "a named b in 1 fault:" in blame.evidence("b")
     blame.fault(2, "a", "b")
-    assert "a named b in 2 faults:" in blame.link("a")
-    assert "nobody was named" in blame.link("c")
+    assert "a named b in 2 faults:" in blame.evidence("a")
+    assert "no fault names" in blame.evidence("c")
     ended(blame, 2, committed=True)
-    assert "nobody was named" in blame.link("b")
+    assert "no fault names" in blame.evidence("b")
 
 
 @pytest.mark.parametrize(
@@ -96,26 +97,32 @@ def test_a_fault_counts_once_a_quorum_and_until_a_commit() -> None:
         ("ab ab ba", "", "b"),
         ("ab ba ba", "", "a"),
         ("ab ba cd", "", "b"),  # Both ends of a broken link name each other.
-        ("ab ac", "", "a"),  # F49
-        ("ab ac ad ba", "d", "a"),
+        ("ab ac", "a", "a"),  # F49
+        ("ab ac", "bc", "c"),  # The same faults, from a holder that waits for two slow joiners.
+        ("ab ac", "", "a"),
+        ("ab ac ad ba", "d", "d"),
         ("ab ab", "a", "a"),  # Of the two ends of one link the joiner has nothing to lose.
-        ("ab", "c", "b"),
-        ("ab cb ca", "c", "b"),  # Two name it, and one of them has seen the other fence.
+        ("ab", "c", "c"),
+        ("ab", "bc", "b"),
+        ("ab cb ca", "", "b"),  # Two name it, and one of them has seen the other fence.
     ],
 )
 def test_who_explains_most_of_the_faults(faults: str, joiners: str, expected: str) -> None:
     blame, members = Blame(1_000), [process(name) for name in "abcd"]
+    holders = [member for member in members if member.replica_id not in joiners]
+    for quorum_id in (1, 2):
+        seats = tuple(Member(member, "host:1", member in holders) for member in members)
+        blame.quorum_ended(Quorum(quorum_id, seats, Head()), committed=False)
     for quorum_id, (reporter, named) in enumerate(faults.split()):
         blame.fault(quorum_id, reporter, named)
-    holders = [member for member in members if member.replica_id not in joiners]
-    assert blame.most_blamed(members, members, holders) == process(expected)
+    assert blame.most_blamed(members, blame.candidates(members, holders)) == process(expected)
 
 
 def test_a_commit_between_two_failures_is_a_new_start() -> None:
     blame = Blame(1_000)
     for quorum_id, committed in enumerate((False, True, False)):
         ended(blame, quorum_id, committed)
-    assert not blame.must_leave_one_out([A, B])
+    assert not blame.candidates([A, B], [A, B])
     assert not is_name(EVERYBODY)
 
 

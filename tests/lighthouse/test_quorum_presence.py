@@ -284,6 +284,87 @@ def test_a_pair_that_fails_twice_is_parted_and_gets_another_chance() -> None:
     assert driver.members == "a b (c)"
 
 
+def evicted_by_a_cut(**config: int) -> Driver:
+    """c cannot reach b, and has been left out."""
+    driver = trio(**config)
+    driver.cut.add(frozenset("bc"))
+    for _ in range(2):
+        driver.fault("b", "c")
+        driver.ask_fenced("a b c")
+    driver.ask_fenced("c")
+    assert driver.members == "a b"
+    return driver
+
+
+def test_an_evicted_group_stays_out_until_it_reaches_every_member() -> None:
+    driver = evicted_by_a_cut()
+    driver.messages("a")
+    driver.wait(60_000, beats="a b c")
+    assert driver.probes == 12 and driver.state("c") == "excluded" and not driver.revocations("a")
+    assert driver.logged("c stays out because it cannot reach b at host:1") == 1
+    driver.cut.clear()
+    driver.wait(5_000, beats="a b c")
+    driver.ask_fenced("a b", head=Head(1, driver.quorum.id))
+    assert driver.members == "a b (c)"
+
+
+def test_a_restart_does_not_skip_the_probe_but_the_death_of_the_other_end_does() -> None:
+    driver = evicted_by_a_cut()
+    driver.exit_seen("c")
+    driver.form("c2")
+    driver.wait(20_000, beats="a b c2")
+    assert not driver.round
+    driver.exit_seen("b")
+    driver.ask_fenced("a", head=Head(1, driver.quorum.id))
+    assert driver.members == "a (c2)"
+
+
+def test_an_evicted_group_that_holds_the_only_state_is_readmitted_without_a_probe() -> None:
+    driver = evicted_by_a_cut()
+    driver.wait(20_000, beats="a b c")
+    driver.exit_seen("a")
+    driver.ask("b", Position(driver.quorum.id, START, in_sync=False))
+    assert driver.members == "c (b)"
+
+
+def test_a_trainer_of_an_earlier_protocol_is_not_asked_to_probe() -> None:
+    driver = Driver(expected_replicas=2)
+    driver.hellos["a"] = driver.hellos["b"] = {"protocol": 2}
+    driver.form("a b")
+    driver.ask_fenced("a b a b b")
+    assert driver.members == "a"
+    driver.wait(5_100, beats="a b")
+    assert driver.round and not driver.probes
+
+
+def test_a_readmitted_joiner_is_evicted_again_after_one_failure() -> None:
+    """The probe passes where only the communicator's ports are blocked."""
+    driver = evicted_by_a_cut()
+    driver.cut.clear()
+    driver.wait(5_100, beats="a b c")
+    driver.ask_fenced("a b", head=Head(1, driver.quorum.id))
+    assert driver.members == "a b (c)"
+    driver.ask("c", Position(driver.quorum.id, driver.quorum.base, in_sync=False))
+    driver.ask_fenced("a b")
+    assert driver.members == "a b" and driver.logged("c is left out for at least 10000 ms")
+
+
+def test_a_readmitted_joiner_that_cannot_be_spared_gets_another_try() -> None:
+    driver = Driver(min_replicas=2, expected_replicas=3)
+    driver.form("a b c")
+    driver.ask_fenced("a b c a b c c")
+    driver.exit_seen("b")
+    driver.ask_fenced("a", head=Head(1, driver.quorum.id))
+    for _ in range(6):
+        driver.wait(45_000, beats="a c")
+        assert driver.members == "a (c)" and not driver.round
+        driver.ask("c", Position(driver.quorum.id, driver.quorum.base, in_sync=False))
+        driver.ask_fenced("a")
+        if driver.logged("none can be spared") == 3:
+            return
+    pytest.fail("the pauses never began")
+
+
 def test_the_most_blamed_is_left_out() -> None:
     driver = trio()
     for _ in range(2):
@@ -364,7 +445,7 @@ def test_if_nobody_can_be_spared_the_link_is_named_and_the_next_try_waits() -> N
         driver.fault("a", "b")
         driver.ask_fenced("a b")
     count = len(driver.quorums)
-    assert "a named b in 2 faults: check the link" in driver.announcements("a")
+    assert "a named b in 2 faults: broken" in driver.announcements("a")
     driver.wait(4_900, beats="a b")
     assert len(driver.quorums) == count
     driver.wait(200, beats="a b")

@@ -85,7 +85,9 @@ def test_without_faults_that_count_the_youngest_member_is_left_out_whatever_its_
     for reporter, named in ("da", "ad", "aa"):  # d was not in the quorum before.
         driver.up(reporter, Fault(driver.quorum.id - 1, named, "late"))
     driver.ask_fenced("a b c d a b c d")
-    assert driver.members == "a b c" and driver.logged("nobody was named")
+    assert driver.members == "a b d c", "the first failure had other roles"
+    driver.ask_fenced("a b c d")
+    assert driver.members == "a b c" and driver.logged("no fault names d")
 
 
 def test_a_single_member_that_fails_twice_pauses() -> None:

@@ -15,6 +15,8 @@ from lighthouse.common.messages import (
     Hello,
     Member,
     Position,
+    Probe,
+    Probed,
     Process,
     Progress,
     Quorum,
@@ -87,6 +89,13 @@ def test_arbitrary_bytes_are_refused_or_mean_something(data: bytes) -> None:
             assert 0 < len(str(error)) < 500
         else:
             assert decode(encode(message)) == message  # type: ignore[arg-type]
+
+
+def test_a_probe_and_its_answer_survive_the_wire() -> None:
+    one, other = Process("a", "1"), Process("b", "2")
+    probe, answer = Probe((Member(one, "h:1", False), Member(other, "h:2", False))), Probed((one,), (other,))
+    assert wire.decode_down(wire.encode_down(probe)) == probe
+    assert wire.decode_up(wire.encode_up(answer)) == answer
 
 
 def opening() -> pb.SessionUp:

@@ -152,8 +152,3 @@ def test_a_failure_tells_how_to_see_it_again(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_failure_that_does_not_come_again_is_said() -> None:
     assert "did not fail" in explain(0, None, "a sentence")
-
-
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="an open defect: docs/simulator.md")
-def test_slow_joiners_do_not_cost_their_donor_its_gradient() -> None:
-    run_seed(76_148_780, "crash")

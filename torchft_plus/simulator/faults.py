@@ -50,6 +50,7 @@ PROFILES: dict[str, dict[str, int]] = {
         "abstain": 2,
     },
     "joiners": {"crash_between_effects": 6, "crash": 8, "power_loss": 2, "break": 2},
+    "slow_joiners": {"crash": 8, "rank_death": 2, "crash_between_effects": 6},
     "transfer": {"crash": 5, "power_loss": 2, "isolate": 2, "pause": 2, "slow_link": 2, "leave": 1},
     "link": {"crash": 5, "power_loss": 1, "break": 2, "pause": 1, "lighthouse_crash": 1},
     "names": {"duplicate": 5, "crash": 5, "power_loss": 3, "lighthouse_pause": 6, "break": 1},

@@ -71,6 +71,8 @@ def _fit(settings: Settings) -> Settings:
     """What a profile needs to be what it says."""
     if settings.profile == "shards":
         return _with_constant_batch(settings)
+    if settings.profile == "slow_joiners":
+        return _with_slow_joiners(settings)
     if settings.profile == "windows" and not settings.window:
         settings = settings.but(window=4)
     if settings.window:
@@ -116,6 +118,16 @@ def _fit(settings: Settings) -> Settings:
         timeouts = replace(settings.timeouts, outage_limit_ms=2_000)
         return settings.but(timeouts=timeouts, min_replicas=1, chaos_ms=12_000, restart_timeout_ms=200)
     return settings
+
+
+def _with_slow_joiners(settings: Settings) -> Settings:
+    """Only deaths, but several groups fetch their state for so long that a holder times out on them (F49)."""
+    groups = 3 + settings.seed % 2
+    slow = settings.but(
+        equal_start=False, transfer_ms=(300, 1_500), bad_transfer_chance=0.2, compute_ms=(100, 400)
+    )
+    slow = slow.but(groups=groups, expected_replicas=groups, ranks=2, min_replicas=1, window=0)
+    return slow.but(chaos_ms=4_000, faults=2, slow_message_chance=0.0, only_deaths=True)
 
 
 def _with_constant_batch(settings: Settings) -> Settings:

@@ -20,6 +20,8 @@ from lighthouse.common.messages import (
     Head,
     Hello,
     Position,
+    Probe,
+    Probed,
     Process,
     Progress,
     Quorum,
@@ -37,7 +39,7 @@ from torchft_plus.manager.agent.alarm import Alarm
 from torchft_plus.manager.agent.dispatcher import Dispatcher
 from torchft_plus.manager.agent.event_relay import EventRelay
 from torchft_plus.manager.agent.group_link import LeaderHub
-from torchft_plus.manager.agent.mesh import Mesh, MeshError, PeerService
+from torchft_plus.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
 from torchft_plus.manager.agent.reports import give_report, log_event
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.core.effects import (
@@ -349,6 +351,8 @@ class LeaderAgent(Agent):
             self._carry_out(core.revoke(message.quorum_id, message.now, message.reason))
         elif isinstance(message, Retired):
             self._carry_out(core.retired(message.reason, message.left))
+        elif isinstance(message, Probe):
+            self._spawn(self._probe(message))
         elif isinstance(message, Order):
             self._events.emit("ordered", order="stop" if message.stop else "drain")
             if message.stop:
@@ -357,6 +361,16 @@ class LeaderAgent(Agent):
         else:
             logger.warning("Lighthouse: %s", message.text)
             self._events.emit("announce", text=message.text)
+
+    async def _probe(self, probe: Probe) -> None:
+        """Tell the Lighthouse which members this evicted group can connect to (rule L8)."""
+        timeout_ms, security = self._mesh_timeout_ms(), self._settings.security
+        results = await asyncio.gather(
+            *(can_reach(member.address, timeout_ms, security, self._system) for member in probe.members)
+        )
+        reached = {member.process: result for member, result in zip(probe.members, results, strict=True)}
+        answer = Probed(tuple(p for p in reached if reached[p]), tuple(p for p in reached if not reached[p]))
+        self._do(SendUp(answer))
 
     def _report(self, frame: pb.RankFrame) -> None:
         self._on_report(0, frame)
@@ -484,11 +498,10 @@ class LeaderAgent(Agent):
             state_addresses=[self._readies[rank].state_address for rank in sorted(self._readies)],
             layout_digest=layout,
             weight=self.weight,
+            exact_recovery=core.exact_recovery,
         )
-        # Before the core's deadline for communicators and mesh together: that one cannot name who is missing.
-        timeout_ms = self._settings.timeouts.configure_ms * 3 // 4
         try:
-            hellos = await mesh.connect(self._service, hello, timeout_ms)
+            hellos = await mesh.connect(self._service, hello, self._mesh_timeout_ms())
         except MeshError as error:
             if error.refused and not self._had_mesh:  # later it is the other one that must go
                 self.refused(str(error))
@@ -496,6 +509,10 @@ class LeaderAgent(Agent):
             return
         self._had_mesh = True
         self._carry_out(core.mesh_ready(quorum.id, hellos, layout))
+
+    def _mesh_timeout_ms(self) -> int:
+        """Shorter than the core's deadline for communicators and mesh together, which cannot name who is missing."""
+        return self._settings.timeouts.configure_ms * 3 // 4
 
     def _now_ms(self) -> int:
         """Returns the monotonic time, and gives the core the send time of the newest acknowledged heartbeat (M8)."""

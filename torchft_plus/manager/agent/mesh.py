@@ -35,6 +35,19 @@ class MeshError(RuntimeError):
         self.refused = refused
 
 
+async def can_reach(address: str, timeout_ms: int, security: Security, system: System = SYSTEM) -> bool:
+    """Return whether the leader at ``address`` completes a handshake in time. Its quorum is not affected."""
+    connection = FrameConnection(pb.PeerFrame.FromString, lambda *_: None, lambda *_: None)
+    try:
+        async with asyncio.timeout(timeout_ms / 1000):
+            await system.connect(connection, address, security)
+    except OSError:
+        return False
+    finally:
+        connection.close()
+    return True
+
+
 class PeerService:
     """Accepts connections of other leaders and keeps them until their quorum is adopted here.
 
