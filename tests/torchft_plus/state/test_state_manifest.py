@@ -243,7 +243,7 @@ def test_what_a_reader_would_refuse_as_no_json_is_not_written() -> None:
 
 
 def test_the_numbers_of_the_wire_change_only_with_the_format() -> None:
-    assert (GOOD["format"], GOOD["piece_bytes"], GOOD["state_digest"]) == (4, 4 << 20, "")
+    assert (GOOD["format"], GOOD["piece_bytes"], GOOD["state_digest"]) == (5, 4 << 20, "")
     assert bytes(16) == TORN and trailer(b"c" * 16) == b"c" * 16 + bytes(48)
 
 

@@ -20,7 +20,7 @@ from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.memory import CACHE_LINE_BYTES, SAFETENSORS_DTYPES, dtype_by_name
 from torchft_plus.state.model.values import Json, parse_json
 
-FORMAT = 4
+FORMAT = 5
 PIECE_BYTES = 4 << 20
 CHECKSUM_BYTES = 16
 """Of a piece's xxh3_128."""
@@ -54,6 +54,12 @@ class TensorSpec:
     """For a DTensor: "R" or "S(dim)" per mesh dimension, else None."""
     shared: bool = True
     """All replicas must hold the same bytes."""
+    strides: tuple[int, ...] | None = None
+    """None for the usual row-major ones. The bytes travel in row-major order in any case."""
+    view_of: tuple[str, int] | None = None
+    """If its memory is part of another tensor's: that tensor's name, and the offset in it in bytes."""
+    requires_grad: bool = False
+    is_parameter: bool = False
 
     @property
     def end(self) -> int:
@@ -80,6 +86,14 @@ class TensorSpec:
             entry["placements"] = list(self.placements)
         if not self.shared:
             entry["shared"] = False
+        if self.strides is not None:
+            entry["strides"] = list(self.strides)
+        if self.view_of is not None:
+            entry["view_of"] = list(self.view_of)
+        if self.requires_grad:
+            entry["requires_grad"] = True
+        if self.is_parameter:
+            entry["is_parameter"] = True
         return entry
 
 
@@ -174,7 +188,7 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
     """
     match parse_json(data, "the manifest"):
         case {
-            "format": 4,
+            "format": 5,
             "head": {"step": int(step), "quorum_id": int(quorum_id), "digest": str(digest)},
             "signature": dict(signature),
             "header_bytes": int(header_bytes),
@@ -256,7 +270,17 @@ def _parse_tensor(entry: Any) -> TensorSpec:
             f"{expected}"
         )
     spec = TensorSpec(
-        name, dtype, sizes, device[:16], offset, size_bytes, shared=entry.get("shared", True) is True
+        name,
+        dtype,
+        sizes,
+        device[:16],
+        offset,
+        size_bytes,
+        shared=entry.get("shared", True) is True,
+        strides=_parse_strides(entry.get("strides"), len(sizes), name),
+        view_of=_parse_view(entry.get("view_of"), name),
+        requires_grad=entry.get("requires_grad") is True,
+        is_parameter=entry.get("is_parameter") is True,
     )
     global_shape, placements = entry.get("global_shape"), entry.get("placements")
     if global_shape is None or placements is None:
@@ -264,6 +288,27 @@ def _parse_tensor(entry: Any) -> TensorSpec:
     if not isinstance(placements, list) or not all(isinstance(one, str) for one in placements):
         raise StateError(f"tensor {name!r} of the manifest has placements that are not strings")
     return replace(spec, global_shape=_parse_shape(global_shape, name), placements=tuple(placements))
+
+
+def _parse_strides(strides: Any, dimensions: int, name: str) -> tuple[int, ...] | None:
+    parsed = None if strides is None else _parse_shape(strides, name)
+    if parsed is not None and len(parsed) != dimensions:
+        raise StateError(
+            f"tensor {name!r} of the manifest has {len(parsed)} strides for {dimensions} dimensions"
+        )
+    return parsed
+
+
+def _parse_view(view: Any, name: str) -> tuple[str, int] | None:
+    match view:
+        case None:
+            return None
+        case [str(base), int(offset)] if 0 <= offset <= MAX_STATE_BYTES:
+            return base, offset
+        case _:
+            raise StateError(
+                f"tensor {name!r} of the manifest has a view_of that is not a name and an offset"
+            )
 
 
 def _parse_shape(shape: Any, name: str) -> tuple[int, ...]:
