@@ -18,6 +18,7 @@ from lighthouse.common.strangers import raise_descriptor_limit
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus import standby
 from torchft_plus.communicators.base import Backend
+from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.device.threads import note_training_thread
 from torchft_plus.manager import exit_report, faults, survivor
 from torchft_plus.manager.agent.agent import Agent, RankAgent
@@ -211,6 +212,7 @@ class Runtime:
         )
         logger.info("%s serves its state at %s (%s)", name, " and ".join(server.addresses), transfers.why)
         catch_up = CatchUp(state, transfers.catch_up_max_bytes)
+        limit_steps(catch_up, settings.catch_up_max_steps)
         sentinel = Sentinel(state, settings.digest_every, settings.on_divergence == "warn", events.emit)
         return events, server, catch_up, sentinel, WholeDigest(state), transfers.transport
 
