@@ -1,0 +1,344 @@
+"""Records the public surface of a release, and finds what today's code no longer offers.
+
+    python tests/compat/public_surface.py CHECKOUT > tests/compat/snapshots/RELEASE.json
+
+It sees names and signatures, not behaviour. docs/compatibility.md says what counts as public.
+"""
+
+import argparse
+import contextlib
+import dataclasses
+import importlib
+import importlib.util
+import inspect
+import io
+import json
+import re
+import sys
+import typing
+import warnings
+from pathlib import Path
+from unittest import mock
+
+PACKAGES = ("torchft_plus", "lighthouse")
+DOTTED = r"(?:torchft_plus|lighthouse)(?:\.\w+)*"
+PUBLIC_MODULES = """checkpointing checkpointing.http_transport checkpointing.pg_transport checkpointing.transport
+coordination data ddp futures local_sgd manager optim otel parameter_server process_group state work""".split()  # noqa: SIM905
+TABLES = {
+    "fault_tolerance": "FaultTolerance",
+    "launch": "Launch",
+    "lighthouse": "LighthouseTable",
+    "security": "SecurityTable",
+    "chaos": "Chaos",
+}
+
+
+def find(path):
+    """Import "module" or "module:name". Return None if it does not exist."""
+    module, _, name = path.partition(":")
+    try:
+        found = importlib.import_module(module)
+    except ImportError:
+        return None
+    return getattr(found, name, None) if name else found
+
+
+def read(*patterns):
+    """Return the text of the matching files in the checkout that is imported, without the simulator and generated code."""
+    root = Path(find("torchft_plus").__file__).parents[1]
+    paths = sorted(path for pattern in patterns for path in root.glob(pattern))
+    hidden = {"pb", "simulator", "testing", "shipped", "build"}
+    return "\n".join(path.read_text() for path in paths if not hidden & set(path.relative_to(root).parts))
+
+
+def manual():
+    return read("README.md", "docs/**/*.md", "docs/**/*.py")
+
+
+def source():
+    return read(*(f"{package}/**/*.py" for package in PACKAGES))
+
+
+# --- Python ------------------------------------------------------------------------------------------------------------
+
+
+def is_ours(thing):
+    return str(getattr(thing, "__module__", "")).split(".")[0] in PACKAGES
+
+
+def call_form(function):
+    """Return a signature as words: "a b= * c=" has a required a, an optional b and a keyword-only c."""
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):
+        return ""
+    words = []
+    for one in parameters:
+        if one.kind in (one.KEYWORD_ONLY, one.VAR_POSITIONAL) and "*" not in words:
+            words.append("*")
+        if one.kind is one.VAR_KEYWORD:
+            words += keywords_behind(function)
+        elif one.kind is not one.VAR_POSITIONAL:
+            words.append(one.name + "=" * (one.default is not one.empty))
+    return " ".join(words)
+
+
+def keywords_behind(function):
+    """Return the words for a ``**keywords`` argument. The Manager's takes the fields of ``Options`` and nothing else."""
+    options = find("torchft_plus.options:Options")
+    if function is find("torchft_plus:Manager") and options:
+        return [f"{field.name}=" for field in dataclasses.fields(options)]
+    return ["**"]
+
+
+def form_breaks(old, new):
+    """Yield why a call that fits the form ``old`` may not fit ``new``."""
+    (old_names, old_required, old_order), (names, required, order) = map(parse_form, (old, new))
+    takes_any = "**" in new.split()
+    renamed = set()
+    for place, name in enumerate(old_order):
+        if place >= len(order) or (order[place] != name and (name in names or not takes_any)):
+            yield f"{name} is no longer argument {place + 1}"
+        else:
+            renamed |= {order[place]} if name in old_required else set()
+    if not takes_any:
+        yield from (f"{name} is not accepted" for name in old_names - names - set(old_order))
+        yield from ["further keywords are not accepted"] if "**" in old.split() else []
+    yield from (f"{name} is now required" for name in required - old_required - renamed)
+
+
+def parse_form(form):
+    """Return all names, the required ones, and the positional ones in order."""
+    words = [word for word in form.split() if "*" not in word]
+    positional = [word.rstrip("=") for word in form.partition("*")[0].split()]
+    return {word.rstrip("=") for word in words}, {word for word in words if "=" not in word}, positional
+
+
+def members(cls):
+    """Return the call form of each public member that our code gives ``cls``; "" for an attribute."""
+    names = set()
+    for base in filter(is_ours, cls.__mro__):
+        names |= {*vars(base), *vars(base).get("__annotations__", ())}
+        with contextlib.suppress(KeyError, OSError, TypeError):
+            names |= set(
+                re.findall(r"\bself\.(\w+)(?::[^=\n]+)? = ", inspect.getsource(vars(base)["__init__"]))
+            )
+    found = {name: getattr(cls, name, None) for name in names if not name.startswith("_")}
+    return {name: call_form(one) if inspect.isfunction(one) else "" for name, one in sorted(found.items())}
+
+
+def public_paths():
+    paths = [f"torchft_plus:{name}" for name in find("torchft_plus").__all__]
+    for path in (f"torchft_plus.{name}" for name in PUBLIC_MODULES):
+        module = find(path)
+        defined = [
+            name for name, one in vars(module).items() if getattr(one, "__module__", "") == module.__name__
+        ]
+        paths += [path, *(f"{path}:{name}" for name in getattr(module, "__all__", defined))]
+    for module, names in re.findall(rf"from ({DOTTED}) import \(?([\w, ]+)", manual()):
+        paths += [f"{module}:{name.split()[0]}" for name in names.split(",") if name.strip()]
+    paths += [f"{module}:{name}" for module, name in re.findall(rf"^::: ({DOTTED})\.(\w+)$", manual(), re.M)]
+    # What a Manager takes, returns or raises is imported from the module that defines it.
+    for _, method in inspect.getmembers(find("torchft_plus:Manager"), inspect.isfunction):
+        method = inspect.unwrap(method)
+        if method.__name__ == "__init__" or not method.__name__.startswith("_"):
+            words = re.findall(r"\w+", str(method.__annotations__)) + re.findall(
+                r"\w+Error", method.__doc__ or ""
+            )
+            classes = [one for word in words if inspect.isclass(one := method.__globals__.get(word))]
+            paths += [f"{one.__module__}:{one.__name__}" for one in classes if is_ours(one)]
+    return [path for path in dict.fromkeys(paths) if ":_" not in path and find(path) is not None]
+
+
+def python_names():
+    """Return call forms by "module:name" and "module:Class.member". A class has its members under its first path."""
+    found, seen = {}, set()
+    for path in public_paths():
+        thing = find(path)
+        is_result = path.endswith((":StepPlan", ":StepOutcome", ":InnerWork"))  # Only we construct these.
+        found[path] = call_form(thing) if is_ours(thing) and callable(thing) and not is_result else ""
+        if inspect.isclass(thing) and is_ours(thing) and thing not in seen:
+            inherited = {pair for base in thing.__mro__ if base in seen for pair in members(base).items()}
+            found |= {
+                f"{path}.{name}": form
+                for name, form in members(thing).items()
+                if (name, form) not in inherited
+            }
+            seen.add(thing)
+    return found
+
+
+def python_breaks(old):
+    known = {}
+    for path, form in old.items():
+        module, _, rest = path.partition(":")
+        name, _, member = rest.partition(".")
+        owner = find(f"{module}:{name}" if name else module)
+        if member and owner is not None and owner not in known:
+            known[owner] = members(owner)
+        if owner is None or (member and member not in known[owner] and not hasattr(owner, member)):
+            yield f"{path} is gone"
+        elif form and (new := known[owner].get(member) if member else call_form(owner)):
+            yield from (f"{path}: {reason}" for reason in form_breaks(form, new))
+
+
+# --- commands ----------------------------------------------------------------------------------------------------------
+
+
+def describe_command(command):
+    """Return the flags of "torchft-plus NAME..." or "python -m MODULE", or None if there is no such command."""
+    if command.startswith("python"):
+        module, words = command.split()[2], []
+        try:
+            spec = importlib.util.find_spec(module)
+            if spec is not None and spec.submodule_search_locations is not None:
+                spec = importlib.util.find_spec(module := f"{module}.__main__")
+        except ImportError:
+            return None
+        if spec is None or "argparse" not in Path(spec.origin).read_text():
+            return spec and {"flags": [], "required": [], "arguments": [0, 0]}
+    else:
+        module, words = "torchft_plus.cli", command.split()[1:]
+    with (
+        mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True) as print_help,
+        contextlib.redirect_stdout(io.StringIO()),
+        contextlib.redirect_stderr(io.StringIO()),
+        contextlib.suppress(SystemExit),
+    ):
+        find(f"{module}:main")([*words, "--help"])
+    if not print_help.called:
+        return None
+    parser = print_help.call_args.args[0]
+    if words and words[-1] not in parser.prog.split():  # Another command has answered.
+        return None
+    flags = [(flag, action) for action in parser._actions for flag in action.option_strings]
+    if hasattr(parser, "read"):  # Our own parser takes underscores too.
+        flags += [("--" + flag[2:].replace("-", "_"), action) for flag, action in flags if flag[1] == "-"]
+    counts = [action.nargs for action in parser._actions if not action.option_strings]
+    return {
+        "flags": sorted(
+            {f"{flag} {one}".strip() for flag, action in flags for one in ("", *(action.choices or ()))}
+        ),
+        "required": sorted(
+            action.dest for action in parser._actions if action.option_strings and action.required
+        ),
+        "arguments": [sum(count in (None, "+") for count in counts), len(counts)],
+    }
+
+
+def commands():
+    names = sorted(set(re.findall(r"torchft-plus ([a-z]+)", manual())))
+    candidates = [f"torchft-plus {name}" for name in names]
+    candidates += [f"torchft-plus lighthouse {name}" for name in ("status", "gone", "page", "drain", "stop")]
+    candidates += [f"python -m {module}" for module in sorted(set(re.findall(rf"-m ({DOTTED})", manual())))]
+    return {name: found for name in candidates if (found := describe_command(name))}
+
+
+def command_breaks(old):
+    for name, before in old.items():
+        if (now := describe_command(name)) is None:
+            yield f"{name} is gone"
+            continue
+        yield from (f"{name} {flag} is gone" for flag in before["flags"] if flag not in now["flags"])
+        yield from (f"{name} now requires {one}" for one in now["required"] if one not in before["required"])
+        if now["arguments"][0] > before["arguments"][0] or now["arguments"][1] < before["arguments"][1]:
+            yield f"{name} took {before['arguments']} arguments, and takes {now['arguments']}"
+
+
+# --- plain lists of names ----------------------------------------------------------------------------------------------
+
+
+def choices(kind):
+    if typing.get_origin(kind) is typing.Literal:
+        return list(typing.get_args(kind))
+    return [one for part in typing.get_args(kind) for one in choices(part)]
+
+
+def keys_of(table):
+    for field in dataclasses.fields(table):
+        yield from keys_of(field.type) if dataclasses.is_dataclass(field.type) else [(field.name, field.type)]
+
+
+def run_file_keys():
+    tables = {name: dict(keys_of(find(f"torchft_plus.config:{cls}"))) for name, cls in TABLES.items()}
+    for name, section in find("torchft_plus.titan.schema:SECTIONS").items():
+        tables[name] = {**section, **tables.get(name, {})}
+    for name, table in tables.items():
+        for key, kind in table.items():
+            yield f"{name}.{key}"
+            yield from (f"{name}.{key} = {choice}" for choice in choices(kind))
+
+
+def variables():
+    yield from re.findall(r'"((?:TORCHFT|REPLICA)_\w*[A-Z])"', source())
+    if options := find("torchft_plus.options:Options"):
+        yield from (f"TORCHFT_PLUS_{field.name.upper()}" for field in dataclasses.fields(options))
+
+
+def routes():
+    """Yield HTTP routes, and the fields of the Lighthouse's gRPC routes by number: their names are not on the wire."""
+    yield from (f"{verb.upper()} {path}" for verb, path in re.findall(r'web\.(get|post)\("(.*?)"', source()))
+    yield from re.findall(r"``((?:GET|POST) /v1/[^`?]+)", source())
+
+    def fields(message, prefix):
+        for field in message.fields:
+            yield f"{prefix}.{field.number} type {field.type}"
+            if field.message_type is not None:
+                yield from fields(field.message_type, f"{prefix}.{field.number}")
+
+    for name in ("lighthouse", "torchft"):
+        for service in find(f"lighthouse.pb.{name}_pb2:DESCRIPTOR").services_by_name.values():
+            for method in service.methods:
+                yield from fields(method.input_type, f"{method.full_name} request")
+                yield from fields(method.output_type, f"{method.full_name} reply")
+
+
+def results():
+    """Yield exit statuses and the keys of summary.json."""
+    summary = find("lighthouse.history.summary") or find("torchft_plus.launch.summary")
+    yield from (f"run status {code.name} = {code.value}" for code in summary.ExitCode)
+    yield from (f"summary.json {field.name}" for field in dataclasses.fields(summary.Summary))
+    if trainer := find("lighthouse.common.exit_status"):
+        yield from (
+            f"trainer status {name} = {one}" for name, one in vars(trainer).items() if type(one) is int
+        )
+
+
+def events():
+    """Yield the documented kinds of events and their fields."""
+    for kind, fields in re.findall(r"`(\w+)`[ \\*]*\{([\w, ]+)\}", manual()):
+        yield from (kind, *(f"{kind}.{field}" for field in re.findall(r"\w+", fields)))
+
+
+LISTS = {
+    "keys": run_file_keys,
+    "variables": variables,
+    "routes": routes,
+    "results": results,
+    "events": events,
+}
+
+
+def snapshot():
+    """Return the surface of the checkout that is imported."""
+    with warnings.catch_warnings(action="ignore"):
+        lists = {part: sorted(set(names())) for part, names in LISTS.items()}
+        return {"python": python_names(), "commands": commands(), **lists}
+
+
+def breaks(old):
+    """Return one line for each part of the snapshot ``old`` that the imported checkout lacks."""
+    with warnings.catch_warnings(action="ignore"):
+        found = [*python_breaks(old["python"]), *command_breaks(old["commands"])]
+        for part, names in LISTS.items():
+            found += [f"{part}: {name} is gone" for name in sorted(set(old[part]) - set(names()))]
+    return found
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2 or not Path(sys.argv[1], "torchft_plus").is_dir():
+        sys.exit(__doc__)
+    sys.path.insert(0, str(Path(sys.argv[1]).resolve()))
+    # An editable installation would supply the modules that the checkout lacks.
+    sys.meta_path[:] = [finder for finder in sys.meta_path if "editable" not in repr(finder).lower()]
+    print(json.dumps(snapshot(), indent=0))

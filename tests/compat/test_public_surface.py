@@ -1,0 +1,79 @@
+"""Today's code offers everything that each release did, and the comparison notices when it does not."""
+
+import dataclasses
+import json
+from pathlib import Path
+
+import pytest
+from public_surface import breaks, form_breaks, snapshot
+from releases import RELEASES
+
+import torchft_plus
+from lighthouse import tools
+from lighthouse.cli import COMMANDS
+from lighthouse.common import exit_status
+from torchft_plus import config
+
+SNAPSHOTS = Path(__file__).with_name("snapshots")
+
+
+@pytest.mark.parametrize("release", sorted({*RELEASES, *(path.stem for path in SNAPSHOTS.glob("*.json"))}))
+def test_nothing_of_a_release_is_gone(release):
+    assert breaks(json.loads((SNAPSHOTS / f"{release}.json").read_text())) == []
+
+
+def test_planted_breaks_are_found(monkeypatch):
+    before = snapshot()
+    assert breaks(before) == []
+    # These are read from files, so the snapshot gets an entry that the files lack.
+    before["python"]["lighthouse.planted:Head"] = ""
+    before["variables"].append("TORCHFT_PLUS_PLANTED")
+    before["routes"].append("GET /planted")
+    before["events"].append("commit.planted")
+    monkeypatch.delattr(torchft_plus.Manager, "wait_quorum")
+    monkeypatch.setattr(torchft_plus.Manager, "should_commit", lambda self, limit=None: True)
+    monkeypatch.setattr(torchft_plus.Manager, "errored", lambda self, step: None)
+    monkeypatch.setattr(exit_status, "TRY_AGAIN", 74)
+    monkeypatch.setitem(COMMANDS, "page", dataclasses.replace(COMMANDS["page"], parser=page_without_write))
+    monkeypatch.delitem(COMMANDS, "drain")
+    fields = [(field.name, field.type) for field in dataclasses.fields(config.SecurityTable)]
+    kept = [field for field in fields if field[0] != "tls_ca"]
+    monkeypatch.setattr(config, "SecurityTable", dataclasses.make_dataclass("SecurityTable", kept))
+    assert sorted(breaks(before)) == [
+        "events: commit.planted is gone",
+        "keys: security.tls_ca is gone",
+        "lighthouse.planted:Head is gone",
+        "results: trainer status TRY_AGAIN = 75 is gone",
+        "routes: GET /planted is gone",
+        "torchft-plus drain is gone",
+        "torchft-plus lighthouse drain is gone",
+        "torchft-plus lighthouse page --write is gone",
+        "torchft-plus page --write is gone",
+        "torchft_plus:Manager.errored: step is now required",
+        "torchft_plus:Manager.should_commit: timeout is no longer argument 2",
+        "torchft_plus:Manager.wait_quorum is gone",
+        "variables: TORCHFT_PLUS_PLANTED is gone",
+    ]
+
+
+def page_without_write():
+    parser = tools._page_parser()
+    parser._actions[:] = [action for action in parser._actions if action.dest != "write"]
+    return parser
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_break"),
+    [
+        ("a b=", "a b= c= * d=", False),
+        ("a * b=", "a b=", False),
+        ("a", "b= **", False),
+        ("a b=", "a * b=", True),
+        ("a b", "b a", True),
+        ("a b=", "a b", True),
+        ("a * b=", "a", True),
+        ("a **", "a", True),
+    ],
+)
+def test_a_change_of_a_signature_is_a_break_if_an_old_call_fails(old, new, is_break):
+    assert bool(list(form_breaks(old, new))) == is_break

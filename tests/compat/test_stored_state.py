@@ -1,0 +1,114 @@
+"""Checkpoints that the releases wrote open whole: training continues from them as it did in that release."""
+
+import importlib.metadata
+import json
+import os
+import pickle
+from pathlib import Path
+
+import pytest
+import stored_state
+import torch
+import torch.distributed.checkpoint as dcp
+from forks import TITAN, Forked
+from releases import RELEASES
+from stored_state import LOOPS, resume, train, unpack
+
+from lighthouse.common.formats import FormatError, check_format
+from lighthouse.common.messages import Head
+from torchft_plus.titan.training.checkpoint import SavedHead
+
+FIXTURES = Path(__file__).with_name("fixtures")
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore:.* is deprecated")
+
+
+def assert_same(observed, expected, tolerance):
+    """The tolerance is for another processor or torch version. Any lost state moves the figures by far more."""
+    assert observed == {name: pytest.approx(value, abs=tolerance) for name, value in expected.items()}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("name", ["plain.pt", "plain.dcp", "diloco.pt", "local_sgd.pt", "local_sgd.dcp"])
+def test_a_loop_continues_as_in_the_release(tmp_path, release, name):
+    expected = unpack(FIXTURES / release / "loops.tar.xz", tmp_path)[name]
+    assert expected["first_step"] == 3
+    assert_same(resume(name.partition(".")[0], tmp_path / name), expected, 1e-10)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_saved_head_loads(tmp_path, release):
+    head = Head(*unpack(FIXTURES / release / "loops.tar.xz", tmp_path)["head"])
+    assert pickle.loads((tmp_path / "head.pickle").read_bytes()) == head
+    with torch.serialization.safe_globals([Head]):
+        assert torch.load(tmp_path / "head.pt", weights_only=True) == {"head": head}
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_state_dicts_have_a_version_and_a_newer_one_is_refused(tmp_path, loop):
+    states, _, _ = train(loop, 3)
+    ours = [name for name in states if name != "model"]
+    assert [states[name]["format_version"] for name in ours] == [1] * len(ours)
+    torch.save(states, tmp_path / "today.pt")
+    assert resume(loop, tmp_path / "today.pt")["weights"] == train(loop, 6)[2]["weights"]
+    torch.save({ours[-1]: {**states[ours[-1]], "format_version": 2}}, tmp_path / "newer.pt")
+    with pytest.raises(FormatError, match=r"(Manager|DiLoCo|LocalSGD).* has format version 2.* up to 1"):
+        resume(loop, tmp_path / "newer.pt")
+
+
+def test_versioned_state_dicts_go_through_a_distributed_checkpoint(tmp_path):
+    dcp.save(train("local_sgd", 3)[0], checkpoint_id=tmp_path, no_dist=True)
+    assert resume("local_sgd", tmp_path) == train("local_sgd", 6)[2] | {"first_step": 3}
+
+
+def test_a_titan_checkpoint_has_a_version():
+    assert json.loads(SavedHead(4, 1).to_text())["format_version"] == 1
+
+
+@pytest.mark.parametrize("found", [0, -1, True, 1.5, "2", [1]])
+def test_a_version_that_is_no_positive_integer_is_refused(found):
+    with pytest.raises(FormatError, match="the store is damaged"):
+        check_format("the store", found, 3)
+
+
+def has_titan_0_3():
+    return any(one.version.startswith("0.3.") for one in importlib.metadata.distributions(name="torchtitan"))
+
+
+def continue_titan(folder):
+    process = Forked([stored_state.__file__, "--titan", str(folder)], os.environ, folder / "log", TITAN)
+    try:
+        return process.wait(200)
+    finally:
+        process.kill()
+
+
+if has_titan_0_3():  # It wrote the fixtures, and torchtitan's own entries differ between its versions.
+
+    @pytest.mark.titan
+    @pytest.mark.e2e
+    @pytest.mark.timeout(300)
+    @pytest.mark.parametrize(
+        ("release", "mode"),
+        [
+            pytest.param(release, mode, marks=[] if (index + number) % 2 else [pytest.mark.long])
+            for index, release in enumerate(RELEASES)
+            for number, mode in enumerate(stored_state.TITAN_MODES)
+        ],
+    )
+    def test_titan_continues_as_in_the_release(tmp_path, release, mode):
+        expected = unpack(FIXTURES / release / f"titan_{mode}.tar.xz", tmp_path)
+        assert len(expected["losses"]) == 4
+        assert continue_titan(tmp_path) == 0, (tmp_path / "log").read_text()
+        assert_same(json.loads((tmp_path / "observed.json").read_text()), expected, 1e-3)
+
+    @pytest.mark.titan
+    @pytest.mark.e2e
+    @pytest.mark.timeout(300)
+    def test_titan_refuses_a_newer_checkpoint_with_status_2(tmp_path):
+        unpack(FIXTURES / RELEASES[-1] / "titan_plain.tar.xz", tmp_path)
+        (file,) = tmp_path.glob("dump/checkpoint/step-4/*.distcp")
+        file.write_bytes(file.read_bytes().replace(b'"steps_per_commit": 1', b'"format_version":   9'))
+        assert continue_titan(tmp_path) == 2
+        refusal = (tmp_path / "log").read_text().partition("torchft-plus: training cannot go on")[2]
+        assert "step-4" in refusal
+        assert "format version 9" in refusal
