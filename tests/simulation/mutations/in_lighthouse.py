@@ -12,6 +12,7 @@ from lighthouse.core import base_choice as base
 from lighthouse.core import forming
 from lighthouse.core.admission import Admission
 from lighthouse.core.base_choice import Base
+from lighthouse.core.blame import Blame
 from lighthouse.core.forming import Plan, Wait
 from lighthouse.core.ids import QuorumIds
 from lighthouse.core.interface import CoreConfig, Effect, Store
@@ -204,6 +205,15 @@ def epoch_of_the_clock_alone(m: pytest.MonkeyPatch) -> None:
 @mutation("L8: two quorums without a commit leave somebody out", "link")
 def nobody_is_left_out(m: pytest.MonkeyPatch) -> None:
     m.setattr(QuorumCore, "_apply_blame", lambda self, plan: plan)
+
+
+@mutation("L8: roles count, and joiners are evicted first", "slow_joiners")
+def eviction_ignores_roles(m: pytest.MonkeyPatch) -> None:
+    def candidates(self: Blame, members, holders):
+        failures = sum({process for process, _ in seats} == set(members) for seats in self._fruitless)
+        return [member for member in members if set(holders) - {member}] if failures == 2 else []
+
+    m.setattr(Blame, "candidates", candidates)
 
 
 @mutation("L3: messages of an older session are ignored", "slow")

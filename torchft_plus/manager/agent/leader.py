@@ -370,7 +370,8 @@ class LeaderAgent(Agent):
         )
         reached = {member.process: result for member, result in zip(probe.members, results, strict=True)}
         answer = Probed(tuple(p for p in reached if reached[p]), tuple(p for p in reached if not reached[p]))
-        self._do(SendUp(answer))
+        if self._client is not None:
+            self._client.send(answer)
 
     def _report(self, frame: pb.RankFrame) -> None:
         self._on_report(0, frame)
