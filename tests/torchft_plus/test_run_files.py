@@ -11,9 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lighthouse.common.messages import Head
 from lighthouse.common.security import without_security
 from lighthouse.compat import deprecation
-from torchft_plus import toml_file
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import Manager, ProcessGroupGloo, toml_file
 from torchft_plus.cli import main
 from torchft_plus.config import ConfigError, RunFile, SecurityTable
 from torchft_plus.launch.backends.base import AgentCommand
@@ -21,6 +23,7 @@ from torchft_plus.launch.host.rank_environment import Place, rank_environment
 from torchft_plus.launch.run_paths import for_host, for_launcher
 from torchft_plus.manager.settings import Settings
 from torchft_plus.paths import Expander
+from torchft_plus.state import StateError
 from torchft_plus.unused_keys import SET_BY_LAUNCHER
 
 TOKEN = "0123456789abcdef"
@@ -195,6 +198,7 @@ def test_an_event_of_the_script_itself_is_known(check):
         (file(), "--launch.env.RANK 5", "launch.env.RANK"),
         (file(), "--launch.env.TORCHFT_PLUS_TIMEOUT_MS 5000", "fault_tolerance.timeout_ms"),
         (file(command='["python", "w.py", "--out=$UNSET/x"]'), "", "launch.command UNSET"),
+        (file(command='["env", "A=1", "python", "nope.py"]'), "", "launch.command nope.py"),
     ],
     ids=lambda value: "" if "\n" in value else value,
 )
@@ -203,16 +207,30 @@ def test_one_warning_names_the_key(check, text, words, parts):
     assert all(part in line for part in ["warning", *parts.split()])
 
 
-def test_old_names_keep_their_meaning(monkeypatch):
+def test_old_names_keep_their_meaning():
     assert load(chaos("level")).chaos == load(chaos("in_sync")).chaos
     table = load(file("catch_up_max_steps = 8\nprocess_group_timeout_ms = 10000")).fault_tolerance
     assert table.timeout_ms == 60_000
     place = {"min_replica_size": 1, "lighthouse_address": "127.0.0.1:1"}
     assert Settings.resolve(**place, environment=table.variables()).catch_up_max_steps == 8
+
+
+def test_the_old_keyword_limits_the_steps_that_a_joiner_records(monkeypatch):
     monkeypatch.setattr(deprecation, "_warned", set())
-    with pytest.warns(FutureWarning, match="catch_up_max_mb") as caught:
-        assert Settings.resolve(**place, environment={}, catch_up_max_steps=8).catch_up_max_steps == 8
-    assert len(caught) == 1
+    with LighthouseServer(bind="127.0.0.1:0") as lighthouse:
+        with pytest.warns(FutureWarning, match="catch_up_max_mb") as caught:
+            manager = Manager(ProcessGroupGloo(), lighthouse_addr=lighthouse.address(), catch_up_max_steps=2)
+        try:
+            assert [warning.filename for warning in caught] == [__file__]
+            catch_up = manager._runtime.catch_up
+            catch_up.begin(Head(0, 0))
+            catch_up._values_taken = True  # There is no donor to take them from.
+            for step in (1, 2):
+                catch_up.record([], Head(step, 1))
+            with pytest.raises(StateError, match="raise catch_up_max_steps"):
+                catch_up.record([], Head(3, 1))
+        finally:
+            manager.shutdown()
 
 
 def test_the_launcher_does_set_the_variables_that_the_warning_names():
@@ -249,6 +267,11 @@ def test_paths_are_expanded_once_and_other_text_is_not():
     assert Expander({}).path(words[words.index("--folder") + 1], "--folder") == str(Path(run.launch.folder))
     with pytest.raises(ConfigError, match="DATA is empty"):
         for_launcher(written, environment | {"DATA": ""})
+
+
+def test_an_option_c_of_the_script_may_be_a_path():
+    run = for_host(load(file(command='["python", "w.py", "-c", "~/a.yaml"]')), {"HOME": "/home/me"})
+    assert run.launch.command[-1] == "/home/me/a.yaml"
 
 
 def test_a_process_needs_only_the_variables_of_the_paths_that_it_uses():

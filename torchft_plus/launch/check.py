@@ -41,6 +41,7 @@ def check(run: RunFile, *, thorough: bool) -> list[str]:
     if run.has_launch:
         run.security.resolve(os.environ)
         _check_program(run)
+        warnings += _missing_script(run)
         _check_events(run)
         if run.launch.is_local:
             _check_visible_devices(run)
@@ -129,6 +130,17 @@ def _check_program(run: RunFile) -> None:
     # Another interpreter has other packages.
     if kind == "module" and launch.is_local and _is_own_interpreter(program, launch.env.get("PATH")):
         _check_module("launch.command runs", word, folders, whole=True)
+
+
+def _missing_script(run: RunFile) -> list[str]:
+    """Only warn about the script of a wrapper such as ``uv run``, which may look for it in another place."""
+    command = run.launch.command
+    if not (command and run.launch.is_local and entry_point(command)[0] == "unknown"):
+        return []
+    script = next((word for word in command if re.fullmatch(r"[^-\s]\S*\.py", word)), None)
+    if script is None or os.path.exists(script) or shutil.which(script, path=run.launch.env.get("PATH")):
+        return []
+    return [f"launch.command names {script}, which does not exist (paths count from {os.getcwd()})"]
 
 
 def _is_own_interpreter(program: str, path: str | None) -> bool:

@@ -26,7 +26,7 @@ def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
         for place, word in enumerate(command[1:], 1):
             if (kind, place) == ("script", script_place):
                 command[place] = paths.path(word, "launch.command")
-            elif not takes_code(command[place - 1]):
+            elif kind != "unknown" or not takes_code(command[place - 1]):  # After a script, -c is its own.
                 command[place] = paths.if_path(word, "launch.command")
     launch = replace(run.launch, env=env, command=tuple(command))
     return replace(run, launch=launch, warnings=(*run.warnings, *paths.warnings))
