@@ -66,6 +66,8 @@ class GroupChart:
     """For how long all others have waited for this group alone."""
     fetches: dict[int, Event] = field(default_factory=dict[int, Event])
     """The last word of each rank that is fetching."""
+    farewell: tuple[float, str] = (0.0, "")
+    """The decision that says this life left gracefully. A crash of the life takes it back."""
 
 
 class Charts:
@@ -108,7 +110,11 @@ class Charts:
         self.latest = max(self.latest, event.time)
         if event.replica_id == "lighthouse" and (sentence := event.text("sentence")):
             self.sentences.append((event.time, sentence))
+            if event.kind == "lost" and event.fields.get("left") and event.subject in self.groups:
+                self.groups[event.subject].farewell = self.sentences[-1]
         elif event.kind == "crashed":
+            if (group := self.groups.get(event.subject)) and group.farewell in self.sentences:
+                self.sentences.remove(group.farewell)
             self.sentences.append((event.time, crash_message(event)))
         if event.kind in ("lost", "fault", "revoked"):
             self._trouble = self._trouble or "changes of the quorum"
@@ -165,7 +171,7 @@ class Charts:
                 group.hosts = event.texts("hosts")
                 group.fetches.clear()
             case "start" if event.group_rank == 0:
-                group.starts, group.committed_at = group.starts + 1, None
+                group.starts, group.committed_at, group.farewell = group.starts + 1, None, (0.0, "")
                 group.hosts = (
                     group.hosts if self._progress.replicas[event.subject].lives else event.texts("hosts")
                 )

@@ -176,6 +176,15 @@ def test_a_crash_after_a_graceful_leave_is_a_crash(crash):
     assert [group["state"] == "left" for group in report["groups"]] == [True, False]
 
 
+def test_a_crash_takes_back_the_decision_that_the_group_left():
+    left = [event("lighthouse", 9.4, "lost", replica_id=name, left=True, sentence=name) for name in AB]
+    report = report_of(
+        history_of(stopped(False), left, [event("b", 9.5, "crashed", status=1, reason="KeyError")])
+    )
+    kept, crash = (decision["text"] for decision in report["decisions"])
+    assert kept == "a" and "KeyError" in crash
+
+
 def test_a_script_that_fails_after_its_shutdown_has_not_finished():
     ends = [event(name, 9.3, "end", step=9, done=True) for name in AB]
     crashes = [replace(one, kind="crashed", fields={"status": 3}) for one in ends]

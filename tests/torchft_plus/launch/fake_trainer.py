@@ -78,9 +78,8 @@ def main() -> None:
     step = 0 if "from_0" in plan or awaits_5 else furthest()
     first = step
     if RANK == 0:
-        log.emit(
-            "quorum", quorum_id=life(), members=["replica_0", "replica_1"], in_sync=first == 0, reason="fake"
-        )
+        members = [f"replica_{index}" for index in range(int(os.environ["NUM_REPLICA_GROUPS"]))]
+        log.emit("quorum", quorum_id=life(), members=members, in_sync=first == 0, reason="fake")
         if first:
             log.emit("fetched", step=first, size_bytes=5_000_000, seconds=0.01)
             log.emit("in_sync", step=first)
@@ -103,6 +102,8 @@ def main() -> None:
         if "hang_at_end" in plan and step == STEPS:
             time.sleep(600)
     log.emit("left", worker_lives=worker is not None and worker.poll() is None)
+    if "crash_after_leaving" in plan:
+        raise AttributeError("no folder")
 
 
 main()

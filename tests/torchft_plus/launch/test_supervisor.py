@@ -139,6 +139,15 @@ def test_sigterm_ends_everything_even_what_ignores_it(tmp_path: Path) -> None:
     assert {e["process"] for e in run.events("left")} == {"replica_1.0"}
 
 
+def test_a_traceback_after_the_request_to_leave_is_a_failure(tmp_path: Path) -> None:
+    run = launch(tmp_path, plan={"replica_1": "crash_after_leaving"}, FAKE_STEPS="100000")
+    eventually(lambda: len({event["process"] for event in run.events("commit")}) == 2)
+    run.process.send_signal(signal.SIGTERM)
+    _, output = run.finish()
+    failures = [(one["replica_id"], one["message"]) for one in run.summary()["failures"]]
+    assert failures == [("replica_1", "AttributeError: no folder")] and "last lines of replica_1.0" in output
+
+
 def test_nothing_outlives_a_launcher_that_is_killed(tmp_path: Path) -> None:
     run = launch(tmp_path, table="replicas = 2\nranks_per_replica = 2", FAKE_STEPS="100000")
     eventually(lambda: len(run.events("commit")) > 2)

@@ -1,0 +1,94 @@
+"""Real trainers at a real Lighthouse, with no launcher: the Lighthouse's report and the folder's must agree."""
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+from forks import Forked
+
+from lighthouse.calls import fetch_report, give_order
+from lighthouse.common.event_schema import violations
+from lighthouse.common.events import EventLog
+from lighthouse.history.event import parse_event, source_of
+from lighthouse.history.report import report_of
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus.launch.event_folder import read_history
+
+pytestmark = pytest.mark.e2e
+TRAINER = str(Path(__file__).with_name("leaving_trainer.py"))
+
+
+def eventually(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+def outcome(report):
+    failures = sorted((one["what"], one["message"]) for one in report["failures"])
+    states = [group["state"] for group in report["groups"]]
+    return report["state"], report["exit_code"], states, failures
+
+
+@pytest.mark.parametrize(
+    ("stop", "endings", "expected"),
+    [
+        (
+            True,
+            ("0", "raise"),
+            (
+                "ended",
+                1,
+                ["left", "lost"],
+                [("replica_1.0 failed (exit status 1)", "KeyError: 'the checkpoint folder'")],
+            ),
+        ),
+        (
+            False,
+            ("0", "3"),
+            ("finished", 0, ["left", "lost"], [("replica_1.0 failed (exit status 3)", "sys.exit(3)")]),
+        ),
+    ],
+)
+def test_both_reports_show_the_end_and_the_crash_after_a_graceful_leave(tmp_path, stop, endings, expected):
+    log = EventLog(tmp_path / "lighthouse.jsonl", "lighthouse")
+    server, trainers = LighthouseServer("127.0.0.1:0", expected_replicas=2, events=log), []
+    address = server.address()
+    try:
+        for index, ending in enumerate(endings):
+            environment = {
+                **os.environ,
+                "TORCHFT_LIGHTHOUSE": address,
+                "TORCHFT_PLUS_EVENTS": str(tmp_path),
+                "REPLICA_ID": f"replica_{index}",
+                "STEPS": "100000" if stop else "20",
+                "ENDING": ending,
+            }
+            trainers.append(Forked([TRAINER], environment, tmp_path / f"{index}.log"))
+        if stop:
+            eventually(lambda: read_history(tmp_path).record.step > 10)
+            give_order(address, "", "stop", "")
+        assert [trainer.wait(60) for trainer in trainers] == [
+            1 if one == "raise" else int(one) for one in endings
+        ]
+        of_folder = report_of(read_history(tmp_path))
+        assert outcome(of_folder) == expected and not of_folder["summary"][-1].endswith("all promises kept.")
+        eventually(lambda: fetch_report(address)["failure_count"])
+        eventually(lambda: fetch_report(address)["summary"][-2:] == of_folder["summary"][-2:])
+        live = fetch_report(address)
+    finally:
+        for trainer in trainers:
+            trainer.kill()
+            trainer.wait(60)
+        server.shutdown()
+    assert (outcome(live), live["steps"], live["unseen_event_count"]) == (expected, of_folder["steps"], 0)
+    # The Lighthouse corrects the senders' clocks by the delay of their messages, which load can make noticeable.
+    assert live["goodput"] == pytest.approx(of_folder["goodput"], abs=0.05)
+    (tmp_path / "lighthouse.jsonl").rename(tmp_path / "lighthouse.aside")
+    assert report_of(read_history(tmp_path))["goodput"] == pytest.approx(of_folder["goodput"])
+
+    for path in [*tmp_path.glob("*.jsonl"), tmp_path / "lighthouse.aside"]:
+        for event in (parse_event(*source_of(path.stem), line) for line in path.read_bytes().splitlines()):
+            assert violations(event.replica_id, event.kind, event.fields) == []
