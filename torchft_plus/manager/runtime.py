@@ -32,6 +32,7 @@ from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.state_settings import StateSettings
 from torchft_plus.manager.training.fetcher import Fetcher
 from torchft_plus.manager.training.healing import Healing
+from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.manager.training.readers import Readers
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
@@ -213,7 +214,9 @@ class Runtime:
         logger.info("%s serves its state at %s (%s)", name, " and ".join(server.addresses), transfers.why)
         catch_up = CatchUp(state, transfers.catch_up_max_bytes)
         limit_steps(catch_up, settings.catch_up_max_steps)
-        sentinel = Sentinel(state, settings.digest_every, settings.on_divergence == "warn", events.emit)
+        sentinel = Sentinel(
+            state, settings.digest_every, settings.on_divergence == "warn", events.emit, RegistrationError
+        )
         return events, server, catch_up, sentinel, WholeDigest(state), transfers.transport
 
     def _begin_events(self, events: EventLog) -> None:

@@ -21,6 +21,7 @@ from torchft_plus.sentinel.pending import Pending, part_digest
 from torchft_plus.sentinel.shared import Bytes, SharedState
 from torchft_plus.sentinel.slices import Layout, Part, slice_of, units_of
 from torchft_plus.sentinel.verdict import LAYOUT, label_of
+from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.sources import OptimizerSource
 
@@ -41,15 +42,22 @@ class Sentinel:
         every: digest all of it within so many commits; 0: never; None: as often as a thousandth of the time allows.
         warns: this group would go on although replicas differ.
         emit: writes an event.
+        refusal: what is raised for state that cannot be sent to another group.
     """
 
     def __init__(
-        self, registry: StateRegistry, every: int | None, warns: bool, emit: Callable[..., None]
+        self,
+        registry: StateRegistry,
+        every: int | None,
+        warns: bool,
+        emit: Callable[..., None],
+        refusal: type[Exception] = StateError,
     ) -> None:
         self._registry = registry
         self._every = every
         self._warns = warns
         self._emit = emit
+        self._refusal = refusal
         self._off = every == 0
         self._shared = SharedState(registry)
         self._cadence = Cadence(every)
@@ -86,6 +94,8 @@ class Sentinel:
                 self._measure()
             if slices and head.step and head != self._last and not self._torn:
                 self._begin(head, slices)
+        except StateError as error:
+            raise self._refusal(str(error)) from error
         except Exception as error:  # noqa: BLE001 - a registered callable of the user: the run goes on without a sentinel
             self._give_up(error)
 

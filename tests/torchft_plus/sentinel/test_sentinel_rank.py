@@ -14,6 +14,7 @@ from torchft_plus.sentinel.sentinel import Sentinel
 from torchft_plus.sentinel.slices import slice_of
 from torchft_plus.sentinel.verdict import LAYOUT
 from torchft_plus.state import StateRegistry
+from torchft_plus.state.errors import StateError
 
 
 class Rank:
@@ -206,6 +207,15 @@ def test_a_callable_that_fails_ends_the_sentinel_and_not_the_run() -> None:
     report = rank.said()
     assert not report.evidence.digests and not report.evidence.options and not report.digest_slices
     rank.train(1)
+
+
+def test_state_that_cannot_be_sent_is_refused_and_does_not_switch_the_sentinel_off() -> None:
+    rank, values = Rank(), {}
+    rank.registry.register_values("user", lambda: values, values.update)
+    rank.train(2)
+    values["late"] = object()
+    with pytest.raises(StateError, match="late"):
+        rank.train(1)
 
 
 def test_off_is_off() -> None:

@@ -67,6 +67,8 @@ class Fetcher:
         """The finished fetch of the wanted head."""
         self.failed = False
         """The last fetch has failed, and this was reported."""
+        self.only_differing = False
+        """The tensors hold a rejected replay, so some of them (frozen ones) are right and need not be fetched."""
 
     def start(self, head: Head, donors: list[str]) -> None:
         """Fetch ``head``; a fetch of the same head goes on, and begins again with the new donors if its own fail."""
@@ -145,6 +147,7 @@ class Fetcher:
             on_progress=tell,
             security=self._security,
             transport=self._transport,
+            only_differing=self.only_differing,
         )
         with self._lock:
             if cancel.is_set():

@@ -124,6 +124,7 @@ class Healing:
     def caught_up(self) -> None:
         """This group is in sync: forget how it came about."""
         self._fetcher.reset()
+        self._fetcher.only_differing = False
         self._catch_up.reset()
         self._failures.clear()
         self._overflows = 0

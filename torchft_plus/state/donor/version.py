@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import cache, partial
 from threading import Condition, Lock
 
 import torch
@@ -18,6 +19,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.state.donor.ranges import RangeSet
 from torchft_plus.state.donor.version_memory import VersionMemory
 from torchft_plus.state.model.digest import range_digest, state_digest
+from torchft_plus.state.model.load_plan import tensor_digest
 from torchft_plus.state.model.manifest import Manifest, head_name, safetensors_header
 from torchft_plus.state.model.snapshot import Snapshot
 
@@ -103,7 +105,8 @@ class Version:
         """
         with self._manifest_lock:
             if self._manifest is None:
-                digest = state_digest(self.specs, self._digest_range)
+                digest_range = cache(self._digest_range)
+                digest = state_digest(self.specs, digest_range)
                 manifest = Manifest(
                     self.head,
                     self._signature,
@@ -113,6 +116,7 @@ class Version:
                     self._trees,
                     digest,
                     self._moves,
+                    tuple(map(partial(tensor_digest, self.specs, digest_range), range(len(self.specs)))),
                 )
                 self._manifest = manifest.to_bytes()
             return self._manifest

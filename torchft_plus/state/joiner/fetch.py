@@ -61,6 +61,7 @@ def fetch_state(
     connections_per_donor: int | None = None,
     security: Security | None = None,
     transport: PieceTransport | None = None,
+    only_differing: bool = False,
 ) -> FetchReport:
     """Receive version ``head`` into the memory of the registered tensors. Blocks; for a background thread.
 
@@ -87,6 +88,7 @@ def fetch_state(
             second one costs a tenth more CPU and gains nothing.
         security: what donors are shown.
         transport: for the pieces of donors that have it; None: HTTP.
+        only_differing: digest the registered tensors first, and skip those that equal the donors'.
 
     Raises:
         StateError: no donor could give all of it, something does not fit what is registered here, or it was
@@ -104,6 +106,7 @@ def fetch_state(
         on_progress=on_progress or (lambda _done, _total: None),
         security=security,
         transport=transport,
+        only_differing=only_differing,
     )
     return fetch.run(cancel or threading.Event())
 
@@ -132,7 +135,9 @@ class _Fetch:
         on_progress: Callable[[int, int], None],
         security: Security | None,
         transport: PieceTransport | None,
+        only_differing: bool,
     ) -> None:
+        self._only_differing = only_differing
         self.stall_s = stall_ms / 1000
         self.width = connections * len(donors)
         self.stopped = False
@@ -176,7 +181,7 @@ class _Fetch:
             )
         return FetchReport(
             head=self._head,
-            size_bytes=stripes.size_bytes,
+            size_bytes=stripes.size_bytes - stripes.present_bytes,
             seconds=time.monotonic() - started,
             donors=tuple(self._contributed),
             refetched_bytes=stripes.refetched_bytes,
@@ -319,7 +324,8 @@ class _Fetch:
                     plan = self._registry.plan_load(manifest)
                     self._registry.begin_load(manifest)
                     is_here = kept.fill(plan)
-                self._load = _Load(address, plan, Stripes(0 if is_here else manifest.size_bytes))
+                    present = plan.present_pieces() if self._only_differing else ()
+                self._load = _Load(address, plan, Stripes(0 if is_here else manifest.size_bytes, present))
         first = self._load.plan.manifest
         if replace(manifest, header_bytes=first.header_bytes) != first:
             raise StateError(f"its manifest differs from that of {self._load.donor} for the same version")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -11,7 +11,7 @@ from torch.distributed.tensor import DTensor
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.copies import written
 from torchft_plus.state.model.digest import plain, range_digest, state_digest
-from torchft_plus.state.model.manifest import Manifest
+from torchft_plus.state.model.manifest import PIECE_BYTES, Manifest, TensorSpec
 from torchft_plus.state.model.memory import bytes_of, is_expanded, is_plain_memory, local_tensor
 from torchft_plus.state.model.staging import Bytes, ReceiveStaging, Span
 
@@ -79,13 +79,26 @@ class LoadPlan:
 
     def state_digest(self) -> str:
         """Digest of what has arrived, to be compared with the manifest's. After ``finish``."""
+        return state_digest(self.manifest.tensors, self._digest_range)
 
-        def digest_range(number: int, first: int, last: int) -> int:
-            spec = self.manifest.tensors[number]
-            arrived = self._bounces.get(number, self._targets[number])
-            return range_digest([plain(local_tensor(arrived, spec.name))[first:last]], spec.device)
+    def present_pieces(self) -> set[int]:
+        """Return the pieces that lie wholly in shared tensors whose memory already has the donors' digest."""
+        specs = self.manifest.tensors
+        if not self.manifest.tensor_digests:
+            return set()
+        present = set(range(-(-self.manifest.size_bytes // PIECE_BYTES)))
+        for number, (spec, theirs) in enumerate(zip(specs, self.manifest.tensor_digests, strict=True)):
+            pieces = range(spec.offset // PIECE_BYTES, -(-spec.end // PIECE_BYTES))
+            if present.isdisjoint(pieces):
+                continue
+            if not spec.shared or tensor_digest(specs, self._digest_range, number) != theirs:
+                present.difference_update(pieces)
+        return present
 
-        return state_digest(self.manifest.tensors, digest_range)
+    def _digest_range(self, number: int, first: int, last: int) -> int:
+        spec = self.manifest.tensors[number]
+        arrived = self._bounces.get(number, self._targets[number])
+        return range_digest([plain(local_tensor(arrived, spec.name))[first:last]], spec.device)
 
     def complete_tensors(self) -> dict[str, torch.Tensor]:
         """Targets by name; moves bounced tensors to their place. Training thread.
@@ -100,6 +113,13 @@ class LoadPlan:
                 local_tensor(self._targets[index], self.manifest.tensors[index].name).copy_(bounce)
         self._bounces.clear()
         return {spec.name: target for spec, target in zip(self.manifest.tensors, self._targets, strict=True)}
+
+
+def tensor_digest(
+    specs: Sequence[TensorSpec], digest_range: Callable[[int, int, int], int], number: int
+) -> str:
+    """``state_digest`` of the tensor ``number`` alone."""
+    return state_digest([specs[number]], lambda _, first, last: digest_range(number, first, last))
 
 
 def _touched(target: torch.Tensor) -> tuple[int, int]:

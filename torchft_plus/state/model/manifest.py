@@ -116,6 +116,8 @@ class Manifest:
     moves: dict[str, str] = field(default_factory=dict[str, str], compare=False)
     """Tensors that this donor has seen move outside the steps of its optimizers, and where: recorded steps do not bring
     them up to date. Donors that have come later may not have seen it yet."""
+    tensor_digests: tuple[str, ...] = ()
+    """Of each of ``tensors``, so that a joiner can skip those that it has; empty if the donor gives none."""
 
     @property
     def size_bytes(self) -> int:
@@ -135,6 +137,7 @@ class Manifest:
             "trees": self.trees,
             "moves": self.moves,
             "state_digest": self.state_digest,
+            "tensor_digests": self.tensor_digests,
         }
         return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
 
@@ -186,7 +189,8 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
         StateError: it is not well formed, is of another version, or its tensors overlap, leave gaps or pass a
             bound.
     """
-    match parse_json(data, "the manifest"):
+    document: Any = parse_json(data, "the manifest")
+    match document:
         case {
             "format": 5,
             "head": {"step": int(step), "quorum_id": int(quorum_id), "digest": str(digest)},
@@ -215,6 +219,13 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
         raise StateError("the manifest has a signature whose fields are not all strings")
     if not all(isinstance(where, str) and len(where) <= 80 for where in moves.values()):
         raise StateError("the manifest has moves that are not described by short strings")
+    match document.get("tensor_digests", []):
+        case list(digests) if len(digests) in (0, len(entries)) and all(
+            isinstance(one, str) for one in digests
+        ):
+            pass
+        case _:
+            raise StateError("the manifest has tensor_digests that are not one string for each tensor")
     return Manifest(
         head=head,
         signature=signature,
@@ -224,6 +235,7 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
         trees=trees,
         moves=moves,
         state_digest=state_digest,
+        tensor_digests=tuple(digests),
     )
 
 

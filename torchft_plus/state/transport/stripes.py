@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
+from collections.abc import Container
 
 from torchft_plus.state.model.manifest import PIECE_BYTES
 
@@ -18,13 +20,14 @@ class Stripes:
 
     Args:
         size_bytes: size of the data.
+        present: pieces that need not be fetched. They count as verified.
     """
 
-    def __init__(self, size_bytes: int) -> None:
+    def __init__(self, size_bytes: int, present: Container[int] = ()) -> None:
         self.size_bytes = size_bytes
         self._changed = threading.Condition()
         pieces = -(-size_bytes // PIECE_BYTES)
-        self._wanted: list[tuple[int, int]] = [(0, pieces)] if pieces else []
+        self._wanted: list[tuple[int, int]] = []
         self._under_way = 0
         self._idle = 0
         self._left = pieces
@@ -32,6 +35,16 @@ class Stripes:
         self._verified_bytes = 0
         self._refetched_bytes = 0
         self._stopped = False
+        for is_present, run in itertools.groupby(range(pieces), present.__contains__):
+            numbers = list(run)
+            first, last = numbers[0], numbers[-1] + 1
+            if is_present:
+                self._verified.append(span := (first * PIECE_BYTES, min(last * PIECE_BYTES, size_bytes)))
+                self._verified_bytes += span[1] - span[0]
+                self._left -= last - first
+            else:
+                self._wanted.insert(0, (first, last))
+        self.present_bytes = self._verified_bytes
 
     @property
     def complete(self) -> bool:
