@@ -54,7 +54,8 @@ class Manager:
         self.last_outcome: StepOutcome | None = None
         self.attached: list[AttachedReduction] = []
         self._refusals = 0
-        self._weight = 1.0
+        self._weight = self._step_weight = 1.0
+        self._warned_of_late_weight = False
         self._activity = ""
         self._unapplied = False
         """The last step was committed, and ``record_or_step`` has not been called since."""
@@ -180,10 +181,27 @@ class Manager:
     # --- the step --------------------------------------------------------------------------------------------------
 
     def set_weight(self, weight: float) -> None:
-        """Contribution weight of this group from the next step on (default 1): averages are weighted by it."""
+        """Set the weight of this rank's gradients in the averages (default 1). It holds until it is set again.
+
+        It counts for the running step until that has its first gradient, and otherwise from the next step on. A group's
+        weight is the mean of its ranks'.
+        """
+        weight = float(weight)
         if not 0 <= weight <= MAX_WEIGHT:
             raise ValueError(f"weight is {weight}: it must be a finite number from 0 to {MAX_WEIGHT}")
         self._weight = self._agent.weight = weight
+        if self.windowed or not (self.in_step or self._unapplied) or weight == self._step_weight:
+            return
+        has_gradient = any(one.has_inputs() for one in self.attached)
+        if self.in_step and not has_gradient and not any(one.has_posted() for one in self._loop.reductions):
+            self._step_weight = weight
+            self._loop.weigh(weight, at_once=True)
+        elif self.attached and not self._warned_of_late_weight:
+            self._warned_of_late_weight = True
+            logger.warning(
+                "set_weight() after the first gradient of a step counts from the next step on. If it is meant for this "
+                "step, call it before the first backward"
+            )
 
     def start_step(self) -> StepPlan:
         """A step starts: before the forward. Blocks only for the first quorum, and in lock-step while catching up."""
@@ -228,6 +246,7 @@ class Manager:
         if not self.windowed:
             self.state.movement.begin(catching_up=self._loop.core.catching_up, replayed=was_catching_up)
         self._unapplied = False
+        self._step_weight = self._weight
         self._data.begin(self._loop, self._weight)
         self.in_step = True
         self._runtime.touch("compute")
@@ -430,6 +449,7 @@ class Manager:
         if self._shut:
             return
         self._shut = True
+        self._agent.shutting_down = True
         self._tell_end()
         timeout_ms = self._runtime.settings.timeouts.shutdown_ms if wait else 0
         self._compare_last_state()

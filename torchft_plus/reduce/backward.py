@@ -24,6 +24,11 @@ untraced: Any = torch.compiler.disable  # pyright: ignore[reportUnknownMemberTyp
 """Runs a function, and what it calls, as it is, also where a script compiles its whole step."""
 
 
+def at_end_of_task(callback: Callable[[], None]) -> None:
+    """Call ``callback`` when the graph task that runs on this thread is complete, and before the step ends with it."""
+    _engine.queue_callback(callback)
+
+
 class BackwardWatch:
     """Calls ``ended`` once at the end of a backward that ends the step, for all wrapped models of one Manager.
 
@@ -32,10 +37,12 @@ class BackwardWatch:
 
     Args:
         ended: called when the engine has done all else in that backward; what it raises comes out of ``backward()``.
+        began: called in a task that becomes known while no other one is.
     """
 
-    def __init__(self, ended: Callable[[], None]) -> None:
+    def __init__(self, ended: Callable[[], None], began: Callable[[], None] = lambda: None) -> None:
         self._ended = ended
+        self._began = began
         self._lock = threading.Lock()
         self._running: dict[int, bool] = {}
         """Tasks of which is known that they run, and whether their end is the step's."""
@@ -46,7 +53,10 @@ class BackwardWatch:
         with self._lock:
             if task in self._running:
                 return task
+            is_first = not self._running
             self._running[task] = False
+        if is_first:
+            self._began()
         _engine.queue_callback(partial(self._last_of, task))
         return task
 

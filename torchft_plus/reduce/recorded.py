@@ -198,7 +198,7 @@ class RecordedOperations:
             if early and now:
                 raise RuntimeError(
                     "the result of an allreduce is asked for before the step's backward, and comes only after its gradients: "
-                    "wait for it after loss.backward()"
+                    "wait for it after loss.backward(). To normalise by tokens, use manager.set_weight(tokens) instead"
                 )
             posted = self._release()
         _watch(posted)

@@ -8,7 +8,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 from torch import nn
@@ -19,6 +19,7 @@ from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.reduce.bucket_order import BucketOrder
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.finite import are_finite, extremes
+from torchft_plus.reduce.late_changes import LateChanges
 from torchft_plus.reduce.layout import (
     DEFAULT_BUCKET_BYTES,
     FIRST_BUCKET_BYTES,
@@ -69,6 +70,8 @@ class GradientReducer:
             gradient stays as it is: nothing is sent. Staging is float32 then.
         error_feedback: add to each step's gradients what the codec took away in the last committed one. Takes memory of
             one float32 copy of the gradients, two while a step is reduced.
+        late_changes: look for code that changes a gradient after its hook, and post only at the end of the backward once
+            there is some. Always on with ``module``; without either, the caller must ``hold`` if there may be such code.
 
     Raises:
         ValueError: nothing to reduce, a tensor of a dtype that cannot be reduced, or error feedback without a codec.
@@ -87,6 +90,7 @@ class GradientReducer:
         codec: Codec | None = None,
         error_feedback: bool = False,
         before_gradient: Callable[[int, torch.Tensor], None] | None = None,
+        late_changes: bool = False,
     ) -> None:
         if error_feedback and codec is None:
             raise ValueError("error_feedback is set without a codec: nothing is lost that could be fed back")
@@ -123,8 +127,17 @@ class GradientReducer:
         self._retry = self._stale = self._held = self._in_step = False
         self._hook_failure: Exception | None = None
         self._finite: bool | None = None
-        for index, (_, parameter) in enumerate(self._parameters):
+        self.module = module
+        self.share = 1.0
+        """The factor that the results of the last step still lack. A lone group weights nothing, though its ranks' weights
+        may differ."""
+        self._replaced: set[int] = set()
+        hooks = [
             _add_hook(parameter, functools.partial(self._fired, index))
+            for index, (_, parameter) in enumerate(self._parameters)
+        ]
+        watched = late_changes or module is not None
+        self._late = LateChanges([parameter for _, parameter in self._parameters], hooks) if watched else None
         logger.info(
             "gradients are averaged in %d buckets; their staging takes %d bytes on %s",
             len(self._buckets),
@@ -173,6 +186,8 @@ class GradientReducer:
             self._in_step = True
             self._weight = weight
             self._readiness.begin()
+            if self._late is not None:
+                self._late.forget()
             self._streams.produced()
             self._restart(communicator)
 
@@ -189,6 +204,7 @@ class GradientReducer:
                 self._predecessor.post(communicator)
             if communicator is not self._communicator or self._retry:
                 self._restart(communicator)
+            self._check_late_changes()
             self._readiness.learn()
             self._streams.produced()
             if _alone(communicator):
@@ -220,12 +236,15 @@ class GradientReducer:
         with self._lock:
             self._stale = self._stale or self._order.posted > 0
             self._readiness.begin()
+            if self._late is not None:
+                self._late.forget()
 
     @torch.no_grad()
     def write_back(self, total_weight: float) -> None:
         """Averages replace the local gradients, and exist where somebody had one; buffers likewise."""
-        self._in_step = False
+        self._in_step, self.share = False, 1.0
         if self._communicator is None or _alone(self._communicator):
+            self.share = self._weight / total_weight
             return
         scale = average_factor(total_weight, self._communicator.spec.world_size, self._scale_exponent)
         self._streams.produced()
@@ -289,6 +308,7 @@ class GradientReducer:
     def flush(self) -> None:
         """Backward has ended: post all buckets now, unless more backwards are expected in this step."""
         with self._lock:
+            self._check_late_changes()
             if self._communicator is not None and not self._held and self._readiness.as_often_as_learned():
                 self._guarded_launch(len(self._order.buckets))
 
@@ -296,12 +316,18 @@ class GradientReducer:
         """While ``held``, hooks only count, because more micro-batches follow."""
         self._held = held
 
+    def note_replaced(self, module: nn.Module) -> None:
+        """Parameters that ``module`` no longer holds (the script has tied them to others, say) need not be registered."""
+        kept = set(map(id, module.parameters()))
+        # FSDP takes its sharded parameters out of the module while they are gathered.
+        self._replaced = {id(one) for _, one in self._parameters if local_part(one) is one} - kept
+
     def reduced_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """Names and parameters, as given; those that are frozen and have never had a gradient, and repeated ones left out."""
+        """Names and parameters, as given, without repeated and replaced ones, and frozen ones that never had a gradient."""
         return [
             named
             for named, bucket in zip(self._parameters, self._layout.bucket_of, strict=True)
-            if named[1].requires_grad or bucket in self._order.places
+            if (named[1].requires_grad or bucket in self._order.places) and id(named[1]) not in self._replaced
         ]
 
     def held_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
@@ -336,6 +362,8 @@ class GradientReducer:
             self._before_gradient(index, parameter)
         with self._lock:
             bucket = self._readiness.fired(index)
+            if self._late is not None:
+                self._late.fired(index)
             place = self._order.places.get(bucket)
             if place is None:
                 return  # asleep: ``post`` asks for it
@@ -343,8 +371,13 @@ class GradientReducer:
                 self._stale = True
                 return
             self._streams.produced()
-            if not self._held:
+            if not self._held and not (self._late is not None and self._late.found):
                 self._guarded_launch(self._order.first_unready(self._readiness.is_full))
+
+    def _check_late_changes(self) -> None:
+        """The backward has ended. If a gradient has changed since its hook, what the hooks have posted is stale."""
+        if self._late is not None and self._late.check(counts=self._weight > 0):
+            self._stale = self._stale or self._order.posted > 0
 
     def _guarded_launch(self, end: int) -> None:
         communicator = self._communicator
@@ -475,11 +508,12 @@ def _distinct(parameters: Sequence[tuple[str, Parameter]]) -> list[tuple[str, Pa
     return distinct
 
 
-def _add_hook(parameter: Parameter, hook: Callable[[torch.Tensor], None]) -> None:
-    """A hook for gradients, also of a parameter that is frozen now: torch takes one only from those that are not."""
+def _add_hook(parameter: Parameter, hook: Callable[[torch.Tensor], None]) -> int:
+    """Register a gradient hook and return its id. torch refuses one on a frozen parameter, so that is thawed meanwhile."""
     frozen = not parameter.requires_grad
     if frozen:
         parameter.requires_grad_(True)
-    parameter.register_post_accumulate_grad_hook(hook)
+    handle: Any = parameter.register_post_accumulate_grad_hook(hook)
     if frozen:
         parameter.requires_grad_(False)
+    return handle.id

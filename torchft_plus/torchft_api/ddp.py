@@ -15,6 +15,7 @@ from torch import nn
 
 from torchft_plus.reduce.backward import current_task, untraced
 from torchft_plus.reduce.codec import Codec
+from torchft_plus.reduce.fingerprints import version
 from torchft_plus.reduce.layout import DEFAULT_BUCKET_BYTES, FIRST_BUCKET_BYTES, MEBIBYTE
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.model_buffers import persistent_buffers
@@ -49,7 +50,7 @@ class _Forward:
 
 
 class DistributedDataParallel(nn.Module):
-    """Averages the gradients of ``module`` over the replicas of the quorum.
+    """Averages the gradients of ``module`` over the groups of the quorum, and over the ranks of a group that hold copies.
 
     Gradients are posted while backward computes them, and ``.grad`` holds the averages when ``backward()`` returns,
     whatever the forward returned. Forward, ``state_dict`` and attribute access are those of a wrapper in torchft's and
@@ -64,7 +65,7 @@ class DistributedDataParallel(nn.Module):
 
     Args:
         manager: the group's Manager.
-        module: not yet used in a backward; parameters may be DTensors (FSDP2).
+        module: not yet used in a backward; parameters may be DTensors (FSDP2), or be wrapped with torch's DDP.
         bucket_cap_mb: size of a bucket in MiB.
         buffers: "reduce": persistent buffers (BatchNorm statistics) are averaged with each step; "local": they stay
             each replica's own, and are only put back if a step is refused.
@@ -113,6 +114,7 @@ class DistributedDataParallel(nn.Module):
             codec=codec,
             error_feedback=error_feedback,
             before_gradient=self._gradient_arrives,
+            late_changes=True,
         )
         self.require_backward_grad_sync = True
         """False within ``no_sync()``; may be set, as torch's."""
@@ -205,6 +207,12 @@ class DistributedDataParallel(nn.Module):
         """The model has persistent buffers."""
         return bool(persistent_buffers(self.module))
 
+    def training_starts(self) -> None:
+        """The model is final."""
+        self.reducer.note_replaced(self.module)
+        if self.reducer.module is None:  # Otherwise ``attach`` has seen the module.
+            self._manager.ranks.add_model(self.module, "local")
+
     def leave_overflows_to_scaler(self) -> None:
         """The script scales its loss: infinities tell the scalers of all groups to scale less."""
         self.reducer.check_finite = self.reducer.check_finite is True
@@ -235,7 +243,7 @@ class DistributedDataParallel(nn.Module):
         parameters = self.reducer.held_parameters()
         for index, before in seen.items():
             name, parameter = parameters[index]
-            if parameter.grad is not None and _version(parameter.grad) != before:
+            if parameter.grad is not None and version(parameter.grad) != before:
                 raise RuntimeError(
                     f"the gradient of {name} was changed (clipped or scaled, say) before it was averaged: no backward has ended "
                     "the step, since all ran within no_sync(), or since none went through the outputs of a forward that still "
@@ -243,7 +251,7 @@ class DistributedDataParallel(nn.Module):
                 )
         for index, (name, parameter) in enumerate(parameters):
             gradient = parameter.grad
-            if index in seen or gradient is None or _version(gradient)[1] == 0:
+            if index in seen or gradient is None or version(gradient)[1] == 0:
                 continue
             if torch.count_nonzero(local_part(gradient)):
                 raise RuntimeError(
@@ -284,7 +292,7 @@ class DistributedDataParallel(nn.Module):
             self._task = task
             self._stays_local = not self._task_ends_step()
         if self._stays_local and parameter.grad is not None:
-            self._seen[index] = _version(parameter.grad)
+            self._seen[index] = version(parameter.grad)
 
     @untraced
     def _task_ends_step(self) -> bool:
@@ -341,10 +349,6 @@ def _refuse_gradient(parameter: torch.Tensor) -> NoReturn:
         "a copy of a wrapped model is trained, and no replica would average its gradients: copy the inner module "
         "(copy.deepcopy(replicated.module)) and wrap it with a DistributedDataParallel of its own, or freeze the copy"
     )
-
-
-def _version(gradient: torch.Tensor) -> tuple[int, int]:
-    return id(gradient), local_part(gradient)._version  # pyright: ignore[reportPrivateUsage]
 
 
 def _refuse_compiled_autograd() -> None:

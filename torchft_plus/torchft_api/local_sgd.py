@@ -128,6 +128,8 @@ class DiLoCo:
             on_commit=self._inner_schedule.committed,
         )
         register_rest(manager.state, model_fragments)
+        for module, fragment in zip(model_fragments, self._fragments, strict=True):
+            manager.ranks.add_model(module, "copied", zip(fragment.local, fragment.shared, strict=True))
         self._inner_optimizer = inner_optimizer
         self._parameters = [parameter for own in named for _, parameter in own]
         self._waits_for_callables = bool(manager.script_state.callables)

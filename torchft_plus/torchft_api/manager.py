@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from datetime import timedelta
 from enum import Enum
 from typing import Any
 
 import torch
+from torch import nn
 from torch.distributed import ReduceOp
 
 from lighthouse.common.messages import Head
@@ -22,12 +24,16 @@ from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.codec import Int8Codec
+from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.formats import check_version, versioned
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.torchft_api.futures import future_timeout
+from torchft_plus.torchft_api.group_ranks import GroupRanks
+from torchft_plus.torchft_api.loop_checks import OutsideReductions, SameData
 from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup
 from torchft_plus.torchft_api.script_state import LoadState, SaveState, ScriptState
+from torchft_plus.torchft_api.step_notes import split_notes, with_notes
 from torchft_plus.torchft_api.step_votes import OpenedBy
 from torchft_plus.torchft_api.training_loop import TrainingLoop
 
@@ -158,6 +164,9 @@ class Manager(NativeManager):
         self.script_state = ScriptState(self)
         super().__init__(backend, settings, handle_sigterm)
         self.training_loop = TrainingLoop(self, self._open_step, self._runtime.recorded, max_retries)
+        self.ranks = GroupRanks(self, self._runtime)
+        self._same_data = SameData(self, settings.group_rank, settings.group_world_size)
+        self._outside = OutsideReductions(self, settings.group_rank)
         if world_size_mode is WorldSizeMode.FIXED_WITH_SPARES:
             # Such a script computes one batch in a step, so no group can take over a second one.
             self.use_shards(pb.BatchPolicy(shards=min_replica_size, max_micro_batches=1))
@@ -203,18 +212,24 @@ class Manager(NativeManager):
         step is committed by nobody: if a peer dies meanwhile, ``wait`` goes on under the next quorum; if a result had
         to be replaced that some script had been shown already, ``should_commit`` is False on every group.
 
-        Outside a step (before ``start_quorum`` or after ``should_commit``) nothing is exchanged and the tensor stays
-        as it is: groups that come and go do not agree on what is reduced there.
+        Each rank is reduced with the same rank of the other groups, and without weights.
+
+        Outside a step (before ``start_quorum``, or after ``should_commit`` or the backward of a wrapped model) nothing is
+        exchanged and the tensor stays as it is: groups that come and go do not agree on what is reduced there.
 
         Args:
             tensor: dense.
             should_quantize: send int8 with a scale per 256 values, in both directions (torchft: fp8, which takes the
                 same bytes and errs more). For sums and averages of floating tensors.
             reduce_op: SUM, AVG, PRODUCT, MIN, MAX, BAND, BOR or BXOR.
+
+        Raises:
+            UnsupportedLoopError: the first step has not begun.
         """
         self.training_loop.open_wanted_step()
         if not self.in_step:
-            self._say_once("a reduction outside a step is not exchanged: the tensor keeps this group's value")
+            if self.started or not self._managed_group:
+                self._outside.reduced(tensor, before_update=self._unapplied)
             return SwallowingWork((), [tensor], self.report_error)
         work = self._runtime.recorded.start(tensor, reduce_op, Int8Codec() if should_quantize else None)
         self.training_loop.coverage.reduced_by_hand(tensor)
@@ -300,6 +315,21 @@ class Manager(NativeManager):
             raise ManagerError("state is registered after the first step: do it before training starts")
         self.script_state.callables[key] = (load_state_dict, state_dict)
 
+    def set_rank_local(self, parts: Iterable[nn.Module | torch.Tensor]) -> None:
+        """Declare the modules, parameters and buffers that differ between the ranks of this group on purpose.
+
+        They are averaged only with the same rank of the other groups. All other plain tensors of the wrapped models then
+        count as replicated: they start from rank 0's values, and are averaged within the group too. Call it on every rank,
+        before the first step; ``[]`` declares that everything is replicated. Without a call the layout is detected.
+
+        Raises:
+            ManagerError: after the first step.
+            TypeError: a part is neither a module nor a tensor.
+        """
+        if self.started:
+            raise ManagerError("set_rank_local() after the first step: call it before training starts")
+        self.ranks.set_local(parts)
+
     def state_dict(self) -> dict[str, int]:
         """Where this group stands, for a checkpoint on disk."""
         head = self._loop.core.head
@@ -357,6 +387,8 @@ class Manager(NativeManager):
     def attach(self, reduction: AttachedReduction) -> None:
         super().attach(reduction)
         self.training_loop.coverage.attach(parameter for _, parameter in reduction.held_parameters())
+        if isinstance(reduction, GradientReducer) and reduction.module is not None:
+            self.ranks.add_model(reduction.module, "averaged")
 
     def start_step(self) -> StepPlan:
         return self._open_step(OpenedBy.CALL)
@@ -364,24 +396,45 @@ class Manager(NativeManager):
     def finish_step(
         self, scalars: Mapping[str, float] | None = None, positions: Mapping[str, int] | None = None
     ) -> StepOutcome:
-        outcome = super().finish_step(scalars, positions)
-        if not outcome.top_up:
-            self.training_loop.votes.finished()
+        notes = self.ranks.notes(self._step_weight) | self._same_data.notes() | self._outside.notes()
+        outcome = super().finish_step(with_notes(scalars or {}, notes), positions)
+        if outcome.top_up:
+            return outcome
+        self.training_loop.votes.finished()
+        sums, notes = split_notes(outcome.scalars)
+        if notes:
+            outcome = self.last_outcome = replace(outcome, scalars=sums)
+        if outcome.applied:
+            self._outside.step_committed(notes)
+            self.ranks.step_committed(outcome, notes)
+            self._same_data.step_committed(outcome, notes, self.ranks.averages_everything)
         return outcome
+
+    def record_or_step(
+        self,
+        optimizers: list[torch.optim.Optimizer],
+        step: Callable[[], Any],
+        container: torch.optim.Optimizer | None = None,
+    ) -> Any:
+        self._outside.before_update()
+        return super().record_or_step(optimizers, step, container)
 
     def shutdown(self, wait: bool = True) -> None:
         if not self._shut:
             super().shutdown(wait)
+            self.ranks.close(wait)
             self._pg.shutdown()
 
     def end(self, reason: str | None) -> None:
         if not self._shut:
             super().end(reason)
+            self.ranks.close(wait=False)
             self._pg.shutdown()
 
     def _open_step(self, opened_by: OpenedBy, first_quorum_timeout_s: float | None = None) -> StepPlan:
         plan = self._start_step(opened_by is OpenedBy.GRADIENT, first_quorum_timeout_s)
         self.training_loop.step_began(opened_by)
+        self.ranks.step_begins(opened_by is not OpenedBy.GRADIENT, plan.catching_up or plan.caught_up)
         # A step fails by what was reported since it was asked for, and by nothing else.
         early, self._early_abstention = self._early_abstention, None
         if early is None:
@@ -400,6 +453,9 @@ class Manager(NativeManager):
         ):
             for model in self.training_loop.models:
                 model.leave_overflows_to_scaler()
+        for model in self.training_loop.models:
+            model.training_starts()
+        self.ranks.start()
         super()._first_start()
 
     def _caught_up(self, report: FetchReport) -> None:

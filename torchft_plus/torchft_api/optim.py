@@ -8,8 +8,9 @@ from typing import Any, NoReturn
 import torch
 
 from torchft_plus.manager.training.outcome import ManagerError
-from torchft_plus.reduce.backward import untraced
+from torchft_plus.reduce.backward import current_task, untraced
 from torchft_plus.torchft_api.manager import Manager
+from torchft_plus.torchft_api.step_notes import IN_BACKWARD, UnsupportedLoopError
 
 Hook = Callable[..., Any]
 
@@ -70,8 +71,11 @@ class Optimizer(torch.optim.Optimizer):
             What ``closure`` returned, as torch's; None without one.
 
         Raises:
-            ManagerError: it is called a second time for one vote, or steps a parameter whose gradient was not averaged.
+            ManagerError: it is called a second time for one vote or within a backward, or steps a parameter whose gradient
+                was not averaged.
         """
+        if current_task() != -1 and self.manager.in_step and self.manager.attached:
+            raise UnsupportedLoopError(f"optimizer.step() is called {IN_BACKWARD}")
         loss = None
         if closure is not None:
             with torch.enable_grad():

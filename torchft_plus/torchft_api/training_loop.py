@@ -19,6 +19,7 @@ from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, Ste
 from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.recorded import RecordedOperations
 from torchft_plus.torchft_api.coverage import Coverage
+from torchft_plus.torchft_api.loop_checks import UpdatesInBackward
 from torchft_plus.torchft_api.step_votes import OpenedBy, StepVotes
 
 
@@ -31,6 +32,10 @@ class WrappedModel(Protocol):
     @property
     def has_buffers(self) -> bool:
         """A forward may have changed buffers that belong to the state."""
+        ...
+
+    def training_starts(self) -> None:
+        """The first step is about to begin."""
         ...
 
     def leave_overflows_to_scaler(self) -> None:
@@ -68,7 +73,7 @@ class TrainingLoop:
         self._recorded = recorded
         self._max_retries = max_retries
         self.models: list[WrappedModel] = []
-        self.backward = BackwardWatch(self.backward_ended)
+        self.backward = BackwardWatch(self.backward_ended, UpdatesInBackward(manager).backward_begins)
         self.coverage = Coverage()
         self.votes = StepVotes()
         self._early: StepOutcome | None = None

@@ -1,0 +1,541 @@
+"""Scripts for two groups of two ranks, and what plain torch computes for each in one process."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.nn.functional import all_to_all_single
+from torch.distributed.tensor import DTensor
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+from torchft_plus import DistributedDataParallel, LocalSGD, Manager, Optimizer, ProcessGroupGloo, heap
+from torchft_plus.data.constant_batch import ConstantBatch
+from torchft_plus.manager.training.outcome import Ended, ManagerError
+
+STEPS = 4
+RANKS = 2
+
+
+def batch(step, group, rank, part=0, rows=6):
+    generator = torch.Generator().manual_seed(((step * 4 + group) * 4 + rank) * 4 + part)
+    return torch.randn(6, 4, generator=generator, dtype=torch.float64)[:rows]
+
+
+def losses(model, inputs):
+    return (model(inputs) - inputs.sin()).square().sum(1)
+
+
+def mlp(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 4), nn.LayerNorm(4)).double()
+
+
+def layer(seed):
+    torch.manual_seed(seed)
+    return nn.Linear(4, 4).double()
+
+
+def sgd(parameters):
+    """The decay tells a gradient of zeros from none."""
+    return torch.optim.SGD(parameters, lr=0.1, momentum=0.9, weight_decay=0.1)
+
+
+def values(model):
+    state = model.state_dict().values()
+    whole = [one.full_tensor() if isinstance(one, DTensor) else one for one in state]
+    return torch.cat([one.double().flatten() for one in whole]).tolist()
+
+
+def tokens(step, group, rank):
+    """One rank has none in one step."""
+    return (step * 3 + group * 2 + rank * 4) % 7
+
+
+@dataclass
+class Seat:
+    group: int
+    rank: int
+    manager: Manager
+
+
+@dataclass
+class Script:
+    """Data parallelism; the subclasses change one thing each."""
+
+    needs_torch_distributed: bool = False
+    groups: int = 2
+
+    def model(self, rank):
+        return mlp()
+
+    def inside_group(self, model, seat):
+        return model
+
+    def rows(self, step, group, rank):
+        return batch(step, group, rank)
+
+    def backward(self, net, step, seat):
+        losses(net, self.rows(step, seat.group, seat.rank)).mean().backward()
+
+    def after_step(self, model, step, seat):
+        pass
+
+    def run(self, seat):
+        manager, model = seat.manager, self.model(seat.rank)
+        inner = self.inside_group(model, seat)
+        manager.state.register_module("model", model)
+        net = DistributedDataParallel(manager, inner, bucket_cap_mb=1e-4)
+        optimizer = Optimizer(manager, sgd(model.parameters()))
+        for step in range(STEPS):
+            manager.start_quorum()
+            optimizer.zero_grad()
+            self.backward(net, step, seat)
+            optimizer.step()
+            self.after_step(model, step, seat)
+        return values(model)
+
+    def places(self):
+        return [(group, rank) for group in range(self.groups) for rank in range(RANKS)]
+
+    def loss(self, model, step):
+        return losses(model, torch.cat([self.rows(step, *place) for place in self.places()])).mean()
+
+    def train_plainly(self, model):
+        optimizer = sgd(model.parameters())
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            self.loss(model, step).backward()
+            optimizer.step()
+        return model
+
+    def expected(self, rank):
+        return values(self.train_plainly(self.model(0)))
+
+
+class SeedByRank(Script):
+    def model(self, rank):
+        return mlp(rank)
+
+
+class LoadedOnRankZero(Script):
+    def model(self, rank):
+        model = mlp()
+        model[0].weight.data.add_(rank)
+        return model
+
+
+class Declared(LoadedOnRankZero):
+    def inside_group(self, model, seat):
+        seat.manager.set_rank_local([])
+        return model
+
+
+class Accumulating(Script):
+    def rows(self, step, group, rank):
+        return torch.cat([batch(step, group, rank, part) for part in range(2)])
+
+    def backward(self, net, step, seat):
+        for part, rows in enumerate(self.rows(step, seat.group, seat.rank).chunk(2)):
+            with contextlib.nullcontext() if part else net.no_sync():
+                (losses(net, rows).mean() / 2).backward()
+
+
+class Branches(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.always, self.seldom, self.never = layer(0), layer(1), layer(2)
+
+    def forward(self, inputs, seldom):
+        return self.seldom(self.always(inputs)) if seldom else self.always(inputs)
+
+
+class Unused(Script):
+    def model(self, rank):
+        return Branches()
+
+    def one(self, model, step, group, rank):
+        seldom = (step, group, rank) in ((1, 0, 1), (3, 1, 0))
+        return losses(lambda inputs: model(inputs, seldom), batch(step, group, rank)).mean()
+
+    def backward(self, net, step, seat):
+        self.one(net, step, seat.group, seat.rank).backward()
+
+    def loss(self, model, step):
+        return sum(self.one(model, step, *place) for place in self.places()) / len(self.places())
+
+
+class RunningMean(nn.Linear):
+    def __init__(self, rank):
+        super().__init__(4, 4, dtype=torch.float64)
+        self.register_buffer("mean", torch.full((4,), 1.0 + rank, dtype=torch.float64))
+        self.register_buffer("calls", torch.tensor(0))
+
+    def forward(self, inputs):
+        outputs = super().forward(inputs - self.mean.clone())
+        self.mean.lerp_(inputs.mean(0), 0.5)
+        self.calls += 1
+        return outputs
+
+
+class Buffers(Script):
+    def model(self, rank):
+        torch.manual_seed(0)
+        return RunningMean(rank)
+
+
+class OwnTokens(Script):
+    """Each rank says how many tokens it has."""
+
+    def rows(self, step, group, rank):
+        return batch(step, group, rank, rows=tokens(step, group, rank))
+
+    def backward(self, net, step, seat):
+        rows = self.rows(step, seat.group, seat.rank)
+        seat.manager.set_weight(len(rows))
+        losses(net, rows).mean().backward()
+
+
+class GlobalTokens(OwnTokens):
+    """The recipe of docs/plain-pytorch.md."""
+
+    def backward(self, net, step, seat):
+        rows = self.rows(step, seat.group, seat.rank)
+        count = torch.tensor(len(rows))
+        dist.all_reduce(count)
+        mean = count.item() / dist.get_world_size()
+        seat.manager.set_weight(mean or 1e-9)
+        (losses(net, rows).sum() / (mean or 1)).backward()
+
+
+class InnerDDP(Script):
+    def inside_group(self, model, seat):
+        return nn.parallel.DistributedDataParallel(model, find_unused_parameters=isinstance(self, Unused))
+
+
+class InnerDDPWithViews(Accumulating):
+    def inside_group(self, model, seat):
+        return nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+
+
+class InnerDDPUnused(InnerDDP, Unused):
+    pass
+
+
+class InnerDDPByTokens(InnerDDP, GlobalTokens):
+    pass
+
+
+class AveragedInHooks(Script):
+    """The hooks come after the wrapper's, and no version counter sees what they do."""
+
+    def backward(self, net, step, seat):
+        for parameter in net.parameters() if step == 2 else ():
+            parameter.register_post_accumulate_grad_hook(lambda one: dist.all_reduce(one.grad.data))
+        loss = losses(net, self.rows(step, seat.group, seat.rank)).mean()
+        (loss / RANKS if step >= 2 else loss).backward()
+
+
+class Fsdp(Script):
+    def inside_group(self, model, seat):
+        return fully_shard(model, mesh=init_device_mesh("cpu", (RANKS,)))
+
+
+class FsdpByTokens(Fsdp, GlobalTokens):
+    pass
+
+
+class FsdpOwnTokens(Fsdp, OwnTokens):
+    pass
+
+
+class FsdpWithPlain(Accumulating):
+    def inside_group(self, model, seat):
+        mesh = init_device_mesh("cpu", (RANKS,))
+        return fully_shard(model, mesh=mesh, ignored_params=set(model[2].parameters()))
+
+
+class Hsdp(Script):
+    def inside_group(self, model, seat):
+        return fully_shard(
+            model, mesh=init_device_mesh("cpu", (RANKS, 1), mesh_dim_names=("copies", "shards"))
+        )
+
+
+class TensorParallel(Script):
+    def inside_group(self, model, seat):
+        plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
+        return parallelize_module(model, init_device_mesh("cpu", (RANKS,)), plan)
+
+    def rows(self, step, group, rank):
+        return batch(step, group, 0)
+
+
+class Drifting(Script):
+    def after_step(self, model, step, seat):
+        if step == 2:
+            bias = model[0].bias.data
+            (bias.to_local() if isinstance(bias, DTensor) else bias).add_(seat.rank)
+
+
+class DriftingHsdp(Drifting, Hsdp):
+    pass
+
+
+class DriftingDDP(Drifting, InnerDDP):
+    pass
+
+
+@dataclass
+class Pipeline(Script):
+    """Two stages with the same names and shapes."""
+
+    seeds: tuple[int, int] = (0, 1)
+
+    def model(self, rank):
+        return layer(self.seeds[rank])
+
+    def rows(self, step, group, rank):
+        return batch(step, group, 0)
+
+    def backward(self, net, step, seat):
+        inputs, passed = self.rows(step, seat.group, 0), torch.empty(6, 4, dtype=torch.float64)
+        with net.no_sync():
+            if seat.rank == 0:
+                outputs = net(inputs)
+                dist.send(outputs.detach(), 1)
+                dist.recv(passed, 1)
+                outputs.backward(passed)
+            else:
+                dist.recv(passed, 0)
+                passed.requires_grad_()
+                losses(lambda _: net(passed), inputs).mean().backward()
+                dist.send(passed.grad, 0)
+
+    def expected(self, rank):
+        return values(self.train_plainly(nn.Sequential(self.model(0), self.model(1)))[rank])
+
+
+class Mixture(nn.Module):
+    """Half of each rank's rows go to each rank's expert."""
+
+    def __init__(self, experts):
+        super().__init__()
+        self.experts, self.trunk = nn.ModuleList(layer(1 + one) for one in experts), layer(0)
+
+    def forward(self, inputs):
+        hidden = self.trunk(inputs)
+        if len(self.experts) > 1:
+            return torch.cat(
+                [expert(rows) for expert, rows in zip(self.experts, hidden.chunk(2), strict=True)]
+            )
+        outputs = self.experts[0](all_to_all_single(torch.empty_like(hidden), hidden))
+        return all_to_all_single(torch.empty_like(hidden), outputs)
+
+
+@dataclass
+class Experts(Script):
+    trunk: str = "averaged by hand"
+
+    def model(self, rank):
+        return Mixture([rank])
+
+    def inside_group(self, model, seat):
+        # An expert gets the gradients of both ranks' losses, and their mean is wanted.
+        for parameter in model.experts.parameters():
+            parameter.register_hook(lambda gradient: gradient / RANKS)
+        if self.trunk == "declared":
+            seat.manager.set_rank_local([model.experts])
+        for parameter in model.trunk.parameters() if self.trunk == "averaged by hand" else ():
+            parameter.register_post_accumulate_grad_hook(lambda one: dist.all_reduce(one.grad.div_(RANKS)))
+        return model
+
+    def loss(self, model, step):
+        return sum(losses(model, batch(step, *place)).mean() for place in self.places()) / len(self.places())
+
+    def expected(self, rank):
+        model = self.train_plainly(Mixture([0, 1]))
+        return values(model.experts[rank]) + values(model.trunk)
+
+
+class ByHand(Script):
+    def run(self, seat):
+        manager, model = seat.manager, mlp()
+        optimizer = Optimizer(manager, sgd(model.parameters()))
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            self.backward(model, step, seat)
+            for parameter in model.parameters():
+                manager.allreduce(parameter.grad)
+            optimizer.step()
+
+
+class Constant(SeedByRank):
+    def run(self, seat):
+        manager, model = seat.manager, self.model(seat.rank)
+        optimizer = sgd(model.parameters())
+        manager.state.register_module("model", model)
+        manager.state.register_optimizer("optimizer", optimizer)
+
+        def backward(rows, count):
+            loss = losses(model, rows).sum() * RANKS / count
+            loss.backward()
+            return loss
+
+        steps = ConstantBatch(
+            manager,
+            model,
+            2,
+            load=lambda shard, position: batch(position, shard, seat.rank),
+            count=lambda batches: RANKS * sum(map(len, batches)),
+            backward=backward,
+        )
+        for _ in range(STEPS):
+            plan = manager.start_step()
+            optimizer.zero_grad()
+            if steps.run(plan).applied:
+                manager.record_or_step([optimizer], optimizer.step)
+        return values(model)
+
+
+@dataclass
+class Windows(SeedByRank):
+    """LocalSGD: each rank is a worker, or with torch's DDP each group."""
+
+    inner_ddp: bool = False
+
+    def run(self, seat):
+        model = self.model(seat.rank)
+        net = nn.parallel.DistributedDataParallel(model) if self.inner_ddp else model
+        optimizer = sgd(model.parameters())
+        with LocalSGD(seat.manager, net, optimizer, sync_every=2):
+            for step in range(STEPS):
+                optimizer.zero_grad()
+                self.backward(net, step, seat)
+                optimizer.step()
+        return values(model)
+
+    def expected(self, rank):
+        places = self.places()
+        workers = [places[:2], places[2:]] if self.inner_ddp else [[place] for place in places]
+        models = [self.model(0) for _ in workers]
+        optimizers = [sgd(model.parameters()) for model in models]
+        for step in range(STEPS):
+            for own, model, optimizer in zip(workers, models, optimizers, strict=True):
+                optimizer.zero_grad()
+                losses(model, torch.cat([batch(step, *place) for place in own])).mean().backward()
+                optimizer.step()
+            for copies in zip(*(model.parameters() for model in models), strict=True) if step % 2 else ():
+                mean = torch.stack(copies).mean(0).detach()
+                for one in copies:
+                    one.data.copy_(mean)
+        return values(models[0])
+
+
+class SameOnRanks(Script):
+    def rows(self, step, group, rank):
+        return batch(step, group, 0)
+
+
+class SameInGroups(Script):
+    def rows(self, step, group, rank):
+        return batch(step, 0, rank)
+
+
+RIGHT = {
+    "plain": Script(),
+    "seed by rank": SeedByRank(),
+    "declared replicated": Declared(),
+    "accumulation": Accumulating(),
+    "unused parameters": Unused(),
+    "buffers": Buffers(),
+    "own tokens": OwnTokens(),
+    "own tokens in lone groups": OwnTokens(groups=1),
+    "constant batch": Constant(),
+    "LocalSGD": Windows(),
+    "same data on ranks": SameOnRanks(),
+    "same data in groups": SameInGroups(),
+    "seed by rank with torch.distributed": SeedByRank(True),
+    "global tokens": GlobalTokens(True),
+    "inner DDP": InnerDDP(True),
+    "inner DDP with bucket views": InnerDDPWithViews(True),
+    "inner DDP with unused parameters": InnerDDPUnused(True),
+    "inner DDP by tokens": InnerDDPByTokens(True),
+    "LocalSGD with inner DDP": Windows(True, inner_ddp=True),
+    "averaged in later hooks": AveragedInHooks(True),
+    "FSDP by tokens": FsdpByTokens(True),
+    "FSDP with plain parameters": FsdpWithPlain(True),
+    "HSDP": Hsdp(True),
+    "TP with plain parameters": TensorParallel(True),
+    "pipeline seeded by rank": Pipeline(True),
+    "pipeline of equal stages": Pipeline(True, seeds=(0, 0)),
+    "experts": Experts(True),
+    "declared experts": Experts(True, trunk="declared"),
+}
+REFUSED = {
+    "loaded on rank 0": (LoadedOnRankZero(), 1, r"'0\.weight' starts with different values.*set_rank_local"),
+    "reduced by hand": (ByHand(), 2, r"ranks of a group differ.*Wrap the model"),
+    "drifting": (Drifting(), 4, r"after step 3 the ranks of a group differ in '0\.bias':"),
+    "drifting HSDP": (DriftingHsdp(True), 4, r"after step 3 the ranks of a group differ in '0\.bias':"),
+    "drifting DDP": (DriftingDDP(True), 4, r"after step 3 the ranks of a group differ in 'module\.0\.bias':"),
+    "FSDP with own tokens": (FsdpOwnTokens(True), 1, r"different numbers to set_weight"),
+    "experts with a forgotten trunk": (
+        Experts(True, trunk=""),
+        2,
+        r"'trunk\.bias' and 1 others.*set_rank_local",
+    ),
+}
+SCRIPTS = RIGHT | {name: script for name, (script, _, _) in REFUSED.items()}
+
+
+@dataclass
+class Result:
+    values: list[float] | None = None
+    error: str = ""
+    step: int = 0
+    warnings: list[str] = field(default_factory=list)
+
+
+def run_all(process, lighthouse):
+    """One process runs every script, first those that do without ``torch.distributed``."""
+    heap.freeze()  # As the zygote does: each Manager searches the heap.
+    group, rank = divmod(process.rank, RANKS)
+    results, handler = {}, logging.Handler(logging.WARNING)
+    logging.getLogger("torchft_plus").addHandler(handler)
+    ordered = sorted(SCRIPTS.items(), key=lambda named: named[1].needs_torch_distributed)
+    for number, (name, script) in enumerate(ordered):
+        if script.needs_torch_distributed and not dist.is_initialized():
+            dist.init_process_group(
+                "gloo", store=process.store(f"torch {group}"), rank=rank, world_size=RANKS
+            )
+        if group >= script.groups:
+            continue
+        result = results[name] = Result()
+        handler.emit = lambda record, result=result: result.warnings.append(record.getMessage())
+        manager = Manager(
+            ProcessGroupGloo(),
+            min_replica_size=script.groups,
+            lighthouse_addr=lighthouse[script.groups],
+            job_id=f"job{number}",
+            replica_id=f"job{number}_{group}",
+            rank=rank,
+            world_size=RANKS,
+            store_addr="127.0.0.1",
+            store_port=process.port,
+            timeout=timedelta(seconds=30),
+            digest_every=1,
+        )
+        try:
+            result.values = script.run(Seat(group, rank, manager))
+        except (ManagerError, Ended) as error:
+            result.error = error.reason if isinstance(error, Ended) else str(error)
+        result.step = manager.current_step()
+        manager.shutdown()
+    return results

@@ -1,0 +1,51 @@
+"""Two groups of two ranks compute what plain torch computes in one process, or are refused, in every layout."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from rank_layouts import RANKS, REFUSED, RIGHT, Experts, Pipeline, run_all
+from rank_processes import run_ranks
+
+from lighthouse.server.threaded import LighthouseServer
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(330)]  # The first test runs all scripts.
+
+
+@pytest.fixture(scope="module")
+def results():
+    with (
+        LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as one,
+        LighthouseServer(bind="127.0.0.1:0", min_replicas=2) as two,
+    ):
+        return run_ranks(run_all, 2 * RANKS, {1: one.address(), 2: two.address()}, timeout_s=300)
+
+
+@pytest.mark.parametrize("name", RIGHT)
+def test_a_layout_trains_as_plain_torch_does(name, results):
+    script, ranks = RIGHT[name], [one[name] for one in results if name in one]
+    assert [one.error for one in ranks] == [""] * RANKS * script.groups
+    for number, one in enumerate(ranks):
+        assert one.values == pytest.approx(script.expected(number % RANKS), rel=0, abs=1e-12)
+        assert one.values == ranks[number % RANKS if isinstance(script, Pipeline | Experts) else 0].values
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_what_cannot_be_right_ends_on_every_rank_in_the_same_step(name, results):
+    _, step, pattern = REFUSED[name]
+    for one in results:
+        assert re.search(pattern, one[name].error)
+        assert one[name].step == step
+
+
+def test_identical_gradients_are_reported_once_by_each_group_and_only_where_data_is_shared(results):
+    expected = {"same data on ranks": "the ranks of this group", "same data in groups": "2 groups"}
+    for number, process in enumerate(results):
+        found = [
+            (name, text.partition(" have identical")[0])
+            for name, result in process.items()
+            for text in result.warnings
+            if "read the same data" in text
+        ]
+        assert found == ([] if number % RANKS else list(expected.items()))

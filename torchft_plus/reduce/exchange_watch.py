@@ -1,0 +1,92 @@
+"""Notices when a script sends activations or weights to other ranks, as pipelines and hand-sharded layers do.
+
+Every operation of a ``torch.distributed`` process group passes through an operator of the ``c10d`` namespace. While somebody
+watches, a kernel in front of the backends looks at each call and passes it on unchanged.
+"""
+
+# The dispatcher's Python interface has private names.
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from types import FrameType
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_leaves
+
+from torchft_plus.reduce.backward import current_task, untraced
+
+_MOVES_DATA = ("send", "recv", "alltoall")
+_COLLECTIVES = ("reduce", "gather", "scatter", "broadcast")
+_KNOWN_LAYOUTS = (
+    "torch.distributed.fsdp",
+    "torch.distributed.tensor",
+    "torch.distributed.optim",
+    "torch.distributed.checkpoint",
+    "torch.nn.parallel",
+    "torch.nn.modules._functions",
+    "torchft_plus.communicators",
+)
+"""What these modules exchange says nothing about plain parameters."""
+MAX_METRICS = 64
+"""A vector of at most so many numbers without a graph is taken for losses and counts."""
+
+
+class ExchangeWatch:
+    """Watches from its construction until ``stop``.
+
+    Args:
+        before_first: called before the first exchange starts, on its thread.
+    """
+
+    def __init__(self, before_first: Callable[[], None]) -> None:
+        self.first = ""
+        """The operator of the first exchange, or "" while there was none."""
+        self._before_first = before_first
+        torch_c: Any = torch._C
+        self._below = torch_c._dispatch_keyset_full_after(torch_c.DispatchKey.BackendSelect)
+        self._library: Any = torch.library.Library("c10d", "IMPL")
+        for full_name in torch_c._dispatch_get_all_op_names():
+            namespace, _, name = full_name.partition("::")
+            if namespace == "c10d" and any(word in name for word in _MOVES_DATA + _COLLECTIVES):
+                kernel = untraced(partial(self._called, name))
+                self._library.impl(name, kernel, "BackendSelect", with_keyset=True)
+
+    def stop(self) -> None:
+        """Remove the kernels. Repeatable."""
+        library, self._library = self._library, None
+        if library is not None:
+            library._destroy()
+
+    def _called(self, name: str, keys: Any, *arguments: Any, **named: Any) -> Any:
+        if not self.first and _is_exchange(name, arguments):
+            self.first = name
+            self._before_first()
+        return getattr(torch.ops.c10d, name).default.redispatch(keys & self._below, *arguments, **named)
+
+
+def _is_exchange(name: str, arguments: tuple[Any, ...]) -> bool:
+    if current_task() != -1:
+        return False  # In a backward scripts average gradients; a model in parts has shown itself before.
+    frame: FrameType | None = sys._getframe()
+    # Stop at the script's innermost frame: the forward of torch's DDP is further out while the script's layers run.
+    while frame is not None and _calls_through(frame, ("torch.", "torchft_plus.")):
+        if _calls_through(frame, _KNOWN_LAYOUTS):
+            return False
+        frame = frame.f_back
+    tensors = [one for one in tree_leaves(arguments) if isinstance(one, torch.Tensor)]
+    return name.startswith(_MOVES_DATA) or any(map(_is_activation, tensors))
+
+
+def _calls_through(frame: FrameType, modules: tuple[str, ...]) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith(modules)
+
+
+def _is_activation(tensor: torch.Tensor) -> bool:
+    if not tensor.is_floating_point() or tensor.numel() <= 1:
+        return False
+    return tensor.requires_grad or tensor.dim() > 1 or tensor.numel() > MAX_METRICS

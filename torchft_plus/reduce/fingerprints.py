@@ -1,0 +1,44 @@
+"""Cheap ways to tell whether tensors have changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+import xxhash
+
+from torchft_plus.reduce.local_tensors import local_part
+
+
+def version(tensor: torch.Tensor) -> tuple[int, int]:
+    """Identity and version counter. It misses writes through ``.data`` and by collectives."""
+    return id(tensor), local_part(tensor)._version  # pyright: ignore[reportPrivateUsage]
+
+
+@torch.no_grad()
+def content(tensor: torch.Tensor | None) -> torch.Tensor | None:
+    """Norm and sum of the local part, on its device. It reads the whole tensor, and does not wait for the device."""
+    if tensor is None:
+        return None
+    local = local_part(tensor).detach()
+    if type(local) is not torch.Tensor or local.layout != torch.strided or not local.is_floating_point():
+        return None
+    wide = torch.promote_types(local.dtype, torch.float32)
+    norm: torch.Tensor = torch.linalg.vector_norm(local, dtype=wide)  # pyright: ignore
+    return torch.stack([norm, local.sum(dtype=wide)]).double().nan_to_num()  # pyright: ignore[reportUnknownArgumentType]
+
+
+def read(contents: Sequence[torch.Tensor | None]) -> list[tuple[float, float] | None]:
+    """Results of ``content`` as numbers, with one wait for the device."""
+    present = [one for one in contents if one is not None]
+    stacked = torch.stack([one.to(present[0].device) for one in present]) if present else torch.empty(0)
+    rows: list[list[float]] = stacked.tolist()  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
+    pairs = ((row[0], row[1]) for row in rows)
+    return [None if one is None else next(pairs) for one in contents]
+
+
+def of_gradients(parameters: Iterable[torch.Tensor]) -> tuple[float, int]:
+    """The norm of this rank's gradients, and a hash that two different gradients almost never share."""
+    found = read([content(parameter.grad) for parameter in parameters])
+    norm = sum(one[0] * one[0] for one in found if one is not None) ** 0.5
+    return norm, xxhash.xxh3_64_intdigest(repr(found).encode())

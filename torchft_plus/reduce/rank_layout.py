@@ -1,0 +1,87 @@
+"""Whether the plain tensors of a group's ranks are copies of one model or parts of it. Pure.
+
+A DTensor says how it is placed, and a plain tensor does not. The evidence is what the ranks hold at the start, and whether
+they exchange activations in the first step. docs/reduction.md has the table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import NamedTuple
+
+
+class Held(NamedTuple):
+    """A plain tensor of one rank, before the first step."""
+
+    kind: str
+    """Dtype and shape."""
+    digest: str
+    varied: bool
+    """Its elements differ. Constants (zero biases) are equal on all ranks whatever they are meant to be."""
+    trained: bool
+    """It is a parameter of a wrapped model or of an optimizer."""
+    frozen: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RankReport:
+    """What a rank tells the others of its group."""
+
+    tensors: dict[str, Held]
+    """Plain tensors that the script has not declared rank-local, and that torch's DDP does not keep equal."""
+    seed: int
+    sharded: bool
+    """The model also has DTensors."""
+    declared: bool
+    """The script has said which tensors are rank-local."""
+
+
+class Start(Enum):
+    """How the ranks' parameters compare before the first step."""
+
+    EQUAL = "equal"
+    UNSEEDED = "unseeded"
+    """They differ as copies of one model do that were initialised from different seeds."""
+    OTHER_VALUES = "other values"
+    OTHER_SHAPES = "other shapes"
+
+
+def compare(reports: Sequence[RankReport]) -> tuple[Start, str]:
+    """Classify the start, and name the first parameter that differs ("" if none does)."""
+    trained = [{name: one for name, one in report.tensors.items() if one.trained} for report in reports]
+    for name in dict.fromkeys(name for tensors in trained for name in tensors):
+        if len({tensors[name].kind if name in tensors else None for tensors in trained}) > 1:
+            return Start.OTHER_SHAPES, name
+    differ = [name for name in differing(reports) if name in trained[0]]
+    if not differ:
+        return Start.EQUAL, ""
+    if all(report.declared for report in reports):
+        return Start.UNSEEDED, differ[0]
+    learned = {name for name, one in trained[0].items() if one.varied and not one.frozen}
+    by_seed = len({report.seed for report in reports}) > 1 and learned <= set(differ)
+    # FSDP and TP copy nothing at the start, so their scripts seed all ranks alike.
+    return Start.UNSEEDED if by_seed and not reports[0].sharded else Start.OTHER_VALUES, differ[0]
+
+
+def common(reports: Sequence[RankReport]) -> list[str]:
+    """Names of the tensors that every rank has with the same dtype and shape, in rank 0's order."""
+    return [
+        name
+        for name, first in reports[0].tensors.items()
+        if all(name in report.tensors and report.tensors[name].kind == first.kind for report in reports)
+    ]
+
+
+def differing(reports: Sequence[RankReport]) -> list[str]:
+    """Those of ``common`` whose values are not the same on all ranks."""
+    return [name for name in common(reports) if len({one.tensors[name].digest for one in reports}) > 1]
+
+
+def twins(reports: Sequence[RankReport], rank: int, name: str) -> tuple[int, ...]:
+    """The ranks on which a parameter starts with the same values as on ``rank``, unless those are constant."""
+    own = reports[rank].tensors[name]
+    if not own.varied:
+        return (rank,)
+    return tuple(number for number, report in enumerate(reports) if report.tensors.get(name) == own)

@@ -1,0 +1,153 @@
+"""Collectives among the ranks of one replica group. They do not need ``torch.distributed`` to be initialised."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn
+
+import torch
+from torch.distributed import PrefixStore, ReduceOp, Store
+
+from torchft_plus.communicators.backends import backend
+from torchft_plus.communicators.base import Communicator, CommunicatorSpec, Operation
+from torchft_plus.communicators.errors import CommunicatorError
+from torchft_plus.communicators.gloo import GlooBackend
+from torchft_plus.reduce.layout import TensorSpec, plan
+from torchft_plus.reduce.staging import scaled_copy
+
+_POLL_S = 0.002
+_LOOK_S = 0.1
+_CLOSE_S = 1.0
+
+
+class WithinGroup:
+    """All ranks of the group make the same calls in the same order, on their training threads.
+
+    Args:
+        store: the group's, with a prefix that is new in each of its incarnations.
+        rank, ranks: inside the group.
+        host: to bind to.
+        timeout_ms: for each wait.
+        check: raises if the group has lost a rank. Its argument is a failure that was seen here, or "".
+    """
+
+    def __init__(
+        self, store: Store, rank: int, ranks: int, host: str, timeout_ms: int, check: Callable[[str], None]
+    ) -> None:
+        self._store = store
+        self._rank, self._ranks = rank, ranks
+        self._host = host
+        self._timeout_ms = timeout_ms
+        self._check = check
+        self._communicators: dict[torch.device, Communicator] = {}
+
+    def exchange(self, topic: str, value: object) -> list[Any]:
+        """Return the JSON values of all ranks. It goes through the store, so it is for rare events."""
+        keys = [f"{topic}/{rank}" for rank in range(self._ranks)]
+        self._store.set(keys[self._rank], json.dumps(value))
+        started_s = time.monotonic()
+        while not self._store.check(keys):
+            self._check("")
+            waited_s = time.monotonic() - started_s
+            if 1000 * waited_s > self._timeout_ms:
+                self._fail(f"not all of them reached the same step within {self._timeout_ms} ms")
+            time.sleep(min(_LOOK_S, max(_POLL_S, waited_s / 10)))
+        return [json.loads(text) for text in self._store.multi_get(keys)]
+
+    def connect(self, device: torch.device) -> Communicator:
+        """Return the communicator for ``device``, which the first call builds."""
+        if device not in self._communicators:
+            spec = CommunicatorSpec(
+                store=PrefixStore(f"communicator {len(self._communicators)}", self._store),
+                rank=self._rank,
+                world_size=self._ranks,
+                quorum_id=0,
+                timeout_ms=self._timeout_ms,
+                name="the ranks of this group",
+            )
+            maker = GlooBackend(self._host) if device.type == "cpu" else backend("nccl")
+            try:
+                self._communicators[device] = maker.create(spec)
+            except CommunicatorError as error:
+                self._fail(str(error))
+        return self._communicators[device]
+
+    @torch.no_grad()
+    def copy_from_first(self, tensor: torch.Tensor) -> None:
+        """Give ``tensor`` the bits that it has on rank 0."""
+        flat = tensor.detach().clone(memory_format=torch.contiguous_format).reshape(-1)
+        data = flat.view(torch.uint8)
+        if self._rank:
+            data.zero_()
+        self._wait(self.connect(tensor.device).allreduce(data))
+        if self._rank:
+            tensor.copy_(flat.view(tensor.shape))
+
+    def on_any_rank(self, flags: Sequence[bool], device: torch.device) -> list[bool]:
+        """For each flag, whether some rank has set it."""
+        tensor = torch.tensor(flags, dtype=torch.int32, device=device)
+        self._wait(self.connect(device).allreduce(tensor, ReduceOp.MAX))
+        return tensor.bool().tolist()  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
+
+    @torch.no_grad()
+    def average(self, tensors: Sequence[torch.Tensor], share: float = 1.0) -> None:
+        """Replace floating tensors by the mean over the ranks of ``share`` times each, and others by the maximum."""
+        tensors = [one for one in tensors if one.numel()]
+        entries = [TensorSpec("", tuple(one.shape), one.dtype, one.device.type) for one in tensors]
+        for bucket in plan(entries, flags=False).buckets:
+            own = [tensors[slot.index] for slot in bucket.slots]
+            padded = -(-bucket.elements // self._ranks) * self._ranks
+            floating = bucket.dtype.is_floating_point
+            flat = torch.zeros(padded, dtype=bucket.dtype if floating else torch.int64, device=own[0].device)
+            views = [
+                flat[slot.offset : slot.offset + slot.elements].view(slot.shape) for slot in bucket.slots
+            ]
+            if share or not floating:
+                scaled_copy(list(zip(views, own, strict=True)), share if floating else 1)
+            if floating:
+                self._mean(flat)
+            else:
+                self._wait(self.connect(flat.device).allreduce(flat, ReduceOp.MAX))
+            scaled_copy(list(zip(own, views, strict=True)), 1)
+
+    def close(self, wait: bool) -> None:
+        """Free the communicators. With ``wait``, slower ranks get a moment to finish their last operation."""
+        communicators, self._communicators = self._communicators, {}
+        for device, communicator in communicators.items():
+            if wait:
+                _ending(communicator.allreduce(torch.zeros(1, device=device))).wait(_CLOSE_S)
+            communicator.retire()
+
+    def _mean(self, flat: torch.Tensor) -> None:
+        """Each rank adds up one part in rank order. An all-reduce may round differently on another group's hardware."""
+        communicator, parts = self.connect(flat.device), torch.empty_like(flat)
+        self._wait(communicator.all_to_all(parts, flat))
+        power = (
+            1 << (self._ranks - 1).bit_length()
+        )  # Dividing by it first is exact, and the sum cannot overflow.
+        wide = torch.promote_types(flat.dtype, torch.float32)
+        total = torch.zeros(len(flat) // self._ranks, dtype=wide, device=flat.device)
+        for part in parts.view(self._ranks, -1):
+            total.add_(part, alpha=1 / power)
+        self._wait(communicator.all_gather(flat, total.div_(self._ranks / power).to(flat.dtype)))
+
+    def _wait(self, operation: Operation) -> None:
+        """Every operation ends, at the latest by the communicator's deadline."""
+        ended = _ending(operation)
+        while not ended.wait(_LOOK_S):
+            self._check("")
+        if operation.error is not None:
+            self._fail(str(operation.error))
+
+    def _fail(self, reason: str) -> NoReturn:
+        self._check(reason)
+        raise CommunicatorError(f"the ranks of this group cannot reach each other: {reason}")
+
+
+def _ending(operation: Operation) -> threading.Event:
+    ended = threading.Event()
+    operation.add_done_callback(ended.set)
+    return ended

@@ -1,0 +1,113 @@
+"""Compares the parameters that several ranks of one group hold copies of.
+
+The comparison between groups pairs equal group ranks, so it misses ranks that differ in the same way in every group. Each
+rank names its digests in the step's scalars, which are summed over all ranks: the sums count who has which digest, and every
+rank of every group reads the same counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+import xxhash
+
+from torchft_plus.state.model.digest import combine, device_digest, host_digest, plain, unsigned
+from torchft_plus.state.model.memory import local_tensor
+
+PREFIX = "digest "
+WHOLE_STEPS = (1, 2, 8)
+"""After these steps everything is compared, since a script's mistake shows at once."""
+
+
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """A tensor that has to be equal on some ranks."""
+
+    name: str
+    tensor: torch.Tensor
+    peers: str
+    """The same text on exactly those ranks."""
+    strict: bool = True
+    """False if libraries that are not reproducible across devices keep it equal, so that the last bits may drift."""
+
+
+Digests = dict[str, dict[str, int]]
+"""By the label of the peers, and by name."""
+
+
+class RankComparison:
+    """The comparison on one rank. All methods are for the training thread."""
+
+    def __init__(self, copies: Sequence[Copy] = ()) -> None:
+        self._copies: dict[str, list[Copy]] = {}
+        for one in sorted(copies, key=lambda one: one.name):
+            label = f"{'=' if one.strict else '~'}{xxhash.xxh3_64_hexdigest(one.peers.encode())}"
+            self._copies.setdefault(label, []).append(one)
+        self._taken: dict[str, dict[str, int | torch.Tensor]] = {}
+
+    def step_begins(self, step: int | None, slices: int) -> None:
+        """Digest the slice that is due after ``step`` commits; nothing if that is None. It waits for no device."""
+        self._taken = {}
+        slices = 1 if step in WHOLE_STEPS else slices
+        if not step or not slices:
+            return
+        for label, copies in self._copies.items():
+            if due := copies[step % slices :: slices]:
+                self._taken[label] = {one.name: _digest(one.tensor) for one in due}
+
+    def digests(self) -> Digests:
+        """The digests taken when this step began."""
+        return {
+            label: {name: unsigned(int(digest)) for name, digest in taken.items()}
+            for label, taken in self._taken.items()
+        }
+
+    def scalars(self) -> dict[str, float]:
+        """What this rank adds to the scalars of the step."""
+        return {
+            f"{PREFIX}{label} {combine(list(digests.values())):x}": 1.0
+            for label, digests in self.digests().items()
+        }
+
+    def tolerate(self, labels: Sequence[str]) -> None:
+        """Stop comparing these."""
+        for label in labels:
+            self._copies.pop(label, None)
+
+
+def differ_in_every_group(scalars: Mapping[str, float], contributors: int) -> bool:
+    """Whether the counts fit ranks that differ alike in all groups.
+
+    A difference in only some groups, such as a flipped bit, is left to the comparison between groups, which can heal it.
+    """
+    counts: dict[str, list[float]] = {}
+    for name, count in scalars.items():
+        if name.startswith(PREFIX):
+            counts.setdefault(name.split()[1], []).append(count)
+    return any(len(some) > 1 and not any(one % contributors for one in some) for some in counts.values())
+
+
+def differences(ranks: Sequence[Digests]) -> dict[str, list[str]]:
+    """From the digests of all ranks of one group: the names of what differs, by label."""
+    seen: dict[tuple[str, str], set[int]] = {}
+    for digests in ranks:
+        for label, named in digests.items():
+            for name, digest in named.items():
+                seen.setdefault((label, name), set()).add(digest)
+    found: dict[str, list[str]] = {}
+    for (label, name), values in seen.items():
+        if len(values) > 1:
+            found.setdefault(label, []).append(name)
+    return found
+
+
+def is_strict(label: str) -> bool:
+    """See ``Copy.strict``."""
+    return label.startswith("=")
+
+
+def _digest(tensor: torch.Tensor) -> int | torch.Tensor:
+    data = plain(local_tensor(tensor, "a replicated parameter"))
+    return host_digest([data]) if data.device.type == "cpu" else device_digest(data)

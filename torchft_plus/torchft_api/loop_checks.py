@@ -1,0 +1,194 @@
+"""Mistakes of a loop that nothing else would show in time: shared data, reductions outside a step, updates in hooks."""
+
+from __future__ import annotations
+
+import logging
+import math
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from types import FrameType
+
+import torch
+
+from torchft_plus.manager.manager import Manager
+from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.reduce.backward import at_end_of_task, untraced
+from torchft_plus.reduce.fingerprints import content, of_gradients, read
+from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.torchft_api.step_notes import IN_BACKWARD, UnsupportedLoopError, against_first
+
+logger = logging.getLogger(__name__)
+
+BY_TOKENS = (
+    "To normalise by the tokens of all groups, divide the summed loss by this group's own tokens and call "
+    "manager.set_weight(tokens) before the backward"
+)
+WATCHED_STEPS = 2
+"""So many steps are checked for updates in gradient hooks, since the first may have a learning rate of 0."""
+
+
+class UpdatesInBackward:
+    """Refuses a parameter that changes within a backward of the first steps."""
+
+    def __init__(self, manager: Manager) -> None:
+        self._manager = manager
+        self._steps: set[int] = set()
+
+    def backward_begins(self) -> None:
+        """Compare the parameters now and at the end of this backward. While catching up, the fetch changes them."""
+        manager = self._manager
+        if len(self._steps) > WATCHED_STEPS or not manager.is_participating():
+            return
+        self._steps.add(manager.current_step())
+        if len(self._steps) <= WATCHED_STEPS:
+            held = [named for part in manager.attached for named in part.reduced_parameters()]
+            at_end_of_task(partial(self._compare, held, [content(one) for _, one in held]))
+
+    @untraced
+    def _compare(self, held: list[tuple[str, torch.Tensor]], before: list[torch.Tensor | None]) -> None:
+        after = read([content(parameter) for _, parameter in held])
+        for (name, _), was, now in zip(held, read(before), after, strict=True):
+            if was != now:
+                raise UnsupportedLoopError(f"parameter {name!r} was updated {IN_BACKWARD}")
+
+
+class SameData:
+    """Warns once if two groups, or all ranks of each group, have identical first gradients."""
+
+    def __init__(self, manager: Manager, rank: int, ranks: int) -> None:
+        self._manager = manager
+        self._rank, self._ranks = rank, ranks
+        self._groups_due, self._ranks_due = rank == 0, ranks > 1
+        self._own = ""
+
+    def notes(self) -> dict[str, float]:
+        """What this rank adds to the scalars of the step; its gradients are still its own."""
+        manager, self._own = self._manager, ""
+        groups_due = self._groups_due and manager.num_participants() > 1
+        if not (groups_due or self._ranks_due) or not manager.is_participating():
+            return {}
+        norm, fingerprint = of_gradients(_wrapped_parameters(manager))
+        if not 0 < norm < 1e30:
+            return {}
+        self._own = f"gradient {fingerprint:x}"
+        notes = {self._own: 1.0} if groups_due else {}
+        if self._ranks_due:
+            notes["gradients"] = against_first(fingerprint, self._rank, self._ranks)
+        return notes
+
+    def step_committed(
+        self, outcome: StepOutcome, notes: Mapping[str, float], plain_replicas: Callable[[], bool]
+    ) -> None:
+        """``plain_replicas`` tells whether nothing but the Manager joins the gradients of this group's ranks."""
+        if not self._own or not outcome.contributed:
+            return
+        if self._ranks_due and self._rank == 0 and notes.get("gradients") == 0 and plain_replicas():
+            self._warn(
+                "the ranks of this group have identical gradients, so they read the same data: give each rank its own "
+                "samples, as CommittedDataLoader and DistributedSampler do"
+            )
+        self._ranks_due = False
+        if self._groups_due and outcome.contributors > 1 and self._own in notes:
+            self._groups_due = False
+            if notes[self._own] > 1:
+                self._warn(
+                    f"{notes[self._own]:.0f} groups have identical gradients in step {outcome.head.step}, so they read "
+                    "the same data. RANK counts within a group: shard or seed the data by the group too, as "
+                    "CommittedDataLoader does"
+                )
+
+    def _warn(self, text: str) -> None:
+        logger.warning("%s", text)
+        self._manager.events.emit("warning", text=text)
+
+
+@dataclass(frozen=True, slots=True)
+class _Reduced:
+    """A reduction between the end of a step and its update."""
+
+    line: str
+    values: torch.Tensor
+    gradients: tuple[float, int]
+
+
+class OutsideReductions:
+    """A reduction outside a step is not exchanged. That is refused where it would change the training.
+
+    A script that only logs the result trains correctly and gets a warning. If the gradients change between such a reduction
+    and the update, that may be clipping. So the groups then compare what they applied, with the next step.
+    """
+
+    def __init__(self, manager: Manager, rank: int) -> None:
+        self._manager = manager
+        self._rank = rank
+        self._line = ""
+        self._pending: _Reduced | None = None
+        self._notes: dict[str, float] = {}
+
+    def reduced(self, tensor: torch.Tensor, before_update: bool) -> None:
+        """The script has called ``Manager.allreduce`` outside a step.
+
+        Raises:
+            UnsupportedLoopError: no step has begun yet.
+        """
+        line = _calling_line()
+        if not self._manager.started:
+            raise _refusal(line, "comes before the step has begun")
+        if not self._line:
+            logger.warning(
+                "%s: a reduction outside a step is not exchanged, and keeps this group's value", line
+            )
+        self._line = self._line or line
+        if before_update and self._pending is None:
+            values = local_part(tensor.detach()).flatten()[:8].clone()
+            self._pending = _Reduced(line, values, of_gradients(_wrapped_parameters(self._manager)))
+
+    def before_update(self) -> None:
+        """An optimizer is about to apply the step.
+
+        Raises:
+            UnsupportedLoopError: the gradients were divided by the result of such a reduction.
+        """
+        pending, self._pending = self._pending, None
+        if pending is None or not self._manager.is_participating():
+            return
+        norm, fingerprint = of_gradients(_wrapped_parameters(self._manager))
+        if fingerprint == pending.gradients[1] or not norm:
+            return
+        self._line, divisor = pending.line, pending.gradients[0] / norm
+        for value in map(float, pending.values):
+            counts = (1, self._manager.num_participants())
+            if value > 1 and any(math.isclose(divisor * count, value, rel_tol=1e-5) for count in counts):
+                raise _refusal(pending.line, "comes after the backward has ended the step")
+        self._notes = {} if self._rank else {f"update {fingerprint:x}": 1.0}
+
+    def notes(self) -> dict[str, float]:
+        """What this rank adds to the scalars of the step."""
+        notes, self._notes, self._pending = self._notes, {}, None
+        return notes
+
+    def step_committed(self, notes: Mapping[str, float]) -> None:
+        """Raises: UnsupportedLoopError: the groups have applied different gradients in the step before."""
+        if self._line and sum(name.startswith("update ") for name in notes) > 1:
+            raise _refusal(self._line, "comes after the backward has ended the step")
+
+
+def _refusal(line: str, when: str) -> UnsupportedLoopError:
+    return UnsupportedLoopError(
+        f"{line}: manager.allreduce is called outside a step, where nothing is exchanged: it {when}. {BY_TOKENS}. Start "
+        "any other reduction between manager.start_quorum() and the backward, and read it after the backward"
+    )
+
+
+def _wrapped_parameters(manager: Manager) -> list[torch.Tensor]:
+    return [parameter for part in manager.attached for _, parameter in part.held_parameters()]
+
+
+def _calling_line() -> str:
+    """File and line of the innermost caller outside torch and this package."""
+    frame: FrameType = sys._getframe()  # pyright: ignore[reportPrivateUsage]
+    while frame.f_back and str(frame.f_globals.get("__name__")).startswith(("torch.", "torchft_plus.")):
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
