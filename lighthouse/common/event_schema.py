@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from types import UnionType
+from typing import cast
 
 FORMAT_FIELD = "log_format"
 FORMAT = 2
@@ -15,7 +16,7 @@ FORMAT = 2
 
 Fields = Mapping[str, type | UnionType]
 _NUMBER = int | float
-_LIST: type[object] = list
+_LIST = cast("type[object]", list)
 
 RANK_EVENTS: Mapping[str, Fields] = {
     "start": {"pid": int, "group_rank": int, "group_world_size": int, "incarnation": str, "hosts": list},
@@ -146,7 +147,14 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
     },
     "stopping": {"replica_id": str},
     "chaos": {"action": str, "target": str, "step": int, "entry": int | None},
-    "over": {"finished": bool, "reason": str, "status": int, "signal": int, "exit_code": int},
+    "over": {
+        "finished": bool,
+        "reason": str,
+        "status": int,
+        "signal": int,
+        "exit_code": int,
+        "unfired": _LIST | None,
+    },
     **_OF_ANY_LOG,
 }
 

@@ -127,6 +127,11 @@ class RunRecord:
                 self._count(event, "a new launcher took the run over")
             case "run":
                 self.unfired_chaos = dict(enumerate(event.texts("chaos")))
+            case "over" if (
+                "unfired" in event.fields
+            ):  # A restarted Lighthouse has missed earlier "chaos" events.
+                unfired = event.texts("unfired")
+                self.unfired_chaos = {n: text for n, text in self.unfired_chaos.items() if str(n) in unfired}
             case "host" if event.text("state") == "lost":
                 self._count(event, f"host {event.text('host')} was lost: {event.text('reason')}")
             case _:

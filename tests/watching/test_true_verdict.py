@@ -72,6 +72,9 @@ def test_a_chaos_entry_that_never_fired_is_named():
     summary = summary_of(start(chaos=list(map(describe, entries))), steps(1, 9), [fired], finish())
     (reservation,) = summary.reservations
     assert 'kill = "a", at_event = "fetched"' in reservation
+    over = event("launcher", 99, "over", finished=True, unfired=[1])
+    restarted_lighthouse = summary_of(start(chaos=list(map(describe, entries))), steps(1, 9), [over])
+    assert restarted_lighthouse.reservations == [reservation]
 
 
 @pytest.mark.parametrize("has_lighthouse_log", [True, False])

@@ -197,7 +197,8 @@ class Supervisor:
             return self._history.summary(end, number)
         self._look(time.monotonic())
         summary = self._history.summary(end, number)
-        self._log.emit("over", **asdict(end), signal=number, exit_code=summary.exit_code)
+        unfired = list(self._history.record.unfired_chaos)
+        self._log.emit("over", **asdict(end), signal=number, exit_code=summary.exit_code, unfired=unfired)
         self._look(time.monotonic())
         return summary
 
