@@ -1,4 +1,4 @@
-"""A returning group is verified before it counts, with real processes (rules M15, M16)."""
+"""A returning group is verified before it counts, with real processes (rules M15 to M17)."""
 
 from __future__ import annotations
 
@@ -72,6 +72,19 @@ def test_muon_on_fsdp_with_an_evaluation_replays_in_lock_step_and_passes_its_che
     loaded, verified = cluster.events(B, "caught_up")[-1], cluster.events(B, "in_sync")[-1]
     assert loaded["step"] == verified["step"], "the check has cost a step"
     finish(cluster, GROUPS, [A], 2)
+
+
+def test_a_group_that_can_never_be_equal_ends_alone(make_cluster: MakeCluster) -> None:
+    cluster = started(make_cluster, GROUPS, script=HERE / "noisy_trainer.py")
+    cluster.kill(B)
+    cluster.start(B)
+    assert cluster.wait(B) == 75
+    assert "'model/weight'" in cluster.events(B, "fatal")[0]["reason"]
+    cluster.until_step(A, cluster.step(A) + 3)
+    cluster.assert_no_step_lost(A)
+    cluster.assert_digests_equal(GROUPS)
+    since = cluster.events(B, "in_sync")[-1]["step"]
+    assert sum(one["contributors"] == 2 for one in cluster.events(A, "commit") if one["step"] > since) == 1
 
 
 @LONG

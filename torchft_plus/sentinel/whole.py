@@ -41,14 +41,17 @@ class WholeDigest:
         self._digests: dict[str, list[Digest]] = {}
         self._later: list[tuple[Part, ...]] = []
 
-    def step_begins(self, head: Head) -> None:
-        """The state is that of ``head``, and no forward has begun. A second call for the same head does nothing."""
+    def step_begins(self, head: Head, at_once: bool = False) -> None:
+        """The state is that of ``head``, and no forward has begun. A second call for the same head does nothing.
+
+        ``at_once`` digests everything now, so that no write within the step can pass for a difference.
+        """
         if head == self._head:
             return
         self.reset()
         self._head = head
         try:
-            self._digest_boundary()
+            self._digest_boundary(at_once)
         except Exception as error:  # noqa: BLE001 - a user's callable; the joiner then fetches without a replay
             self._fail(error)
         finally:
@@ -75,11 +78,13 @@ class WholeDigest:
             for chunk in chunks
         }
 
-    def _digest_boundary(self) -> None:
+    def _digest_boundary(self, at_once: bool) -> None:
         layout, moving = self._shared.lay_out(), self._registry.movement.within_step
         self._digests = {part.name: [] for unit in layout.units for part in unit}
         for unit in layout.units:
-            if all(part.steady and not part.whole and part.name not in moving for part in unit):
+            if not at_once and all(
+                part.steady and not part.whole and part.name not in moving for part in unit
+            ):
                 self._later.append(unit)
             else:
                 self._digest(unit)

@@ -1,4 +1,4 @@
-"""A group that has replayed is checked before it counts, and one that stalls is evicted (rules M15, M16)."""
+"""A group that has replayed is checked before it counts, and one that stalls is evicted (rules M15 to M17)."""
 
 from __future__ import annotations
 
@@ -91,6 +91,34 @@ def test_unverified_groups_do_not_vouch_for_each_other_in_a_tally() -> None:
     total, *others = (tally.tally_of(pb.ControlBlock(**one), rank) for rank, one in enumerate(said))
     tally.add(total, others)
     assert verify(tally.blocks_of(total)) == ({1, 3}, True)
+
+
+@pytest.mark.parametrize("ours", [GOOD, BAD])
+def test_after_an_exact_recovery_a_group_ends_alone_if_its_first_update_differs(ours: list[int]) -> None:
+    a, sentinel = Driver("bA"), {"evidence": {"options": 5}, "digest_slices": 1}
+    a.boundary(fetched=True)
+    commit = a.step({"evidence": [{"options": 6}], "digest_slices": 1}, **sentinel).of["commit"]
+    assert commit.contributed and commit.trial and not commit.digest_slices
+    assert a.reduce(**sentinel).of["check"].with_names
+    a.block(0, **state(GOOD))
+    did = a.post(state={"digests": ours}, state_names=["w", "m"], **sentinel)
+    if ours == GOOD:
+        assert a.yes(0).of["commit"].contributed and a.reduce(**sentinel) == ["vote"]
+    else:
+        assert "vote" not in did and not did.of["fenced"].ends and did.of["fatal"].status == 75
+
+
+def test_a_holder_does_not_vote_for_the_gradient_of_a_group_that_fails_its_trial() -> None:
+    a = Driver("aB")
+    assert a.step({"returned": True}).of["commit"].trial and a.reduce({"on_trial": True}) == ["check"]
+    assert check(a, {"on_trial": True} | state(BAD), GOOD) == ["block", "retry"]
+
+
+@pytest.mark.parametrize("sentinel", [{}, {"digest_slices": 1, "warns": True}], ids=["off", "warns"])
+def test_there_is_no_trial_in_a_run_that_tolerates_differences(sentinel: dict[str, object]) -> None:
+    a = Driver("bA")
+    a.boundary(fetched=True)
+    assert not a.step(**sentinel).of["commit"].trial and a.reduce(**sentinel) == ["vote"]
 
 
 def test_a_joiner_can_become_overdue_while_it_waits_for_one_of_its_own_ranks() -> None:

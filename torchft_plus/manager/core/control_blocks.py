@@ -42,6 +42,8 @@ class Summary:
     refetching: tuple[int, ...]
     """Replica ranks of the joiners that begin anew, at the head that this step makes."""
     reader_states: tuple[pb.ReaderState, ...]
+    trial: bool
+    """A member takes its first step after an exact recovery, and is checked in the next one."""
 
     @property
     def skip_reason(self) -> str:
@@ -122,6 +124,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         bases=bases,
         refetching=refetching,
         reader_states=tuple(state for block in contributing for state in block.reader_states),
+        trial=any(block.returned for block in blocks),
     )
 
 

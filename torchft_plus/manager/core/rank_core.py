@@ -89,6 +89,8 @@ class RankCore:
         """The running step was computed on a replayed state, which may not have passed its check yet (rule M15)."""
         self.check_may_come = False
         """A joiner has recorded the step of the head, so this rank may be asked for digests of the head's state."""
+        self.check_comes = False
+        """It will be asked for certain (rule M17)."""
         self.join_epoch = 0
         self.digest_slices = 0
         """Into how many slices the state of the head is cut for its digest; 0: there is none."""
@@ -137,6 +139,7 @@ class RankCore:
             self.leaving, self.digest_slices = command.commit.leaving, command.commit.digest_slices
             self.shards = tuple(command.commit.shards[:])
             self.unverified, self.check_may_come = False, command.commit.joiners
+            self.check_comes = command.commit.trial
             self.phase = RankPhase.BETWEEN_STEPS
         elif body == "configure":
             if self.quorum is None:
@@ -163,7 +166,7 @@ class RankCore:
             self._round = command.check.attempt.round
             self._step.posted = (self.quorum_id, self._round)
         elif body == "join":
-            self.unverified = self.check_may_come = False
+            self.unverified = self.check_may_come = self.check_comes = False
             self.catching_up, self.head, self.join_epoch = (
                 True,
                 to_head(command.join.head),
@@ -309,12 +312,12 @@ class RankCore:
         step.report = report
         return [pb.RankFrame(posted=report)]
 
-    def digested(self, digests: Mapping[str, int]) -> list[RankEffect]:
+    def digested(self, digests: Mapping[str, int], with_names: bool) -> list[RankEffect]:
         """The answer to a check command: the last report again, with the digests of the state by name."""
         frame = pb.RankFrame(posted=self._step.report)
         frame.posted.attempt.round = self._round
         frame.posted.state.digests.extend(digests.values())
-        frame.posted.state_names.extend(digests if self.unverified else ())
+        frame.posted.state_names.extend(digests if with_names else ())
         return [frame]
 
     def _end_wait(self) -> list[RankEffect]:

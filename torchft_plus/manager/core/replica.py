@@ -1,4 +1,4 @@
-"""Which state a group holds: its head, its vote, and how it comes to be in sync (rules M2, M6, M15). Pure."""
+"""Which state a group holds: its head, its vote, and how it comes to be in sync (rules M2, M6, M15, M17). Pure."""
 
 from __future__ import annotations
 
@@ -48,6 +48,10 @@ class Replica:
         """A replay has failed in this run, so joiners take no step before they have the state."""
         self.suspect: Head | None = None
         """The head of the last replay, until its result is verified. A checkpoint of it does not count."""
+        self.returned_at: int | None = None
+        """The step of an exact recovery, until the result of the group's first own update has been compared."""
+        self._condemned = False
+        """The sentinel has found it to differ, and deals with a relapse itself."""
         self._joins = 0
         self._answered_visits = 0
         self._out = out
@@ -76,7 +80,7 @@ class Replica:
         """Become a joiner at ``base``: the ranks drop their step and their saved gradients."""
         self._out.note(f"joins at step {base.step} of quorum {base.quorum_id}, was at {self.head}")
         self.sync, self.head, self.base = Sync.FETCHING, base, base
-        self.at_boundary = {}
+        self.at_boundary, self.returned_at = {}, None
         self._joins += 1
         self._out.tell(pb.Command(join=pb.JoinCommand(head=from_head(base), epoch=self._joins)))
         self._out.emit("catching_up", base_step=base.step)
@@ -90,6 +94,7 @@ class Replica:
     def take_verdict(self, condemned: bool) -> None:
         """Replicas differ. A joiner begins anew like the condemned, because it may have fetched from them (P11)."""
         if condemned:
+            self._condemned = True
             self._out.note(f"condemned: it differs from the majority at step {self.head.step}")
         if condemned or not self.in_sync:
             self.sync = Sync.NEEDS_BASE
@@ -127,6 +132,7 @@ class Replica:
         base, self.base = self.base, None
         if base is not None and same_head(base, self.head):
             self.accept()
+            self.returned_at = None if self._condemned else base.step or None
         else:
             self.sync, self.suspect = Sync.UNVERIFIED, self.head
             self._out.note(f"has replayed up to step {self.head.step}")

@@ -1,4 +1,4 @@
-"""Whether a group that has replayed recorded steps holds the same state as the others (rule M15).
+"""Whether a returning group holds the same state as the others (rules M15, M17).
 
 Pure, and the same on every member.
 """
@@ -21,18 +21,21 @@ class Verification(NamedTuple):
     """The result of a check round."""
 
     rejected: frozenset[int]
-    """Replica ranks of the unverified members that match no holder."""
+    """Replica ranks of the unverified members that match no holder, and of those that have failed their trial."""
     differs: bool
     """One of them was compared and differs. Otherwise they were rejected only because digests were missing."""
 
 
 def verify(blocks: Sequence[pb.ControlBlock]) -> Verification:
-    """Accept each unverified member whose digests equal those of one holder, on every group rank."""
+    """Accept each member in question whose digests equal those of one holder, on every group rank.
+
+    A member on trial is a holder itself, so it also passes if there is nothing to compare.
+    """
     holders = _holders(blocks)
     failed = [
         at
         for at, block in enumerate(blocks)
-        if block.unverified and not any(block.state == holder.state for holder in holders)
+        if (block.unverified or (block.on_trial and _is_complete(block))) and not _matches(block, holders)
     ]
     return Verification(
         frozenset(rank for at in failed for rank in ranks_of(blocks, at)),
@@ -57,10 +60,9 @@ def explain(items: Sequence[str], step: int) -> str:
             f"the state that this group replayed up to step {step} could not be verified against another group's,"
             " so its gradient was dropped and it fetches the state again while the others wait"
         )
-    more = f" and {len(items) - _NAMED} more" if len(items) > _NAMED else ""
     return (
         f"after replaying up to step {step}, this group differs from the others in"
-        f" {', '.join(map(repr, items[:_NAMED]))}{more}. Its gradient was dropped and it fetches the state again."
+        f" {_listed(items)}. Its gradient was dropped and it fetches the state again."
         " From now on the other groups wait for the download of every returning group. To make the loop replayable,"
         " move code that reads or changes weights between backward() and optimizer.step() into a hook"
         " (optimizer.register_step_pre_hook), and let the step and its hooks depend only on registered state, the"
@@ -68,8 +70,29 @@ def explain(items: Sequence[str], step: int) -> str:
     )
 
 
+def explain_trial(items: Sequence[str], step: int) -> str:
+    """Why a group that has failed its trial ends."""
+    return (
+        f"this group received the exact state of step {step - 1}, and one step later it differs from the others in"
+        f" {_listed(items)}. It ends, and the others go on. The update depends on something that a restarted process does"
+        " not have: take step numbers and random seeds from manager.current_step(), and register other counters with"
+        " manager.state.register_values"
+    )
+
+
+def _listed(items: Sequence[str]) -> str:
+    more = f" and {len(items) - _NAMED} more" if len(items) > _NAMED else ""
+    return ", ".join(map(repr, items[:_NAMED])) + more
+
+
 def _holders(blocks: Sequence[pb.ControlBlock]) -> list[pb.ControlBlock]:
-    return [block for block in blocks if not block.unverified and _is_complete(block)]
+    """The blocks to compare with. Members on trial serve only if there are no others."""
+    held = [block for block in blocks if not block.unverified and _is_complete(block)]
+    return [block for block in held if not block.on_trial] or held
+
+
+def _matches(block: pb.ControlBlock, holders: Sequence[pb.ControlBlock]) -> bool:
+    return any(block.state == holder.state for holder in holders)
 
 
 def _is_complete(block: pb.ControlBlock) -> bool:

@@ -1,4 +1,4 @@
-"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15). Pure."""
+"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17). Pure."""
 
 from __future__ import annotations
 
@@ -27,7 +27,14 @@ from torchft_plus.manager.core.pins import Pins
 from torchft_plus.manager.core.replica import OpenVote, Replica, Sync
 from torchft_plus.manager.core.shards import Coverage, cover
 from torchft_plus.manager.core.tally import blocks_of
-from torchft_plus.manager.core.verification import MAX_DIGESTS, MAX_ITEMS, differing_items, explain, verify
+from torchft_plus.manager.core.verification import (
+    MAX_DIGESTS,
+    MAX_ITEMS,
+    differing_items,
+    explain,
+    explain_trial,
+    verify,
+)
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.scale import next_exponent
 from torchft_plus.sentinel.verdict import Action
@@ -180,6 +187,9 @@ class Voting:
         """All ranks have posted (rule M1)."""
         attempt, replica, member = self.attempt, self._replica, self._member
         reports = [attempt.posted[rank] for rank in sorted(attempt.posted)]
+        if not any((one.digest_slices or one.evidence.options) and not one.warns for one in reports):
+            replica.returned_at = None  # This run tolerates replicas that differ.
+        returned = replica.returned_at is not None
         finite = all(report.finite for report in reports)
         abstains = not finite or any(report.abstains for report in reports)
         taken_back = abstains and any(report.weight > 0 for report in reports)
@@ -203,10 +213,13 @@ class Voting:
             scalars=merge_scalars([report.scalars for report in reports]),
             positions={name: at for report in reports for name, at in report.positions.items()},
             unverified=replica.unverified,
+            returned=replica.returned_at == replica.head.step,
+            on_trial=returned and replica.returned_at != replica.head.step,
         )
         if attempt.checks and replica.computes:
             block.state.extend(report.state for report in reports)
-        if replica.in_sync:
+        # Before its trial, a difference in this group's options must not count as one without a majority.
+        if replica.in_sync and (attempt.inspects or not returned):
             self._watch.fill(block, reports, attempt.inspects)
         if replica.computes and self._group.batch.shards:
             block.work.add(
@@ -229,7 +242,7 @@ class Voting:
         if stranger is not None:
             member.fail(f"{member.names[stranger]} contributed at another head", stranger)
             return
-        if any(block.unverified for block in blocks) and not self._verify(blocks):
+        if any(block.unverified or block.on_trial for block in blocks) and not self._verify(blocks):
             return
         summary, coverage = summarise(blocks), self._cover(blocks) if self._group.batch.shards else None
         if not member.in_force():
@@ -249,15 +262,18 @@ class Voting:
             member.send(pb.PeerFrame(vote=vote))
 
     def _verify(self, blocks: list[pb.ControlBlock]) -> bool:
-        """Check the unverified members before anything is concluded from their blocks (rule M15).
+        """Check returning members before anything is concluded from their blocks (rules M15, M17).
 
         Returns:
             True if all have passed. Otherwise the next round has begun: to get the digests, or to drop a gradient.
         """
         attempt, replica = self.attempt, self._replica
+        on_trial = attempt.heard.blocks[self._member.rank].on_trial
         if not attempt.checks:
             max_digests = max(1, MAX_DIGESTS // self._group.group_world_size)
-            check = pb.CheckCommand(attempt=self._next_round(), max_digests=max_digests)
+            check = pb.CheckCommand(
+                attempt=self._next_round(), max_digests=max_digests, with_names=replica.unverified or on_trial
+            )
             self.attempt.checks, self.attempt.done = True, attempt.done
             self._out.tell(pb.Command(check=check))
             return False
@@ -266,12 +282,17 @@ class Voting:
         rejected = self._member.rank in result.rejected
         if rejected:
             items = differing_items([attempt.posted[rank] for rank in sorted(attempt.posted)], blocks)
+            if on_trial:
+                self._member.end_fatally(explain_trial(items, replica.head.step), exit_status.TRY_AGAIN)
+                return False
             text = explain(items, replica.head.step)
             self._out.emit("replay_rejected", step=replica.head.step, items=items[:MAX_ITEMS], reason=text)
             self._out.emit("warning", text=text)
             replica.reject()
         elif replica.unverified:
             replica.accept()
+        elif on_trial:
+            replica.returned_at = None
         if result.rejected:
             self._retry(keep_recorded=False, rejected=rejected)
         return not result.rejected
@@ -398,7 +419,8 @@ class Voting:
             leaving=leaving and summary.change_wanted,
             retries=retries,
             replaced=summary.replaced,
-            digest_slices=summary.digest_slices,
+            digest_slices=summary.digest_slices if self._replica.returned_at is None else 0,
+            trial=summary.trial,
             joiners=bool(summary.bases),
         )
         sharing: dict[str, object] = {}

@@ -199,8 +199,8 @@ class StepLoop:
 
     def begin(self, weight: float) -> None:
         """A step starts. If the communicator is there, data is posted while it is computed."""
-        if self.core.check_may_come and not self.core.catching_up:
-            self._whole.step_begins(self.core.head)
+        if (self.core.check_may_come or self.core.check_comes) and not self.core.catching_up:
+            self._whole.step_begins(self.core.head, at_once=self.core.check_comes)
         with self._lock:
             self._retry_failure = None
             communicator = self._adopt("configure")
@@ -420,9 +420,8 @@ class StepLoop:
             if command.retry.top_up:
                 return StepOutcome(self.core.head, top_up=tuple(command.retry.top_up))
         elif body == "check":
-            self._carry_out(
-                self.core.digested(self._whole.digests(self.core.head, command.check.max_digests))
-            )
+            digests = self._whole.digests(self.core.head, command.check.max_digests)
+            self._carry_out(self.core.digested(digests, command.check.with_names))
         elif body == "donors":
             self._fetcher.start(to_head(command.donors.head), list(command.donors.addresses))
         elif body == "left":

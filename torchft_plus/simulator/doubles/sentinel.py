@@ -91,7 +91,7 @@ class WholeDigest:
         self._replica = replica
         self._head: Head | None = None
 
-    def step_begins(self, head: Head) -> None:
+    def step_begins(self, head: Head, at_once: bool) -> None:
         self._head = head
 
     def digests(self, head: Head, limit: int) -> dict[str, int]:

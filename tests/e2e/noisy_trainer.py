@@ -1,0 +1,24 @@
+"""Adds noise from the global generator to the averaged gradient. The groups stay equal only while none is restarted."""
+
+from __future__ import annotations
+
+import time
+
+import torch
+
+from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+
+if __name__ == "__main__":
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 1)
+    manager = Manager(ProcessGroupGloo(), min_replica_size=1, digest_every=1)
+    manager.state.register_module("model", model)
+    wrapped = DistributedDataParallel(manager, model)
+    optimizer = Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+    while True:
+        optimizer.zero_grad()
+        wrapped(torch.ones(2, 4)).square().mean().backward()
+        if manager.committed:
+            model.weight.grad.add_(torch.randn(1, 4))
+        optimizer.step()
+        time.sleep(0.02)
