@@ -23,7 +23,7 @@ from torchft_plus.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.manager.registration import describe, refuse_unregistered
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
-from torchft_plus.manager.training.outcome import Left, ManagerError, StepOutcome, StepPlan
+from torchft_plus.manager.training.outcome import Left, ManagerError, RegistrationError, StepOutcome, StepPlan
 from torchft_plus.manager.training.pace import Pace
 from torchft_plus.manager.training.readers import Reader
 from torchft_plus.manager.training.shard_step import ShardStep
@@ -468,6 +468,9 @@ class Manager:
             return
         self._shut = True
         self._tell_end(reason)
+        if isinstance(process_end.unhandled_exception(), RegistrationError):
+            # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
+            self._loop.core.ended, reason = True, None
         self._runtime.abandon(reason)
 
     def _compare_last_state(self) -> None:
