@@ -183,12 +183,15 @@ class Mesh:
             for rank in self._relay.topology.beyond
         }
         if tasks:
-            done, pending = await asyncio.wait(
-                tasks.values(), timeout=timeout_ms / 1000, return_when=asyncio.FIRST_EXCEPTION
-            )
-            for task in tasks.values():
-                task.cancel()
-            # All of them are looked at: an exception that nobody takes would end the agent.
+            try:
+                done, pending = await asyncio.wait(
+                    tasks.values(), timeout=timeout_ms / 1000, return_when=asyncio.FIRST_EXCEPTION
+                )
+            finally:
+                # Also when the agent closes meanwhile: an exception that nobody retrieves is logged, and ends the agent.
+                for task in tasks.values():
+                    task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+                    task.cancel()
             errors = {rank: task.exception() for rank, task in tasks.items() if task in done}
             for rank, error in errors.items():
                 if error is not None:
