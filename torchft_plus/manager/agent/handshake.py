@@ -89,10 +89,9 @@ class FrameServer:
             async with asyncio.timeout(HANDSHAKE_DEADLINE_S):
                 await loop.connect_accepted_socket(lambda: connection, caller, ssl=self._tls)
                 if (greeting := await connection.receive_raw()) != GREETING:
-                    connection.send_raw(GREETING)
-                    raise PeerRefused(
-                        _other_version(greeting) or f"it does not speak {describe_protocol(PROTOCOL)}"
-                    )
+                    if mismatch := _other_version(greeting):
+                        connection.send_raw(GREETING)
+                    raise PeerRefused(mismatch or f"it does not speak {describe_protocol(PROTOCOL)}")
                 connection.send_raw(self._challenger.challenge())
                 proof = self._challenger.verify((await connection.receive_raw()).decode("latin-1"))
             connection.send_raw((proof or "").encode())
