@@ -119,5 +119,5 @@ def test_a_group_of_two_ranks_under_torchrun_loses_one_and_heals(torchrun: Torch
         assert torchrun.wait(group, 60) == 0, torchrun.logs()
     results = torchrun.results("script_0")
     assert results == torchrun.results("script_1")
-    assert len({line.split()[3] for line in results}) == 2, "each rank has a model of its own"
+    assert len({line.split()[3] for line in results}) == 1, "all ranks hold one model"
     torchrun.assert_no_step_lost("script_0")

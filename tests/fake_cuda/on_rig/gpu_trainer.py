@@ -73,8 +73,10 @@ def main() -> None:
     group = ProcessGroupNCCL() if backend == "nccl" else ProcessGroupGloo()
     dist.init_process_group(backend, timeout=timedelta(seconds=100))
     model = Model().to(device)
-    if ranks > 1:
+    plain = environment.get("TRAINER_PLAIN") == "1"
+    if ranks > 1 and not plain:
         fully_shard(model)
+    share = (2 * rank + 1) / ranks if plain else 1  # Its mean over the ranks is 1.
     manager = Manager(
         group, timeout=timedelta(milliseconds=int(environment["TRAINER_TIMEOUT_MS"])), digest_every=1
     )
@@ -93,7 +95,7 @@ def main() -> None:
         time.sleep(0.05)
         dist.all_reduce(torch.ones(1, device=device))
         pattern = torch.arange(1.0, 17.0) + manager.current_step() % 7
-        wrapped((2**index * pattern).to(device)).backward()
+        wrapped((2**index * share * pattern).to(device)).backward()
         if manager.should_commit():
             check_average(model, pattern, manager.last_outcome.contributors)
         optimizer.step()

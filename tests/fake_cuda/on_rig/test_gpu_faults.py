@@ -119,6 +119,18 @@ def test_no_survivor_is_lost_or_doomed(make: MakeCluster, phase: str, fault: str
     cluster.assert_digests_equal(groups, layout.ranks, at_least=2)
 
 
+@pytest.mark.timeout(240)
+def test_plain_ranks_are_averaged_within_their_group_also_after_a_kill(make: MakeCluster) -> None:
+    cluster = started(make, ["a", "b"], 2, plain=1)
+    when = cluster.kill("b")
+    cluster.start("b", 2)
+    in_sync = cluster.until_event("b", "in_sync", timeout_s=120, after=when)
+    cluster.until_step("b", in_sync["step"] + 4)
+    cluster.assert_clean(["a", "b"])
+    cluster.assert_no_step_lost("a")
+    cluster.assert_digests_equal(["a", "b"], 2, at_least=2)
+
+
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("bucket", [0, 1])
 def test_who_cannot_revoke_tells_its_peers_before_it_aborts(
