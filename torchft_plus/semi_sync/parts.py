@@ -34,10 +34,11 @@ def trainable_parameters(modules: Sequence[nn.Module]) -> list[list[tuple[str, P
 
 
 def register_rest(state: StateRegistry, modules: Sequence[nn.Module]) -> None:
-    """Register frozen parameters, and persistent buffers, which stay local and are given to a joiner as they are."""
+    """Register frozen parameters, and the buffers and extra state, which stay local and which a joiner gets as they are."""
     frozen: dict[str, torch.Tensor] = {}
     buffers: dict[str, torch.Tensor] = {}
     for index, module in enumerate(modules):
+        state.register_extra_state(f"local_extra_state_{index}", module, shared=False)
         # Not by name: a wrapper for activation checkpointing leaves itself out of the keys.
         kept = {id(tensor): tensor for tensor in module.state_dict(keep_vars=True).values()}
         for name, parameter in module.named_parameters():

@@ -8,5 +8,9 @@ class StateError(RuntimeError):
     people."""
 
 
+class UnsupportedStateError(StateError):
+    """Registered state holds something that cannot be sent. A restart would not help, so the process exits with status 2."""
+
+
 class DisplacedError(StateError):
     """A tensor was changed within the step, so that it is not what it was at the boundary."""

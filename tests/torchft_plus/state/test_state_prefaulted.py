@@ -284,7 +284,7 @@ def test_a_state_that_cannot_be_read_is_told_to_its_readers_only() -> None:
     donor = Donor()
     donor.start()
     donor.finish()
-    donor.tensors = {"x": torch.zeros(2, 2).to_sparse()}
+    donor.tensors = {"x": torch.zeros(2, 2, device="meta")}
     donor.start()
     donor.pin()
     assert donor.store.before_update() == 0

@@ -181,15 +181,8 @@ def test_registration_refuses_what_could_not_be_sent() -> None:
         registry.register_module("lazy", nn.LazyLinear(3))
     with pytest.raises(StateError, match="on meta, which has no bytes"):
         registry.register_module("meta", nn.Linear(2, 2, device="meta"))
-    with pytest.raises(StateError, match="sparse"):
-        registry.register_tensors("sparse", lambda: {"a": torch.eye(3).to_sparse()})
     with pytest.raises(StateError, match="two tensors have the name"):
         registry.register_state_dict("keys", lambda: {1: torch.zeros(1), "1": torch.zeros(1)}, lambda _: None)
-    parameter = nn.Parameter(torch.zeros(2))
-    optimizer = torch.optim.SGD([parameter], lr=0.1)
-    optimizer.state["global"] = {"k": 1}  # type: ignore[index]
-    with pytest.raises(StateError, match="keys that are not its parameters"):
-        registry.register_optimizer("odd", optimizer)
     assert registry.signature().keys() == {"shard", "torch"}, (
         "a refused registration must leave nothing behind"
     )

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
+import enum
 import json
 import math
-from collections import Counter, OrderedDict, namedtuple
+import random
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from fractions import Fraction
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from hypothesis import given
@@ -81,24 +89,90 @@ def test_small_tensors_go_by_value(dtype: torch.dtype, shape: tuple[int, ...]) -
     assert torch.equal(got, tensor)
 
 
-def test_subclasses_become_plain() -> None:
-    assert type(decode(encode(OrderedDict(a=1), "x"), "x")) is dict
-    assert type(decode(encode(torch.Size([1, 2]), "x"), "x")) is tuple
-
-
 Point = namedtuple("Point", "x y")
+Color = enum.Flag("Color", "RED GREEN")
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen:
+    size: int
+
+
+class Attributes(dict):
+    def __init__(self, **items: Any) -> None:
+        super().__init__(items)
+        self.__dict__ = self
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        *(b"\0\xff", 1j, range(1, 9, 2), Fraction(1, 3), datetime.timedelta(1, 2, 3), Path("a/b")),
+        *({1, "a"}, frozenset({(1, 2)}), deque([1, 2], maxlen=3), Point(1, [2]), Color.RED | Color.GREEN),
+        *(OrderedDict(b=1, a=2), defaultdict(list, {2: [1], 1: []}), {1: [1], "1": [2]}, Attributes(a=1)),
+        *(Frozen(1), SimpleNamespace(a=1), torch.bfloat16, torch.Size([1, 2]), torch.channels_last),
+        *(
+            np.float32(0.1),
+            np.float64("inf"),
+            np.uint64(2**63),
+            np.bool_(True),
+            np.complex64(1j),
+            np.dtype("f2"),
+        ),
+        *(np.arange(6, dtype=np.int16).reshape(2, 3).T, np.array(1.5), np.zeros((0, 2)), np.array(["ab"])),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_ordinary_values_keep_their_type_and_order(value: Any) -> None:
+    got = decode(parse_json(json.dumps(encode(value, "x"), allow_nan=False).encode(), "x"), "x")
+    assert type(got) is type(value)
+    assert got == value if isinstance(value, set) else repr(got) == repr(value)
+
+
+def test_random_generators_continue_their_sequence() -> None:
+    np.random.seed(0)
+    states = random.Random(0).getstate(), np.random.get_state(), torch.Generator().manual_seed(0).get_state()
+    legacy = np.random.RandomState(1)
+    python, numpy, of_torch, copied = decode(encode((*states, legacy), "x"), "x")
+    assert python == states[0] and torch.equal(of_torch, states[2])
+    np.testing.assert_equal(numpy, states[1])
+    assert copied.random() == legacy.random()
+
+
+def test_a_module_state_dict_keeps_its_versions() -> None:
+    saved = torch.nn.BatchNorm1d(2).state_dict()
+    assert decode(encode(saved, "x"), "x")._metadata == saved._metadata
+
+
+def test_canonical_ignores_conversions_that_a_load_function_may_make() -> None:
+    typed = defaultdict(int, best=np.float64(0.5), counts=Counter({1: np.int64(2)}))
+    assert canonical(encode(typed, "x")) == canonical(encode({"best": 0.5, "counts": {1: 2}}, "x"))
+
+
+@pytest.mark.parametrize(
+    "node",
+    [
+        {"!": "object", "class": "subprocess.Popen", "fields": {}},
+        {"!": "object", "class": "threading.Thread", "fields": {}},
+        {"!": "record", "class": "subprocess.Popen", "items": [[]]},
+        {"!": "subclass", "class": "subprocess.Popen"},
+        {"!": "object", "class": "this.Missing", "fields": {}},
+        {"!": "function", "path": "builtins.print"},
+        {"!": "array", "dtype": "|O", "shape": [1], "order": "C", "data": "00" * 8},
+    ],
+)
+def test_a_value_cannot_name_other_code(node: dict[str, Any]) -> None:
+    with pytest.raises(StateError):
+        decode(node, "x")
+    assert "this" not in sys.modules
 
 
 @pytest.mark.parametrize(
     ("value", "sentence"),
     [
         (object(), "neither a tensor nor a plain value: register it as"),
-        (b"bytes", "neither a tensor nor a plain value"),
-        ({"a": {"b": {1, 2}}}, "values/a/b is a builtins.set"),
-        (datetime.timedelta(1), "datetime.timedelta"),
-        (torch.float32, "torch.dtype"),
-        (Point(1, 2), "Point"),
-        (1j, "complex"),
+        ({"a": {"b": iter(())}}, "values/a/b is a builtins.tuple_iterator"),
+        (print, "builtin_function_or_method"),
         (2**2000, "integer of 2001 bits"),
         (torch.zeros(5000), "register it with register_tensors"),
         ({torch.zeros(()): 1}, "use a string or a number as the key"),

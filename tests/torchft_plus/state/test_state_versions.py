@@ -327,7 +327,7 @@ def test_a_state_that_cannot_be_read_is_said_to_the_reader_and_does_not_stop_tra
     donor.store.pin(head_at(0))
     donor.schedule = object()  # type: ignore[assignment]
     donor.store.publish(head_at(0))
-    with pytest.raises(NotServed, match=r"could not be read: StateError: schedule is a builtins.object"):
+    with pytest.raises(NotServed, match=r"could not be read: .*schedule is a builtins.object"):
         donor.acquire(0)
     assert donor.store.before_update() == 0
     donor.schedule = 3

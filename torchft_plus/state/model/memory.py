@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
+from typing import Any, cast
+
 import torch
 from torch.distributed.tensor import DTensor
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from torchft_plus.state.errors import StateError
+from torchft_plus.state.errors import StateError, UnsupportedStateError
 
 CACHE_LINE_BYTES = 64
 """Some processors copy at half the speed if source and target lie differently in their cache lines. The kernel lays end to
@@ -44,8 +46,10 @@ _DTYPES: dict[str, torch.dtype] = {
         torch.float8_e8m0fnu,
     )
 }
+_SENDABLE = frozenset(_DTYPES.values())
 
 
+@functools.cache
 def dtype_name(dtype: torch.dtype) -> str:
     """Name of a dtype on the wire, for example ``"bfloat16"``."""
     return str(dtype).removeprefix("torch.")
@@ -68,24 +72,26 @@ def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
     detached.
 
     Raises:
-        StateError: its memory cannot be sent (sparse, quantized, on the meta device, a tensor subclass).
+        StateError: it has no memory of its own that can be sent. ``composite`` takes some such tensors apart.
     """
     local = tensor.detach()
-    if isinstance(local, DTensor):
-        local = local.to_local()
-    if is_traceable_wrapper_subclass(local):
-        raise StateError(
-            f"{name} is a {type(local).__name__}, a tensor made of others: register its parts with "
-            "register_tensors"
-        )
-    if local.layout != torch.strided or local.is_quantized or local.device.type == "meta":
-        raise StateError(
+    if type(local) is not torch.Tensor:
+        if isinstance(local, DTensor):
+            local = local.to_local()
+        if cast("Any", type(local)).__torch_dispatch__ is not cast("Any", torch.Tensor).__torch_dispatch__:
+            raise UnsupportedStateError(
+                f"{name} is a {type(local).__name__}, a tensor made of others: give the class __tensor_flatten__ and "
+                "__tensor_unflatten__, or register its parts with register_tensors"
+            )
+        local = local.as_subclass(torch.Tensor)
+    if local.layout is not torch.strided or local.is_quantized or local.is_meta or local.is_nested:
+        raise UnsupportedStateError(
             f"{name} is a {local.layout} tensor of dtype {local.dtype} on {local.device.type}, which has no "
             "bytes to send: "
             "register it after it was materialised, or as its dense parts with register_tensors"
         )
-    if dtype_name(local.dtype) not in _DTYPES:
-        raise StateError(
+    if local.dtype not in _SENDABLE:
+        raise UnsupportedStateError(
             f"{name} has dtype {local.dtype}, which cannot be sent: register a view of a plain dtype"
         )
     return local
@@ -116,7 +122,8 @@ def contiguous_local(tensor: torch.Tensor, name: str) -> torch.Tensor:
 
 def bytes_of(local: torch.Tensor) -> torch.Tensor:
     """The memory of a tensor with plain memory as a 1-D uint8 tensor, no copy."""
-    return local.reshape(-1).view(torch.uint8)
+    # reshape would keep the stride of a single element, which view refuses.
+    return local.as_strided((local.numel(),), (1,)).view(torch.uint8)
 
 
 def memory_of(local: torch.Tensor) -> memoryview:

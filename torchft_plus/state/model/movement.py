@@ -15,14 +15,15 @@ from typing import Protocol
 
 import torch
 import xxhash
-from torch.distributed.tensor import DTensor
 
+from torchft_plus.state.model.composite import leaves
 from torchft_plus.state.model.memory import bytes_of, is_plain_memory, lies_on_host, memory_of
 
 CLOSE_STEPS = 4
 """The first steps of a process are looked at closely, then those whose number is a power of two."""
 CONTENT_BYTES = 256 << 10
 """Of each tensor, from its beginning: so much a close look reads."""
+EXTRA_STATE_CHANGES = "as extra state"
 
 
 class Kind(Enum):
@@ -44,6 +45,24 @@ class Watchlist(Protocol):
 
     def tensors(self) -> list[torch.Tensor]:
         """The tensors as their owners hold them at this moment. Asked at every mark."""
+        ...
+
+
+class Copied(Protocol):
+    """State without version counters, which is compared with a copy instead."""
+
+    name: str
+
+    def step_begins(self) -> None:
+        """Keep a copy."""
+        ...
+
+    def step_ends(self) -> None:
+        """The copy is no longer the state of the last commit."""
+        ...
+
+    def has_changed(self) -> bool:
+        """Return whether it has ever differed from its copy."""
         ...
 
 
@@ -97,8 +116,8 @@ def _looks(tensors: Sequence[torch.Tensor]) -> list[tuple[int, int]]:
     contents: list[int] = [0] * len(tensors)
     sums: dict[int, torch.Tensor] = {}
     with torch.no_grad():
-        # A buffer comes as its module holds it, which under tensor parallelism is a DTensor.
-        tensors = [tensor.to_local() if isinstance(tensor, DTensor) else tensor for tensor in tensors]
+        # A buffer comes as its module holds it, which may be a DTensor or consist of other tensors.
+        tensors = [next(iter(leaves(tensor)), torch.empty(0)) for tensor in tensors]
         for index, tensor in enumerate(tensors):
             local = tensor.detach()
             if not is_plain_memory(local) or local.numel() == 0:
@@ -130,6 +149,11 @@ def describe_moves(outside: Mapping[str, str]) -> tuple[str, ...]:
 
 def _describe(moves: Sequence[tuple[str, str]]) -> str:
     name, where = moves[0]
+    if where == EXTRA_STATE_CHANGES:
+        return (
+            f"{name!r}, the extra state of a module, changes between steps, where the replay of recorded steps does not "
+            "see it: keep it in a buffer, or compute it from manager.current_step()"
+        )
     others = f" (and {len(moves) - 1} others)" if len(moves) > 1 else ""
     return (
         f"tensor {name!r}{others} is changed {where}, where the replay of recorded steps does not see it: change it in a hook "
@@ -147,6 +171,7 @@ class Movement:
 
     def __init__(self, watched: Watchlist) -> None:
         self._watched = watched
+        self.copied: list[Copied] = []
         self._names: Sequence[tuple[str, Kind]] = ()
         self._constant: list[int] = []
         self._steps = 0
@@ -177,7 +202,7 @@ class Movement:
         Returns:
             Those that were not known to move elsewhere: names, and where they moved.
         """
-        found: dict[str, str] = {}
+        found = {one.name: EXTRA_STATE_CHANGES for one in self.copied if one.has_changed()}
         if self._start is not None:
             now = self._settled = self._mark()
             if self._after is not None:
@@ -208,9 +233,13 @@ class Movement:
             self._constant = [index for index, (_, kind) in enumerate(names) if kind is Kind.CONSTANT]
             settled = None
         self._start = settled or self._mark()
+        for one in self.copied:
+            one.step_begins()
 
     def before_step(self) -> dict[str, str]:
         """A wrapped optimizer is about to step, or to be recorded; gives what ``boundary`` gives."""
+        for one in self.copied:
+            one.step_ends()
         found: dict[str, str] = {}
         if self._start is None:
             return found

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -13,10 +13,12 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lighthouse.common.messages import Head
-from torchft_plus.state.errors import DisplacedError, StateError
-from torchft_plus.state.model.allocate import allocate
+from torchft_plus.state.errors import DisplacedError, StateError, UnsupportedStateError
+from torchft_plus.state.model.allocate import allocate, arrange, fits
+from torchft_plus.state.model.composite import leaves, local_of
+from torchft_plus.state.model.extra_source import ExtraStateSource
 from torchft_plus.state.model.load_plan import LoadPlan
-from torchft_plus.state.model.manifest import Manifest
+from torchft_plus.state.model.manifest import Manifest, TensorSpec
 from torchft_plus.state.model.memory import (
     contiguous_local,
     dtype_name,
@@ -24,7 +26,8 @@ from torchft_plus.state.model.memory import (
     local_tensor,
     memory_of,
 )
-from torchft_plus.state.model.movement import Movement, describe_moves
+from torchft_plus.state.model.module_hooks import ExtraState, find_extra_state
+from torchft_plus.state.model.movement import CLOSE_STEPS, Movement, describe_moves
 from torchft_plus.state.model.ownership import refers_to
 from torchft_plus.state.model.snapshot import Snapshot, manifest_order
 from torchft_plus.state.model.sources import (
@@ -49,8 +52,8 @@ class StateRegistry:
     """Named tensors and plain values of one rank.
 
     References are taken once, at registration; they are looked at on the training thread at step boundaries,
-    and, while this replica is catching up and computes nothing, on the thread that fetches. No ``state_dict()`` of
-    a module or an optimizer is ever called, no collective is run.
+    and, while this replica is catching up and computes nothing, on the thread that fetches. The ``state_dict()`` of
+    a module or an optimizer is called only if it is overridden or has hooks, and must not run a collective then.
 
     Register modules after they were sharded, moved and materialised, and before the first forward.
 
@@ -71,6 +74,11 @@ class StateRegistry:
         self._plan: LoadPlan | None = None
         self._beside: set[str] = set()
         """Tensors that the training loop writes to while a fetch is under way: received beside the own ones."""
+        self._allocated: set[str] = set()
+        """Tensors of the last plan that are not received into the own ones."""
+        self._checks = 0
+        self._at_start: dict[str, str] = {}
+        """Dtype and shape, at the first check, of the tensors that a joiner must have by itself."""
         self._torn: str | None = None
         self.steps_are_collective = False
         """Set it if a step of the optimizers talks to other ranks of the group: those of a joiner then replay together."""
@@ -92,13 +100,15 @@ class StateRegistry:
         *,
         advanced_by_optimizer: bool = False,
     ) -> None:
-        """Register the parameters and persistent buffers of ``module``; of DTensors the local shards.
+        """Register what ``module.state_dict()`` holds: parameters, persistent buffers, extra state and what hooks add.
+
+        Of DTensors the local shards are registered.
 
         Args:
             name: first part of the tensors' names.
             module: not lazy, not on the meta device.
-            local_buffers: names of persistent buffers that may differ between replicas (BatchNorm statistics
-                that are not reduced): a joiner receives them, the digest leaves them out.
+            local_buffers: names of persistent buffers and keys of extra state that may differ between replicas
+                (BatchNorm statistics that are not reduced, fp8 scales): a joiner receives them, the digest leaves them out.
             advanced_by_optimizer: True for a module that no optimizer steps and that a hook of a wrapped optimizer changes
                 (an average of the weights): the replay of recorded steps runs the hook.
 
@@ -106,11 +116,39 @@ class StateRegistry:
             StateError: the name is taken, a name of ``local_buffers`` is unknown, or a tensor's memory cannot
                 be sent.
         """
-        self._add(ModuleSource(name, module, local_buffers, advanced_by_optimizer=advanced_by_optimizer))
+        holders = dict(find_extra_state(module))
+        local: set[str] = set()
+        if local_buffers:
+            local = {prefix + key for prefix, one in holders.items() for key in one.get()} & set(
+                local_buffers
+            )
+        buffers = [one for one in local_buffers if one not in local]
+        sources: list[Source] = [
+            ModuleSource(name, module, buffers, advanced_by_optimizer=advanced_by_optimizer)
+        ]
+        if holders:
+            sources.append(
+                ExtraStateSource(f"{name}.state_dict", holders, lambda key: key not in local, shared=True)
+            )
+        if local:
+            sources.append(
+                ExtraStateSource(f"{name}.local state_dict", holders, local.__contains__, shared=False)
+            )
+        self._add(*sources)
+
+    def register_extra_state(self, name: str, module: nn.Module, *, shared: bool = True) -> None:
+        """Register only what ``module.state_dict()`` holds besides parameters and buffers, if it may hold anything.
+
+        Raises:
+            StateError: the name is taken, or an entry cannot be carried.
+        """
+        holders: dict[str, ExtraState] = dict(find_extra_state(module))
+        if holders:
+            self._add(ExtraStateSource(name, holders, lambda _: True, shared=shared))
 
     def register_optimizer(self, name: str, optimizer: Optimizer) -> None:
         """Register the state and the options of any ``torch.optim`` optimizer; parameters are known by their
-        index.
+        index. Optimizers that it wraps are included, and so is its ``state_dict()`` if that is overridden or has hooks.
 
         Raises:
             StateError: the name is taken or it keeps something that is neither a tensor nor a plain value.
@@ -128,8 +166,7 @@ class StateRegistry:
 
         Args:
             name: its name.
-            get: gives dicts, lists, tuples, strings, numbers, bools, None and small tensors, as of the last
-                step boundary.
+            get: gives plain values (docs/state-transfer.md lists them) and small tensors, as of the last step boundary.
             set: takes what ``get`` gave at the donor.
             shared: False leaves them out of the digest.
 
@@ -202,16 +239,73 @@ class StateRegistry:
             )
         )
 
-    def _add(self, source: Source) -> None:
-        if not source.name or "/" in source.name or not source.name.isprintable() or len(source.name) > 200:
-            raise StateError(
-                f"{source.name[:80]!r} cannot be the name of registered state: "
-                'use 1 to 200 printable characters without "/"'
-            )
-        if source.name in self._sources:
-            raise StateError(f"state named {source.name!r} is registered already: choose another name")
-        source.capture()  # raises for what could not be sent later
-        self._sources[source.name] = source
+    def _add(self, *sources: Source) -> None:
+        for source in sources:
+            if (
+                not source.name
+                or "/" in source.name
+                or not source.name.isprintable()
+                or len(source.name) > 200
+            ):
+                raise StateError(
+                    f"{source.name[:80]!r} cannot be the name of registered state: "
+                    'use 1 to 200 printable characters without "/"'
+                )
+            if source.name in self._sources:
+                raise StateError(f"state named {source.name!r} is registered already: choose another name")
+            source.scope.tensors, source.scope.registering = self._parameters, True
+            source.capture()  # raises for what could not be sent later
+            source.scope.registering = False
+        self._checks = 0
+        self._sources.update((source.name, source) for source in sources)
+        self.movement.copied += [source for source in sources if isinstance(source, ExtraStateSource)]
+
+    def _parameters(self) -> Iterator[torch.Tensor]:
+        for source in self._sources.values():
+            if isinstance(source, OptimizerSource):
+                yield from source.stepped()
+            elif isinstance(source, ModuleSource):
+                yield from (parameter for _, parameter in source.parameters())
+
+    def check(self, step: int) -> None:
+        """At a boundary of an in-sync group: make sure that state which was created lazily can be carried.
+
+        It looks at the first boundaries of this process, and after steps whose number is a power of two.
+
+        Args:
+            step: the number of committed steps.
+
+        Raises:
+            UnsupportedStateError: a group that comes back could not receive it.
+        """
+        self._checks += 1
+        due = step <= CLOSE_STEPS or step & (step - 1) == 0
+        if not due and self._checks > CLOSE_STEPS:
+            return
+        for source in self._sources.values():
+            if isinstance(source, ExtraStateSource):
+                source.step_ends()
+                if due:
+                    source.look_for_entries()
+        entries = self.snapshot().entries
+        self.watchlist.refresh()
+        now = {
+            name: f"{dtype_name(entry.local.dtype)}{list(entry.local.shape)}"
+            for name, entry in entries
+            if not self._source_of(name).can_replace(name)
+        }
+        if self._checks == 1:
+            self._at_start = now
+        for name in sorted(now.keys() | self._at_start.keys()) if now != self._at_start else ():
+            if now.get(name) != self._at_start.get(name):
+                raise UnsupportedStateError(
+                    f"tensor {name!r} was {self._at_start.get(name, 'missing')} before the first step and is "
+                    f"{now.get(name, 'missing')} now, so a group that comes back could not receive it: create it before "
+                    "the first step, or register it with register_state_dict"
+                )
+
+    def _source_of(self, tensor_name: str) -> Source:
+        return self._sources[tensor_name.partition("/")[0]]
 
     # --- reading ---
 
@@ -240,7 +334,7 @@ class StateRegistry:
 
     def expanded(self) -> str | None:
         """The name of a tensor that a fetch would have to write into, and cannot; None if there is none."""
-        in_place = (source for source in self._sources.values() if not isinstance(source, StateDictSource))
+        in_place = (source for source in self._sources.values() if not source.has_tree)
         entries = (pair for source in in_place for pair in source.capture().entries.items())
         return next((name for name, entry in entries if is_expanded(entry.local)), None)
 
@@ -250,10 +344,19 @@ class StateRegistry:
         Raises:
             StateError: something registered has become what could not have been registered.
         """
+        return self._snapshot(self._sources)
+
+    def _own(self) -> Snapshot:
+        """Return what a fetch may write into. Extra state is left out: asking for it is safe only between two steps."""
+        sources = self._sources.items()
+        return self._snapshot({name: one for name, one in sources if not isinstance(one, ExtraStateSource)})
+
+    @staticmethod
+    def _snapshot(sources: Mapping[str, Source]) -> Snapshot:
         entries: dict[str, CapturedTensor] = {}
         values: dict[str, Json] = {}
         trees: dict[str, Json] = {}
-        for name, source in self._sources.items():
+        for name, source in sources.items():
             captured = source.capture()
             entries |= captured.entries
             if captured.values is not None:
@@ -343,7 +446,7 @@ class StateRegistry:
     def missing(self, tensors: Iterable[tuple[str, torch.Tensor]]) -> list[str]:
         """Names of those among ``tensors`` that no registered tensor shares memory with: a joiner would not get them."""
         held = {entry.local.untyped_storage().data_ptr() for _, entry in self.snapshot().entries}
-        locals_ = [(name, local_tensor(tensor.detach(), name)) for name, tensor in tensors]
+        locals_ = [(name, leaf) for name, tensor in tensors for leaf in leaves(tensor)[:1]]
         return [
             name
             for name, local in locals_
@@ -371,24 +474,33 @@ class StateRegistry:
         mismatch = describe_mismatch(self.signature(), manifest.signature)
         if mismatch is not None:
             raise StateError(mismatch)
-        own = dict(self.snapshot().entries)
+        snapshot = self._own()
+        own = dict(snapshot.entries)
         held = sum(entry.local.numel() * entry.local.element_size() for entry in own.values())
         floor = self._growth_floor_bytes
         if floor is not None and manifest.size_bytes > _MAX_GROWTH * held + floor:
             raise StateError(
                 f"the donor's state has {manifest.size_bytes} bytes, more than {_MAX_GROWTH} times our {held}"
             )
+        reusable = _reusable(snapshot, manifest)
         targets: list[torch.Tensor] = []
+        allocated: set[str] = set()
         for spec in manifest.tensors:
             source = self._sources.get(spec.name.partition("/")[0])
             if source is None:
                 raise StateError(f"the donor has a tensor {spec.name!r} that is not registered here")
-            target = source.target(spec, own.get(spec.name))
-            if spec.name in self._beside and spec.name in own and target is own[spec.name].tensor:
-                target = allocate(spec, target)
+            entry = own.get(spec.name)
+            if source.has_tree and spec.name not in reusable:
+                entry = None
+            target = source.target(spec, entry)
+            if spec.name in self._beside and entry is not None and target is entry.tensor:
+                target = allocate(spec, [target])
+            if entry is None or target is not entry.tensor:
+                allocated.add(spec.name)
             targets.append(target)
         self._check_complete(own.keys() - {spec.name for spec in manifest.tensors}, manifest)
         plan = self._plan = LoadPlan(manifest, targets)
+        self._allocated = allocated
         return plan
 
     def overwritten(self) -> list[str]:
@@ -402,13 +514,12 @@ class StateRegistry:
 
     def _check_complete(self, missing: Iterable[str], manifest: Manifest) -> None:
         for name in sorted(missing):
-            # Where a tree comes along, the donor decides which tensors there are.
-            if not isinstance(self._sources[name.partition("/")[0]], OptimizerSource | StateDictSource):
+            if not self._source_of(name).can_replace(name):
                 raise StateError(f"tensor {name!r} is registered here but the donor does not have it")
         for name, source in self._sources.items():
             if isinstance(source, OptimizerSource | ValuesSource) and name not in manifest.values:
                 raise StateError(f"the donor has no plain values for {name!r}, which is registered here")
-            if isinstance(source, OptimizerSource | StateDictSource) and name not in manifest.trees:
+            if source.has_tree and name not in manifest.trees:
                 raise StateError(f"the donor has no state for {name!r}, which is registered here")
         for name in [*manifest.values, *manifest.trees]:
             if name not in self._sources:
@@ -450,25 +561,57 @@ class StateRegistry:
             StateError: the plan is not complete, or a tree is not what ``snapshot`` makes.
         """
         tensors = plan.complete_tensors()
+        specs = {spec.name: spec for spec in plan.manifest.tensors}
+        own = dict(self._own().entries)
+        unarranged = {name for name in specs if name in self._allocated}
+        for name, entry in own.items():
+            source = self._source_of(name)
+            if source.has_tree:
+                continue
+            if name not in specs:
+                source.replace(name, None)
+            elif fits(entry.local, specs[name]):
+                if tensors[name] is not entry.tensor:
+                    with torch.no_grad():
+                        entry.local.copy_(local_of(tensors[name]))
+                tensors[name] = entry.tensor
+                unarranged.discard(name)
 
         def tensor(name: str) -> torch.Tensor:
             if name not in tensors:
                 raise StateError(f"the donor's state refers to tensor {name[:80]!r}, which it did not send")
+            if name in unarranged:
+                unarranged.remove(name)
+                tensors[name] = arrange(specs[name], tensors[name], tensor)
             return tensors[name]
 
-        own = dict(self.snapshot().entries)
+        for name in [name for name in unarranged if not self._source_of(name).has_tree]:
+            self._source_of(name).replace(name, tensor(name))
+        # Trees come last: the code that loads them may read parameters and buffers.
         for name, tree in plan.manifest.trees.items():
             self._sources[name].apply_tree(tree, tensor)
-        for spec in plan.manifest.tensors:
-            entry = own.get(spec.name)
-            # The other kinds have taken their tensors with their trees.
-            in_place = isinstance(self._sources[spec.name.partition("/")[0]], ModuleSource | TensorsSource)
-            if in_place and entry is not None and tensors[spec.name] is not entry.tensor:
-                with torch.no_grad():
-                    entry.local.copy_(local_tensor(tensors[spec.name], spec.name))
+        self.watchlist.refresh()
         with self._changed:
             self._holds_state = True
             self._loading = self._plan = None
+
+
+def _reusable(own: Snapshot, manifest: Manifest) -> set[str]:
+    """Return the names of the tensors that lie in memory here as they do at the donor, together with their bases."""
+    if not any(name.partition("/")[0] in own.trees for name, _ in own.entries):
+        return set()  # This is the usual case: a new process has no optimizer state.
+    theirs = {spec.name: spec for spec in manifest.tensors}
+    alike = {
+        spec.name: spec
+        for spec in own.specs()
+        if spec.name in theirs and _memory(spec) == _memory(theirs[spec.name])
+    }
+    alike = {name: spec for name, spec in alike.items() if 0 not in (spec.strides or ())}
+    return {name for name, spec in alike.items() if spec.view_of is None or spec.view_of[0] in alike}
+
+
+def _memory(spec: TensorSpec) -> tuple[object, ...]:
+    return spec.dtype, spec.shape, spec.device, spec.strides, spec.view_of, spec.requires_grad
 
 
 def describe_mismatch(own: Mapping[str, str], other: Mapping[str, str], who: str = "the donor") -> str | None:

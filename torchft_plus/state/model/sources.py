@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,15 +14,20 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from torchft_plus.state.errors import StateError
+from torchft_plus.state.errors import StateError, UnsupportedStateError
 from torchft_plus.state.model.allocate import allocate, fits
+from torchft_plus.state.model.classes import packages_of
+from torchft_plus.state.model.composite import leaves, local_of, parts_of
 from torchft_plus.state.model.manifest import MAX_NAME_CHARACTERS, TensorSpec
 from torchft_plus.state.model.memory import dtype_name, local_tensor
-from torchft_plus.state.model.values import DecodeTensor, Json, decode, encode, reference
+from torchft_plus.state.model.module_hooks import is_custom
+from torchft_plus.state.model.values import DecodeTensor, Json, Scope, decode, encode, reference
 
 # Options that choose an implementation: two of them may round differently, so they must be the same on all
 # replicas.
 IMPLEMENTATION_FLAGS = ("foreach", "fused", "capturable", "differentiable")
+_STATE_DICT, _OTHERS, _OPTIONS = "state_dict", "others", "options"
+"""Keys of an optimizer's tree, besides the indices of its parameters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,15 +57,26 @@ class Captured:
     ) -> Json:
         """Add a tensor under its full name; gives the reference that stands for it in a tree."""
         if name in self.entries:
-            raise StateError(
+            raise UnsupportedStateError(
                 f"two tensors have the name {name!r}: keys must differ also when written as text"
             )
         if len(name) > MAX_NAME_CHARACTERS:
-            raise StateError(
+            raise UnsupportedStateError(
                 f"the name {name[:80]!r}... has more than {MAX_NAME_CHARACTERS} characters: shorten it"
             )
         self.entries[name] = CapturedTensor(tensor, local_tensor(tensor, name), shared, changes_in_forward)
         return reference(name)
+
+    def add_whole(
+        self, name: str, tensor: torch.Tensor, *, shared: bool = True, changes_in_forward: bool = False
+    ) -> None:
+        """Add a tensor that the joiner has, too; of a subclass or a sparse tensor, its parts."""
+        parts = parts_of(tensor)
+        if parts is None:
+            self.add(name, tensor, shared=shared, changes_in_forward=changes_in_forward)
+            return
+        for key, part in parts.items():
+            self.add_whole(f"{name}/{key}", part, shared=shared, changes_in_forward=changes_in_forward)
 
 
 class Source(ABC):
@@ -72,10 +89,13 @@ class Source(ABC):
 
     callables: tuple[Callable[..., object], ...] = ()
     """The user's functions that save and load it."""
+    has_tree = False
+    """The donor's tree decides which tensors there are. Otherwise their bytes are written into the joiner's own."""
 
     def __init__(self, name: str, *, shared: bool = True) -> None:
         self.name = name
         self.shared = shared
+        self.scope = Scope()
 
     @abstractmethod
     def capture(self) -> Captured:
@@ -88,9 +108,15 @@ class Source(ABC):
     def target(self, spec: TensorSpec, own: CapturedTensor | None) -> torch.Tensor:
         """The tensor to receive ``spec`` into: the own one, or a new one where the donor's state decides.
 
+        Args:
+            spec: the donor's tensor.
+            own: the tensor of that name here; with a tree, only if it lies in memory as the donor's does.
+
         Raises:
             StateError: nothing here has that name, shape or dtype.
         """
+        if self.has_tree:
+            return allocate(spec, self.related(spec)) if own is None else own.tensor
         if own is None:
             raise StateError(
                 f"the donor has a tensor {spec.name!r} ({spec.describe()}) that is not registered here"
@@ -99,7 +125,19 @@ class Source(ABC):
             here = f"{dtype_name(own.local.dtype)}{list(own.local.shape)}"
             raise StateError(f"tensor {spec.name!r} is {spec.describe()} at the donor and {here} here")
         # A forward may run here while the bytes arrive, and would write over them.
-        return allocate(spec, own.tensor) if own.changes_in_forward else own.tensor
+        return allocate(spec, [own.tensor]) if own.changes_in_forward else own.tensor
+
+    def related(self, spec: TensorSpec) -> Iterable[torch.Tensor]:
+        """Return the tensors that show on which device and mesh ``spec`` belongs, the most closely related first."""
+        return self.scope.tensors()
+
+    def can_replace(self, name: str) -> bool:
+        """Return whether the named tensor may appear, disappear or change its shape during the run."""
+        return self.has_tree
+
+    def replace(self, name: str, tensor: torch.Tensor | None) -> None:
+        """Without a tree: put the donor's tensor in the place of one that ``can_replace`` allows."""
+        raise NotImplementedError
 
     def apply_values(self, values: Json) -> None:
         """Take over the plain values that follow the step."""
@@ -134,28 +172,66 @@ class ModuleSource(Source):
         super().__init__(name)
         self.advanced_by_optimizer = advanced_by_optimizer
         self._parameters = _parameters(module)
-        self._buffers = _persistent_buffers(module)
+        self._owners = [
+            (f"{prefix}." if prefix else "", cast("Owned", owner._buffers), owner._non_persistent_buffers_set)  # pyright: ignore[reportPrivateUsage]
+            for prefix, owner in module.named_modules()
+        ]
+        self.buffers: dict[str, tuple[Owned, str]] = {}
+        """Where each persistent buffer hangs, and its key there, as of the last capture."""
+        self._find_buffers()
         self._local_buffers = frozenset(local_buffers)
         for parameter_name, (_, _, parameter) in self._parameters.items():
             if is_lazy(parameter):
                 raise StateError(
                     f"{name}/{parameter_name} has no memory yet: run the lazy module once, then register it"
                 )
-        unknown = self._local_buffers - self._buffers.keys()
+        unknown = self._local_buffers - self.buffers.keys()
         if unknown:
             raise StateError(
                 f"local_buffers of {name!r} names {sorted(unknown)[0]!r}, which is no persistent buffer: "
-                f"it has {sorted(self._buffers) or 'none'}"
+                f"it has {sorted(self.buffers) or 'none'}"
             )
 
     def capture(self) -> Captured:
         captured = Captured()
         for name, parameter in self.parameters():
-            captured.add(f"{self.name}/{name}", parameter)
+            captured.add_whole(f"{self.name}/{name}", parameter)
+        self._find_buffers()
         for name, buffer in self._present_buffers():
             shared = name not in self._local_buffers
-            captured.add(f"{self.name}/{name}", buffer, shared=shared, changes_in_forward=True)
+            captured.add_whole(f"{self.name}/{name}", buffer, shared=shared, changes_in_forward=True)
         return captured
+
+    def _find_buffers(self) -> None:
+        """A forward may register a buffer, or fill one that was None."""
+        self.buffers = {
+            prefix + key: (owned, key)
+            for prefix, owned, transient in self._owners
+            if owned
+            for key in tuple(owned)
+            if key not in transient
+        }
+
+    def target(self, spec: TensorSpec, own: CapturedTensor | None) -> torch.Tensor:
+        if self.can_replace(spec.name) and (own is None or not fits(own.local, spec)):
+            return allocate(spec, self.related(spec))
+        return super().target(spec, own)
+
+    def can_replace(self, name: str) -> bool:
+        return self._buffer_slot(name) is not None
+
+    def replace(self, name: str, tensor: torch.Tensor | None) -> None:
+        slot = self._buffer_slot(name)
+        assert slot is not None
+        slot[0][slot[1]] = tensor
+
+    def _buffer_slot(self, name: str) -> tuple[Owned, str] | None:
+        key = name.removeprefix(f"{self.name}/")
+        if key in self._parameters or "/" in key:
+            return None
+        attribute = key.rpartition(".")[2]
+        owners = (owned for prefix, owned, _ in self._owners if prefix + attribute == key)
+        return self.buffers.get(key) or next(((owned, attribute) for owned in owners), None)
 
     def parameters(self) -> list[tuple[str, torch.Tensor]]:
         """Names and parameters as the module holds them at this moment."""
@@ -170,14 +246,14 @@ class ModuleSource(Source):
         found = [(name, *where) for name, where in self._parameters.items()]
         for name, buffer in self._present_buffers():
             if name not in self._local_buffers:
-                owned, key = self._buffers[name]
+                owned, key = self.buffers[name]
                 found.append((name, owned, key, buffer))
         return found
 
     def find(self, name: str) -> torch.Tensor | None:
         key = name.removeprefix(f"{self.name}/")
-        if key in self._buffers:
-            owned, attribute = self._buffers[key]
+        if key in self.buffers:
+            owned, attribute = self.buffers[key]
             return owned.get(attribute)
         if key not in self._parameters:
             return None
@@ -185,7 +261,7 @@ class ModuleSource(Source):
         return parameter if held is None else _or(held.get(attribute), parameter)
 
     def _present_buffers(self) -> list[tuple[str, torch.Tensor]]:
-        found = [(name, owned.get(key)) for name, (owned, key) in self._buffers.items()]
+        found = [(name, owned.get(key)) for name, (owned, key) in self.buffers.items()]
         return [(name, buffer) for name, buffer in found if buffer is not None]
 
 
@@ -212,33 +288,56 @@ def _parameters(module: nn.Module) -> dict[str, tuple[Owned | None, str, torch.T
     return found
 
 
-def _persistent_buffers(module: nn.Module) -> dict[str, tuple[Owned, str]]:
-    """Where each persistent buffer hangs, and its key there; it is looked up again later, for a buffer may be
-    re-bound."""
-    buffers: dict[str, tuple[Owned, str]] = {}
-    for prefix, owner in module.named_modules():
-        transient = owner._non_persistent_buffers_set  # pyright: ignore[reportPrivateUsage]
-        for key, _ in owner.named_buffers(recurse=False, remove_duplicate=False):
-            if key not in transient:
-                owned = cast("Owned", owner._buffers)  # pyright: ignore[reportPrivateUsage]
-                buffers[f"{prefix}.{key}" if prefix else key] = (owned, key)
-    return buffers
-
-
 class OptimizerSource(Source):
-    """State of every parameter (by its index over all groups) and the options of every group."""
+    """State of every parameter (by its index over all groups) and the options of every group.
+
+    The state of optimizers among its attributes comes along, and so does ``state_dict()`` where that is overridden or has
+    hooks. Tensors that the latter shares with ``optimizer.state`` travel once.
+    """
+
+    has_tree = True
 
     def __init__(self, name: str, optimizer: Optimizer) -> None:
         super().__init__(name)
         self.optimizer = optimizer
+        self.scope.packages = frozenset[str]().union(
+            *(packages_of(type(one)) for one in self._all().values())
+        )
+
+    def _all(self) -> dict[str, Optimizer]:
+        """Return this optimizer and those that it wraps (ZeRO, SAM, Lookahead), by the prefix of their keys."""
+        found, pending = {"": self.optimizer}, [("", self.optimizer)]
+        while pending:
+            prefix, outer = pending.pop()
+            for key, value in vars(outer).items():
+                items = (
+                    enumerate(cast("Sequence[object]", value))
+                    if isinstance(value, list | tuple)
+                    else [("", value)]
+                )
+                for index, inner in items:
+                    if isinstance(inner, Optimizer) and not any(inner is one for one in found.values()):
+                        found[name := f"{prefix}{key}{index}."] = inner
+                        pending.append((name, inner))
+        return found
+
+    def _is_custom(self) -> bool:
+        optimizer = self.optimizer
+        save = optimizer.state_dict
+        # ZeRO's needs a collective first and adds nothing to its inner optimizer. torch's other overrides do add state.
+        in_torch = (getattr(save, "__module__", None) or "").startswith(
+            "torch.distributed.optim.post_localSGD"
+        )
+        hooks = [vars(optimizer).get(f"_optimizer_state_dict_{when}_hooks", {}) for when in ("pre", "post")]
+        return in_torch or is_custom(save) or any(is_custom(hook) for some in hooks for hook in some.values())
 
     def stepped(self) -> list[torch.Tensor]:
         """The parameters that this optimizer steps."""
-        return [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
+        return _stepped(self.optimizer)
 
     def gradient_bytes(self) -> int:
         """Size of one gradient of every parameter that can have one, of DTensors the local shard."""
-        locals_ = [local_tensor(one, self.name) for one in self.stepped() if one.requires_grad]
+        locals_ = [local_of(one) for one in self.stepped() if one.requires_grad]
         return sum(local.numel() * local.element_size() for local in locals_)
 
     def signature(self) -> dict[str, str]:
@@ -255,79 +354,173 @@ class OptimizerSource(Source):
         return fields
 
     def capture(self) -> Captured:
-        captured = Captured()
-        tree: dict[str, Json] = {}
-        parameters = self.stepped()
-        with_state = 0
-        for index, parameter in enumerate(parameters):
-            state = cast("Mapping[object, object] | None", self.optimizer.state.get(parameter))
-            if state is None:
-                continue
-            with_state += 1
-            if state:
-                tree[str(index)] = encode(dict(state), f"{self.name}/{index}", captured.add)
-        if with_state != len(self.optimizer.state):
-            raise StateError(
-                f"optimizer {self.name!r} keeps state under keys that are not its parameters: "
-                "register that part with register_state_dict"
-            )
-        captured.tree = tree
+        captured, custom = Captured(), self._is_custom()
+        tree = self._states(custom)
+        names: dict[int, Json] = {}
+
+        def add_once(path: str, tensor: torch.Tensor) -> Json:
+            if id(tensor) not in names:
+                names[id(tensor)] = captured.add(path, tensor)
+            return names[id(tensor)]
+
+        if custom:
+            tree[_STATE_DICT] = self.optimizer.state_dict()
+        add = add_once if custom else captured.add
+        captured.tree = encode(tree, self.name, add, self.scope, self._known_objects(custom))
         captured.values = [
-            encode(
-                {key: option for key, option in group.items() if key != "params"},
-                f"{self.name}.group {index}",
-            )
+            encode(_options(group), f"{self.name}/group {index}", scope=self.scope)
             for index, group in enumerate(self.optimizer.param_groups)
         ]
         return captured
 
+    def _states(self, custom: bool) -> dict[str, Any]:
+        """Return the state of each parameter, and what else the optimizers keep in ``state``."""
+        tree: dict[str, Any] = {}
+        groups = {id(group) for group in self.optimizer.param_groups}
+        for prefix, optimizer in self._distinct().items():
+            states = cast("dict[Any, Any]", optimizer.state)
+            parameters = _stepped(optimizer)
+            found = [(index, states[one]) for index, one in enumerate(parameters) if one in states]
+            tree |= {f"{prefix}{index}": state for index, state in found if type(state) is not dict or state}
+            if len(found) != len(states):
+                ids = set(map(id, parameters))
+                tree[prefix + _OTHERS] = {key: state for key, state in states.items() if id(key) not in ids}
+            if prefix:
+                own = [group for group in optimizer.param_groups if id(group) not in groups]
+                tree[prefix + _OPTIONS] = [_options(group) for group in own]
+        return {key: self._carriable(state) for key, state in tree.items()} if custom else tree
+
+    def _distinct(self) -> dict[str, Optimizer]:
+        """A wrapper may show the state of its inner optimizer as its own."""
+        by_state = {
+            id(one.state): (key, one) for key, one in reversed(self._all().items()) if hasattr(one, "state")
+        }
+        return dict(reversed(by_state.values()))
+
+    def _carriable(self, state: Any) -> Any:
+        """Leave out what cannot be carried, since the optimizer's own ``state_dict`` converts or drops it."""
+        if not isinstance(state, dict):
+            return state
+        items = cast("dict[Any, Any]", state)
+        kept = {key: value for key, value in items.items() if self._can_carry(key, value)}
+        return items if len(kept) == len(items) else kept
+
+    def _can_carry(self, key: object, value: object) -> bool:
+        if isinstance(value, torch.Tensor) and isinstance(key, str):
+            return True
+        try:
+            encode({key: value}, self.name, lambda *_: None, self.scope, self._known_objects(False))
+        except StateError:
+            return False
+        return True
+
+    def _known_objects(self, custom: bool) -> dict[str, Any]:
+        """Return what a joiner has, too, so that the state may refer to it."""
+        known: dict[str, Any] = {f"optimizer {prefix}": one for prefix, one in self._all().items()}
+        known |= {f"group {index}": group for index, group in enumerate(self.optimizer.param_groups)}
+        if custom:
+            known |= {f"parameter {index}": one for index, one in enumerate(self.stepped())}
+        return known
+
     def find(self, name: str) -> torch.Tensor | None:
         _, index, *keys = name.split("/")
-        state = cast("Mapping[object, object] | None", self.optimizer.state.get(self._parameter(index)))
-        found = None if state is None or len(keys) != 1 else state.get(keys[0])
+        parameter = self._parameter(index)
+        state = None if parameter is None or len(keys) != 1 else self.optimizer.state.get(parameter)
+        found = state.get(keys[0]) if isinstance(state, dict) else None  # pyright: ignore
         return found if isinstance(found, torch.Tensor) else None
 
-    def target(self, spec: TensorSpec, own: CapturedTensor | None) -> torch.Tensor:
-        parameter = self._parameter(spec.name.split("/")[1])
-        if own is not None and fits(own.local, spec) and own.local.device.type == spec.device:
-            return own.tensor
-        return allocate(spec, parameter)
+    def related(self, spec: TensorSpec) -> Iterable[torch.Tensor]:
+        parameter = self._parameter(spec.name.partition("/")[2].partition("/")[0])
+        if parameter is not None:
+            yield parameter
+        yield from super().related(spec)
 
-    def _parameter(self, index: str) -> torch.Tensor:
-        parameters = self.stepped()
-        if not index.isdecimal() or len(index) > 9 or int(index) >= len(parameters):
-            raise StateError(
-                f"the donor has state for parameter {index[:20]} of optimizer {self.name!r}, which has "
-                f"{len(parameters)}"
-            )
-        return parameters[int(index)]
+    def _parameter(self, index: str) -> torch.Tensor | None:
+        number = int(index) if index.isdecimal() and len(index) < 10 else -1
+        for group in self.optimizer.param_groups:
+            if 0 <= number < len(group["params"]):
+                return group["params"][number]
+            number -= len(group["params"])
+        return None
 
     def apply_values(self, values: Json) -> None:
         groups = self.optimizer.param_groups
-        decoded: list[Any] = decode(values, self.name) if isinstance(values, list) else []
+        decoded: list[Any] = decode(values, self.name, scope=self.scope) if isinstance(values, list) else []
         if len(decoded) != len(groups) or not all(isinstance(options, dict) for options in decoded):
             raise StateError(
                 f"the donor sent options for {len(decoded)} groups of optimizer {self.name!r}, it has "
                 f"{len(groups)} here"
             )
-        for group, options in zip(groups, cast("list[dict[str, Any]]", decoded), strict=True):
-            for key in group.keys() - options.keys() - {"params"}:
-                del group[key]
-            for key, option in options.items():
-                if key != "params":
-                    group[key] = _option_in_place(group.get(key), option, group["params"])
+        for group, options in zip(groups, decoded, strict=True):
+            _set_options(group, options)
 
     def apply_tree(self, tree: Json, tensor: DecodeTensor) -> None:
-        decoded = decode(tree, self.name, tensor)
-        if not isinstance(decoded, dict):
-            raise StateError(f"the donor sent no state for optimizer {self.name!r}")
-        states = {
-            self._parameter(str(index)): state for index, state in cast("dict[Any, Any]", decoded).items()
-        }
-        if not all(isinstance(state, dict) for state in states.values()):
-            raise StateError(f"the donor sent a state for optimizer {self.name!r} that is no dict")
-        self.optimizer.state.clear()
-        self.optimizer.state.update(states)
+        custom = self._is_custom()
+        objects = self._known_objects(custom)
+        encode(self._states(custom), self.name, lambda *_: None, self.scope, objects)
+        decoded = decode(tree, self.name, tensor, self.scope, objects)
+        if not isinstance(decoded, dict) or (_STATE_DICT in decoded) != custom:
+            raise StateError(
+                f"the donor's state of optimizer {self.name!r} is not of the kind that it has here"
+            )
+        states = cast("dict[str, Any]", decoded)
+        if custom:
+            state_dict = states.pop(_STATE_DICT)
+            # load_state_dict may take its argument apart.
+            states = {
+                key: copy.copy(state) if isinstance(state, dict) else state for key, state in states.items()
+            }  # pyright: ignore
+            self._load_state_dict(state_dict)
+        # This comes last, because load_state_dict casts state to the dtype of its parameter.
+        groups = {id(group) for group in self.optimizer.param_groups}
+        for prefix, optimizer in self._distinct().items():
+            mine = states.pop(prefix + _OTHERS, {})
+            for index, parameter in enumerate(_stepped(optimizer)):
+                if f"{prefix}{index}" in states:
+                    mine[parameter] = states.pop(f"{prefix}{index}")
+            _install(cast("dict[Any, Any]", optimizer.state), mine, merge=custom)
+            own = [group for group in optimizer.param_groups if id(group) not in groups]
+            for group, options in zip(own, states.pop(prefix + _OPTIONS, ()), strict=False):
+                _set_options(group, options)
+        if states:
+            raise StateError(
+                f"the donor has state for parameter {next(iter(states))[:20]} of optimizer {self.name!r}, which has "
+                f"{len(self.stepped())}"
+            )
+
+    def _load_state_dict(self, state_dict: Any) -> None:
+        """The options stay as they are: they came with the plain values, and the loop has advanced them since."""
+        options = [_options(group) for group in self.optimizer.param_groups]
+        self.optimizer.load_state_dict(state_dict)
+        for group, kept in zip(self.optimizer.param_groups, options, strict=True):
+            for key in _options(group):
+                del group[key]
+            group.update(kept)
+
+
+def _stepped(optimizer: Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _options(group: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: option for key, option in group.items() if key != "params"}
+
+
+def _set_options(group: dict[str, Any], options: Mapping[str, Any]) -> None:
+    for key in group.keys() - options.keys() - {"params"}:
+        del group[key]
+    for key, option in _options(options).items():
+        group[key] = _option_in_place(group.get(key), option, group["params"])
+
+
+def _install(own: dict[Any, Any], states: Mapping[Any, Any], *, merge: bool) -> None:
+    if not merge:
+        own.clear()
+    for key, state in states.items():
+        if isinstance(own.get(key), dict) and isinstance(state, dict):
+            own[key].update(state)
+        else:
+            own[key] = state
 
 
 def _option_in_place(own: object, option: Any, parameters: Sequence[torch.Tensor]) -> Any:
@@ -353,10 +546,10 @@ class ValuesSource(Source):
         self.callables = (get, set_)
 
     def capture(self) -> Captured:
-        return Captured(values=encode(self._get(), self.name))
+        return Captured(values=encode(self._get(), self.name, scope=self.scope))
 
     def apply_values(self, values: Json) -> None:
-        self._set(decode(values, self.name))
+        self._set(decode(values, self.name, scope=self.scope))
 
 
 class TensorsSource(Source):
@@ -379,7 +572,7 @@ class TensorsSource(Source):
     def capture(self) -> Captured:
         captured = Captured()
         for name, tensor in self._get().items():
-            captured.add(
+            captured.add_whole(
                 f"{self.name}/{name}", tensor, shared=self.shared, changes_in_forward=self._changes_in_forward
             )
         return captured
@@ -400,6 +593,8 @@ class TensorsSource(Source):
 class StateDictSource(Source):
     """A nested dict of tensors and plain values behind torchft's pair of callables."""
 
+    has_tree = True
+
     def __init__(
         self,
         name: str,
@@ -418,22 +613,17 @@ class StateDictSource(Source):
 
     def capture(self) -> Captured:
         captured = Captured()
-        local = {tensor.data_ptr() for tensor in self._local()}
+        local = {leaf.data_ptr() for tensor in self._local() for leaf in leaves(tensor)}
 
         def add(path: str, tensor: torch.Tensor) -> Json:
             shared = self.shared and not (local and local_tensor(tensor, path).data_ptr() in local)
             return captured.add(path, tensor, shared=shared, changes_in_forward=self._changes_in_forward)
 
-        captured.tree = encode(self._save(), self.name, add)
+        captured.tree = encode(self._save(), self.name, add, self.scope)
         return captured
 
-    def target(self, spec: TensorSpec, own: CapturedTensor | None) -> torch.Tensor:
-        if own is None:
-            return allocate(spec, None)
-        return own.tensor if fits(own.local, spec) else allocate(spec, own.tensor)
-
     def apply_tree(self, tree: Json, tensor: DecodeTensor) -> None:
-        self._load(decode(tree, self.name, tensor))
+        self._load(decode(tree, self.name, tensor, self.scope))
 
     def obstacle_to_catch_up(self) -> str | None:
         if not self.shared:

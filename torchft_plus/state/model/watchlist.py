@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
-from torch.distributed.tensor import DTensor
 
+from torchft_plus.state.model.composite import leaves, local_of
 from torchft_plus.state.model.movement import Kind
 from torchft_plus.state.model.sources import (
     ModuleSource,
@@ -57,7 +57,7 @@ class RegisteredTensors:
     @property
     def has_callables(self) -> bool:
         """Shared state stands behind a user's ``state_dict``."""
-        return any(isinstance(source, StateDictSource) and source.shared for source in self._sources.values())
+        return any(type(source) is StateDictSource and source.shared for source in self._sources.values())
 
     def names(self) -> Sequence[tuple[str, Kind]]:
         """See ``Watchlist``."""
@@ -68,6 +68,10 @@ class RegisteredTensors:
             self._list_all()
             self._named_for = named_for
         return self._names
+
+    def refresh(self) -> None:
+        """List the tensors again at the next step, because a module has new buffers."""
+        self._named_for = ()
 
     def tensors(self) -> list[torch.Tensor]:
         """See ``Watchlist``."""
@@ -136,17 +140,20 @@ def _of(source: TensorsSource | OptimizerSource) -> Iterable[tuple[str, torch.Te
 def _some_state(source: OptimizerSource) -> Iterable[tuple[str, torch.Tensor]]:
     for index, group in enumerate(source.optimizer.param_groups):
         state = source.optimizer.state.get(group["params"][0], {}) if group["params"] else {}
-        tensors = [(str(key), value) for key, value in state.items() if isinstance(value, torch.Tensor)]
+        items = state.items() if isinstance(state, dict) else ()  # pyright: ignore[reportUnnecessaryIsInstance]
+        tensors = [(str(key), value) for key, value in items if isinstance(value, torch.Tensor)]
         missing = [("", _NOTHING)] * (_STATE_TENSORS - len(tensors))
         for number, (_, tensor) in enumerate((*tensors, *missing)[:_STATE_TENSORS]):
             yield f"state of group {index}/{number}", tensor
 
 
 def _local(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor._local_tensor if isinstance(tensor, DTensor) else tensor  # pyright: ignore[reportPrivateUsage]
+    """Of a tensor that consists of others, the first one."""
+    local = local_of(tensor)
+    return local if type(local) is torch.Tensor else (leaves(local) or [_NOTHING])[0]
 
 
 def _storage(tensor: torch.Tensor) -> int:
     """One number for all tensors that share memory; of what has none, its own."""
-    local = _local(tensor)
+    local = (leaves(tensor) or [_NOTHING])[0]
     return local.untyped_storage().data_ptr() or id(tensor)

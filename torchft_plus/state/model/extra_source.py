@@ -1,0 +1,128 @@
+"""The part of a module's ``state_dict()`` that is neither a parameter nor a buffer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from torchft_plus.state.errors import StateError, UnsupportedStateError
+from torchft_plus.state.model.classes import packages_of
+from torchft_plus.state.model.composite import local_of
+from torchft_plus.state.model.digest import plain
+from torchft_plus.state.model.module_hooks import ExtraState
+from torchft_plus.state.model.sources import Captured, StateDictSource
+from torchft_plus.state.model.values import DecodeTensor, Json, decode
+
+
+class ExtraStateSource(StateDictSource):
+    """Extra state, and entries that overrides and hooks add.
+
+    Any code may change these at any time, and a version may be asked for after the forward. So they are copied when a step
+    begins, and that copy is what ``capture`` gives until the optimizer steps.
+
+    Args:
+        name: first part of the names of its tensors.
+        holders: by the prefix of their keys.
+        wanted: whether the entry with a key belongs to this source.
+        shared: it is the same on all replicas.
+    """
+
+    def __init__(
+        self, name: str, holders: Mapping[str, ExtraState], wanted: Callable[[str], bool], *, shared: bool
+    ) -> None:
+        super().__init__(
+            name, self._entries, lambda _: None, changes_in_forward=True, shared=shared, local=tuple
+        )
+        self.callables = ()
+        self.scope.packages = frozenset[str]().union(
+            *(packages_of(type(one.module)) for one in holders.values())
+        )
+        self._holders, self._wanted = holders, wanted
+        self._active: set[str] = set()
+        """Holders that have given an entry. The others only rename keys, and are not asked in every step."""
+        self._kept: Captured | None = None
+        self._frozen = self._fresh = self._changes = False
+        self.look_for_entries()
+
+    def look_for_entries(self) -> None:
+        """Ask the holders that had no entry so far. All replicas must do so after the same steps."""
+        self._active.update(
+            prefix for prefix in self._holders if prefix not in self._active and self._entries_of(prefix)
+        )
+
+    def _entries_of(self, prefix: str) -> dict[str, Any]:
+        return {
+            key: value for key, value in self._holders[prefix].get().items() if self._wanted(prefix + key)
+        }
+
+    def _entries(self) -> dict[str, dict[str, Any]]:
+        return {prefix: self._entries_of(prefix) for prefix in self._holders if prefix in self._active}
+
+    def capture(self) -> Captured:
+        return self._kept if self._frozen and self._kept is not None else super().capture()
+
+    def step_begins(self) -> None:
+        """Keep a copy, unless ``has_changed`` has just made it."""
+        if not self._fresh:
+            self._keep()
+        self._frozen, self._fresh = True, False
+
+    def step_ends(self) -> None:
+        """From now on ``capture`` asks the modules again."""
+        self._frozen = False
+
+    def has_changed(self) -> bool:
+        """At a boundary: return whether shared entries have ever changed between two boundaries.
+
+        Raises:
+            StateError: they change, and nothing could load them.
+        """
+        before, now = self._kept, self._keep()
+        self._frozen, self._fresh = False, True
+        if self.shared and before is not None and not self._changes:
+            changed = [prefix for prefix in self._active if not self._same(prefix, before, now)]
+            for prefix in changed:
+                if not self._holders[prefix].can_load():
+                    raise UnsupportedStateError(
+                        f"the state_dict() of {type(self._holders[prefix].module).__name__} has an entry that changes, "
+                        "and the module has no code to load it: define set_extra_state or a load_state_dict hook, or name "
+                        "the key in local_buffers"
+                    )
+            self._changes = bool(changed)
+        return self._changes
+
+    def _keep(self) -> Captured:
+        kept = self._kept = super().capture()
+        for name, entry in kept.entries.items():
+            with torch.no_grad():
+                copy = entry.tensor.clone().requires_grad_(entry.tensor.requires_grad)
+            kept.entries[name] = replace(entry, tensor=copy, local=local_of(copy).detach())
+        return kept
+
+    def _same(self, prefix: str, before: Captured, now: Captured) -> bool:
+        assert isinstance(before.tree, dict) and isinstance(now.tree, dict)
+        if before.tree.get(prefix) != now.tree.get(prefix):
+            return False
+        return all(
+            torch.equal(plain(entry.local), plain(before.entries[name].local))
+            for name, entry in now.entries.items()
+            if name.startswith(f"{self.name}/{prefix}/")
+        )
+
+    def apply_tree(self, tree: Json, tensor: DecodeTensor) -> None:
+        for prefix, entries in decode(tree, self.name, tensor, self.scope).items():
+            if prefix not in self._holders:
+                raise StateError(
+                    f"the donor has extra state for {prefix[:80]!r} of {self.name!r}, which has none here"
+                )
+            holder = self._holders[prefix]
+            others = {key: value for key, value in holder.get().items() if not self._wanted(prefix + key)}
+            holder.load(others | entries)
+            self._active.add(prefix)
+        self._kept, self._frozen, self._fresh = None, False, False
+
+    def obstacle_to_catch_up(self) -> str | None:
+        """None: once the entries change, ``Movement`` reports that."""
