@@ -214,6 +214,7 @@ class Runtime:
         logger.info("%s serves its state at %s (%s)", name, " and ".join(server.addresses), transfers.why)
         catch_up = CatchUp(state, transfers.catch_up_max_bytes)
         limit_steps(catch_up, settings.catch_up_max_steps)
+        catch_up.checks_load = settings.digest_every != 0 and settings.on_divergence != "warn"
         sentinel = Sentinel(
             state, settings.digest_every, settings.on_divergence == "warn", events.emit, RegistrationError
         )

@@ -11,7 +11,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 from torch.distributed.tensor.debug import CommDebugMode
 
-from torchft_plus.state.joiner.collective import may_be_collective
+from torchft_plus.state.joiner.collective import CheckedContainer, may_be_collective
 
 
 def _steps(rank: Rank) -> dict[str, tuple[bool, bool]]:
@@ -29,6 +29,8 @@ def _steps(rank: Rank) -> dict[str, tuple[bool, bool]]:
         parameter.grad = make(of_gradient or placement)
         prepare(optimizer := kind([parameter], lr=0.1))
         doubt = may_be_collective([optimizer])
+        # TorchTitan's path vouches for hooks itself, and for nothing else.
+        assert may_be_collective([optimizer], CheckedContainer(optimizer.step)) == (doubt and name != "hook")
         with CommDebugMode() as counted:
             optimizer.step()
         found[name] = (doubt, counted.get_total_counts() > 0)

@@ -1,8 +1,8 @@
-"""A fetch that skips the tensors which the joiner already has."""
+"""A fetch that skips the tensors which the joiner already has, and the check of what a script has loaded."""
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 import torch
@@ -10,6 +10,8 @@ from state_replicas import apply, fetch, head_at, serve
 
 from torchft_plus.state import StateRegistry
 from torchft_plus.state.donor.server import StateServer
+from torchft_plus.state.errors import StateError
+from torchft_plus.state.joiner.catch_up import CatchUp
 from torchft_plus.state.model.manifest import PIECE_BYTES
 
 
@@ -36,3 +38,33 @@ def test_only_pieces_with_a_differing_or_unshared_tensor_are_fetched(spoilt: str
     apply(registry, report)
     assert all(torch.equal(ours[name], theirs[name]) for name in theirs)
     assert report.size_bytes == pieces * PIECE_BYTES
+
+
+@pytest.mark.parametrize("forgets", [False, True])
+def test_a_callable_that_does_not_load_everything_is_refused(forgets: bool) -> None:
+    def registered(trained: bool) -> StateRegistry:
+        model, registry = torch.nn.Linear(3, 2), StateRegistry()
+        optimizer = torch.optim.Adam(model.parameters())
+        if trained:
+            model(torch.ones(3)).sum().backward()
+            optimizer.step()
+
+        def load(state) -> None:
+            model.load_state_dict(state["model"])
+            if not forgets:
+                optimizer.load_state_dict(state["optimizer"])
+
+        registry.register_state_dict(
+            "user", lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()}, load
+        )
+        return registry
+
+    catch_up = CatchUp(registry := registered(trained=False), 1 << 20)
+    catch_up.checks_load = True
+    catch_up.begin(head_at(1))
+    with closing(StateServer(registered(trained=True))) as server:
+        serve(server, head_at(1))
+        report = fetch(registry, head_at(1), server.address)
+    assert catch_up.take_values(0)
+    with pytest.raises(StateError, match="user/optimizer") if forgets else nullcontext():
+        assert catch_up.replay(report)

@@ -20,6 +20,7 @@ from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.collective import may_be_collective
 from torchft_plus.state.joiner.fetch import FetchReport
+from torchft_plus.state.joiner.loaded import check_loaded
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import head_name
 from torchft_plus.state.model.memory import lies_on_host
@@ -189,6 +190,8 @@ class CatchUp:
         self._size_bytes = self._peak_bytes = self._most_steps = 0
         self.buffers: Callable[[], Sequence[torch.Tensor]] = tuple
         """Gives the buffers that every committed step sets; they are recorded with it."""
+        self.checks_load = False
+        """Refuse a version after step 0 that a script's callable has not loaded exactly."""
         self.replaying: Head | None = None
         """The step that is being replayed at this moment."""
         self.reset()
@@ -401,6 +404,8 @@ class CatchUp:
                 raise StateError(f"version {head_name(version)} is neither the base nor a recorded head")
             contained = heads.index(version) + 1
         self._registry.apply_tensors(plan)
+        if self.checks_load and version.step:
+            check_loaded(self._registry, plan.manifest)
         for _ in range(contained):
             self._forget_first()
         self._loaded = version
