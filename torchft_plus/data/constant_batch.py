@@ -35,7 +35,8 @@ class ConstantBatch(Generic[B]):
         model: whose gradients and persistent buffers are averaged.
         shards: micro-batches in a step, over all groups; each comes from its own shard of the data.
         load: gives this rank's micro-batch for a shard and a position in it, the same in every group.
-        count: tokens or samples of these micro-batches, summed over the data-parallel ranks of the group.
+        count: tokens or samples of these micro-batches: the mean over the data-parallel ranks of the group if their
+            gradients are averaged (plain ranks, DDP, FSDP2), and the sum if they are summed.
         backward: runs forward and backward of a micro-batch's summed loss divided by the given number, and returns
             this rank's part of that quotient.
         stride: so far a micro-batch moves the position of its shard.

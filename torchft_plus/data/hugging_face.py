@@ -6,8 +6,9 @@ way out, because that reorders the shards of a dataset that the script reads in 
 
 from __future__ import annotations
 
+import itertools
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, cast
 
 from torch.utils.data import DataLoader, Dataset
@@ -24,7 +25,6 @@ class HuggingFaceStreams:
         kind = getattr(sys.modules.get("datasets"), "IterableDataset", None)
         self._streams = [] if kind is None else _find(loader, kind)
         self._first_epochs = [stream.epoch for stream in self._streams]
-        self._loaded = False
         self._unread: list[tuple[Any, object]] = []
         """Streams that have not started from the loaded state yet, each with its state from before."""
 
@@ -33,13 +33,15 @@ class HuggingFaceStreams:
         for stream, epoch in zip(self._streams, self._first_epochs, strict=True):
             stream.set_epoch(epoch)
             stream.load_state_dict({})
-        self._loaded, self._unread = False, []
+        self._unread = []
 
     def state_loaded(self) -> None:
         """Note that the loader was given a state from the middle of its data."""
-        self._loaded = bool(self._streams)
-        if not getattr(self._loader, "num_workers", 0):
+        loader = self._loader
+        if not getattr(loader, "num_workers", 0):
             self._unread = [(stream, stream.state_dict()) for stream in self._streams]
+        elif self._streams and not isinstance(loader.worker_init_fn, _InWorker):
+            loader.worker_init_fn = _InWorker(loader.worker_init_fn)
 
     def batch_read(self) -> None:
         """Clear the loaded state of streams that have started, since a dataset may loop over them by itself."""
@@ -51,14 +53,31 @@ class HuggingFaceStreams:
                 stream.load_state_dict({})
 
     def epoch_ended(self) -> None:
-        """Clear the loaded state everywhere."""
-        if not self._loaded:
-            return
-        self._loaded, self._unread = False, []
-        for stream in self._streams:
+        """Clear the loaded state of the remaining streams."""
+        unread, self._unread = self._unread, []
+        for stream, _ in unread:
             stream.load_state_dict({})
-        if getattr(self._loader, "persistent_workers", False):
-            self._loader.load_state_dict({})  # This ends the workers, whose copies hold the state.
+
+
+class _InWorker:
+    """A ``worker_init_fn`` that has the same effect in a worker, whose streams are out of our reach."""
+
+    def __init__(self, stock: Callable[[int], object] | None) -> None:
+        self._stock = stock
+
+    def __call__(self, worker: int) -> None:
+        kind = sys.modules["datasets"].IterableDataset
+        iterate = kind.__iter__
+
+        def iterate_and_clear(stream: Any) -> Iterator[Any]:
+            rows = iterate(stream)
+            first = list(itertools.islice(rows, 1))
+            stream.load_state_dict({})
+            yield from itertools.chain(first, rows)
+
+        kind.__iter__ = iterate_and_clear
+        if self._stock is not None:
+            self._stock(worker)
 
 
 def _find(loader: object, kind: type) -> list[Any]:

@@ -24,8 +24,8 @@ class CommittedStream(CommittedData):
 
     Args:
         manager: the group's Manager; before its first step.
-        batches: gives this group's share, the same batches in the same order in every life; may be iterated again. Ranks of a
-            group must have equally many.
+        batches: gives this group's share, the same batches in the same order in every life; may be iterated again. Each
+            data-parallel rank needs its own part of the share, and all ranks of a group must have equally many batches.
         epochs: it is iterated so often; None: without end. Who has ``set_epoch`` is told the number before each.
         accumulate: a draw is a list of up to so many batches, all of one step; None: a batch.
         name: of this data, if there are several.

@@ -116,9 +116,10 @@ def test_restarts_change_no_batch(kind, lives):
 
 
 @pytest.mark.e2e
-def test_persistent_workers_read_whole_epochs_after_a_restart():
+@pytest.mark.parametrize("dataset", [hugging_face, Looping])
+def test_workers_read_whole_epochs_after_a_restart(dataset):
     def make():
-        return StatefulDataLoader(hugging_face(), batch_size=2, num_workers=1, persistent_workers=True)
+        return StatefulDataLoader(dataset(), batch_size=2, num_workers=1, persistent_workers=True)
 
     assert run(make, (55, 80)) == (uninterrupted(make(), 135), [])
 

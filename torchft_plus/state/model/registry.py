@@ -166,7 +166,7 @@ class StateRegistry:
 
         Args:
             name: its name.
-            get: gives plain values (docs/state-transfer.md lists them) and small tensors, as of the last step boundary.
+            get: gives plain values (docs/state.md lists them) and small tensors, as of the last step boundary.
             set: takes what ``get`` gave at the donor.
             shared: False leaves them out of the digest.
 

@@ -120,7 +120,7 @@ def encode(
     """Turn a value or tree into JSON.
 
     Args:
-        value: docs/state-transfer.md lists what it may hold.
+        value: docs/state.md lists what it may hold.
         path: name of ``value``; error messages and ``encode_tensor`` get it extended by the keys.
         encode_tensor: what to put in place of a tensor; None carries it by value (at most 16 KiB).
         scope: what else it may refer to.
