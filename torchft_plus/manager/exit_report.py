@@ -25,6 +25,7 @@ from lighthouse.common.messages import Process
 from torchft_plus.manager import process_end
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.training.outcome import RegistrationError
+from torchft_plus.state.errors import UnsupportedStateError
 
 logger = logging.getLogger(__name__)
 
@@ -82,7 +83,7 @@ def watch(settings: Settings) -> None:
 def _status_after(error: BaseException) -> int:
     if isinstance(error, KeyboardInterrupt):
         return 128 + signal.SIGINT
-    is_refusal = isinstance(error, SettingsError | RegistrationError)
+    is_refusal = isinstance(error, SettingsError | RegistrationError | UnsupportedStateError)
     return exit_status.REFUSED if is_refusal else process_end.EXIT_EXCEPTION
 
 
