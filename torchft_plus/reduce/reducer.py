@@ -146,6 +146,11 @@ class GradientReducer:
         )
 
     @property
+    def weight(self) -> float:
+        """The weight of this rank's gradients in the running step."""
+        return self._weight
+
+    @property
     def staging_bytes(self) -> int:
         """Memory that staging takes besides the local gradients."""
         return self._layout.size_bytes + self._buffers.layout.size_bytes

@@ -159,12 +159,12 @@ class GroupRanks:
         due = at_boundary and not core.catching_up
         self._comparison.step_begins(core.head.step if due else None, core.digest_slices)
 
-    def notes(self, weight: float) -> dict[str, float]:
-        """What this rank adds to the scalars of a step in which it has this ``weight``."""
+    def notes(self) -> dict[str, float]:
+        """What this rank adds to the scalars of the step."""
         if self._group is None:
             return {}
         notes = self._comparison.scalars()
-        if weight != 1:
+        if (reducer := self._reducer()) is not None and (weight := reducer.weight) != 1:
             notes["weights"] = against_first(_hash(weight) - _hash(1.0), self._rank, self._ranks)
         if self._replicated is None:
             exchanges = self._watch is not None and bool(self._watch.first)
@@ -417,6 +417,10 @@ class GroupRanks:
             )
         return False
 
+    def _reducer(self) -> GradientReducer | None:
+        """Any one, since all have the same weight. Windows have none, and their ranks' weights are equal."""
+        return next((one for one in self._manager.attached if isinstance(one, GradientReducer)), None)
+
     def _has_gradients(self) -> bool:
         return any(parameter.grad is not None for parameter in self._trained)
 
@@ -440,8 +444,7 @@ class GroupRanks:
         self._comparison, self._compares_plain = RankComparison(copies), True
 
     def _average(self, group: WithinGroup, members: Sequence[_Member]) -> None:
-        reducers = [one for one in self._manager.attached if isinstance(one, GradientReducer)]
-        share = reducers[0].share if reducers else 1.0
+        share = 1.0 if (reducer := self._reducer()) is None else reducer.share
         has_gradient = [share > 0 and one.shared.grad is not None for one in members]
         tensors: list[torch.Tensor] = []
         for one, is_used in zip(
@@ -458,11 +461,11 @@ class GroupRanks:
         group.average([*tensors, *buffers.values()], share)
 
     def _refuse_unequal_weights(self) -> None:
-        if self._manager.attached and not self.averages_everything():
+        if not self.averages_everything():
             raise UnsupportedLoopError(
-                "the ranks of a group passed different numbers to set_weight, and they compute one gradient together "
-                "(FSDP, TP, torch's DDP or a pipeline): pass the mean over the ranks on every rank, and divide the summed "
-                "loss by it"
+                "the ranks of a group passed different numbers to set_weight (or ConstantBatch's count), and they compute "
+                "one gradient together (FSDP, TP, torch's DDP or a pipeline): pass the mean over the ranks on every rank, "
+                "and divide the summed loss by it"
             )
 
     def _report_differences(self, group: WithinGroup, step: int) -> None:

@@ -396,7 +396,7 @@ class Manager(NativeManager):
     def finish_step(
         self, scalars: Mapping[str, float] | None = None, positions: Mapping[str, int] | None = None
     ) -> StepOutcome:
-        notes = self.ranks.notes(self._step_weight) | self._same_data.notes() | self._outside.notes()
+        notes = self.ranks.notes() | self._same_data.notes() | self._outside.notes()
         outcome = super().finish_step(with_notes(scalars or {}, notes), positions)
         if outcome.top_up:
             return outcome

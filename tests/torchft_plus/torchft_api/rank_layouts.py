@@ -378,6 +378,9 @@ class ByHand(Script):
 
 
 class Constant(SeedByRank):
+    def rows(self, step, group, rank):
+        return batch(step, group, rank, rows=2 + (step + group + 3 * rank) % 5)
+
     def run(self, seat):
         manager, model = seat.manager, self.model(seat.rank)
         optimizer = sgd(model.parameters())
@@ -385,7 +388,7 @@ class Constant(SeedByRank):
         manager.state.register_optimizer("optimizer", optimizer)
 
         def backward(rows, count):
-            loss = losses(model, rows).sum() * RANKS / count
+            loss = losses(model, rows).sum() / count
             loss.backward()
             return loss
 
@@ -393,8 +396,8 @@ class Constant(SeedByRank):
             manager,
             model,
             2,
-            load=lambda shard, position: batch(position, shard, seat.rank),
-            count=lambda batches: RANKS * sum(map(len, batches)),
+            load=lambda shard, position: self.rows(position, shard, seat.rank),
+            count=lambda batches: sum(map(len, batches)),
             backward=backward,
         )
         for _ in range(STEPS):
