@@ -225,6 +225,8 @@ class Manager:
             self._loop.wait_first_quorum(first_quorum_timeout_s)
         elif self.in_step:
             self._loop.start_over()
+        if not (self.in_step or self._loop.core.catching_up or in_backward):
+            self.state.check(self._loop.core.head.step)
         if not self.windowed:
             last = self.last_outcome
             self._healing.see(self.state.movement.boundary(applied=last is not None and last.applied))
