@@ -401,6 +401,10 @@ class Manager:
         """Members of the current quorum, joiners and hot spares included."""
         return 0 if self._loop.core.quorum is None else self._loop.core.quorum.replica_world_size
 
+    def timeout_ms(self) -> int:
+        """Return how long a group may keep the others waiting."""
+        return self._runtime.settings.timeouts.timeout_ms
+
     def refusals(self) -> int:
         """Steps of this process that were not committed."""
         return self._refusals

@@ -367,12 +367,12 @@ class GroupRanks:
         for one in self._plain if names and self._rank else ():
             if one.parameter.grad is not None:  # DiLoCo may start within its first inner step.
                 one.parameter.grad, self._computed = None, True
-        if self._overwritten:
+        if changed := {id(tensor) for tensor, _ in self._overwritten}:
             self._forward_hooks = [
                 module.register_forward_pre_hook(self._forward_begins)
                 for model, _ in self._models
                 for module in model.modules()
-                if next(module.parameters(recurse=False), None) is not None
+                if not changed.isdisjoint(map(id, [*module.parameters(False), *module.buffers(False)]))
             ]
 
     def _forward_begins(self, module: nn.Module, inputs: object) -> None:

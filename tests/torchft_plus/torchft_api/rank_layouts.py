@@ -353,6 +353,9 @@ class Experts(Script):
             parameter.register_hook(lambda gradient: gradient / RANKS)
         if self.trunk == "declared":
             seat.manager.set_rank_local([model.experts])
+        if self.trunk == "under DDP":
+            torch.manual_seed(seat.rank)  # So the experts look like replicas until their first exchange.
+            model.trunk = nn.parallel.DistributedDataParallel(model.trunk)
         for parameter in model.trunk.parameters() if self.trunk == "averaged by hand" else ():
             parameter.register_post_accumulate_grad_hook(lambda one: dist.all_reduce(one.grad.div_(RANKS)))
         return model
@@ -480,6 +483,7 @@ RIGHT = {
     "pipeline seeded by rank": Pipeline(True),
     "pipeline of equal stages": Pipeline(True, seeds=(0, 0)),
     "experts": Experts(True),
+    "experts beside a trunk under DDP": Experts(True, trunk="under DDP"),
     "declared experts": Experts(True, trunk="declared"),
 }
 REFUSED = {
