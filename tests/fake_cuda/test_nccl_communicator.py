@@ -113,6 +113,23 @@ def test_d2_a_sticky_error_ends_the_process_with_a_sentence(make: Make) -> None:
     members[0].fatal_messages.clear()
 
 
+def test_d2_a_sticky_error_while_an_operation_is_posted_leaves_no_thread(make: Make, monkeypatch) -> None:
+    build(members := make(2, abort_timeout_ms=100, stuck_timeout_ms=100))
+    first, post = members[0], members[0].communicator._post
+
+    def post_and_fail(task):
+        post(task)
+        first.fake.library.fake_poison(first.device, 700)
+
+    monkeypatch.setattr(first.communicator, "_post", post_and_fail)
+    first.communicator.allreduce(torch.ones(4))
+    eventually(lambda: first.fatal_messages)
+    waiter = f"nccl wait {first.communicator.spec.quorum_id}"
+    eventually(lambda: waiter not in [one.name for one in threading.enumerate()], 5)
+    first.communicator.stopped.wait(20)
+    first.fatal_messages.clear()
+
+
 def test_d3_who_does_not_come_is_named(make: Make) -> None:
     first, second = make(2)
     for future in begin_build([first, None, second], build_timeout_ms=500):

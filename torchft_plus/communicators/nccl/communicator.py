@@ -148,7 +148,9 @@ class NcclCommunicator(Communicator):
     def _fatal(self, sentence: str) -> None:
         self.abort(sentence)
         self.spec.end_process(sentence)
-        self.quiet.set()  # Only a test comes here.
+        with self._changed:  # Only a test comes here.
+            self.quiet.set()
+            self._changed.notify_all()
 
     # --- the launcher ---
 
@@ -202,7 +204,10 @@ class NcclCommunicator(Communicator):
         become_helper("results")  # Callbacks of operations run here.
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._running or (self.error and not self._posting))
+                # A launcher that failed fatally never hands over the task that it was posting.
+                self._changed.wait_for(
+                    lambda: self._running or (self.error and (not self._posting or self.quiet.is_set()))
+                )
                 if not self._running:
                     break
                 task = self._running[0]
