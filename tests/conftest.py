@@ -3,8 +3,11 @@ from __future__ import annotations
 import multiprocessing
 import os
 
+import pytest
 from hypothesis import HealthCheck, settings
 from seeding import RANDOM_SEED
+
+from torchft_plus import heap
 
 pytest_plugins = ["forbid_skips", "pytester"]
 
@@ -23,13 +26,18 @@ settings.load_profile("ours")
 # torch's store looks up the names of its peers; a resolver that drops a query would cost 5 s now and then.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
-# A test process has one fork server. What it has imported costs none of its hundreds of children four seconds.
-multiprocessing.set_forkserver_preload(
-    [
-        "pytest",
-        "torch._dynamo",
-        "torch.distributed.fsdp",
-        "torch.distributed.tensor",
-        "torchft_plus.torchft_api.manager",
-    ]
-)
+# A test process has one fork server, whose imports save each of its hundreds of children four seconds.
+multiprocessing.set_forkserver_preload(["tests.fork_server_imports"])
+
+
+@pytest.hookimpl(tryfirst=True)  # Before xdist reads the groups.
+def pytest_collection_modifyitems(items):
+    """Keep the tests that share a module's fixture on one worker, so that the fixture runs once."""
+    for item in items:
+        fixtures = (one for all_of_name in item._fixtureinfo.name2fixturedefs.values() for one in all_of_name)
+        if any(one.scope == "module" for one in fixtures) and not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group(item.path.stem))
+
+
+def pytest_collection_finish():
+    heap.freeze()  # Every Manager searches the heap once, and need not search all the imports again.

@@ -32,7 +32,7 @@ def launch(config: str, assets: Path, folder: Path, *more: str) -> list[str]:
 @pytest.mark.parametrize(
     ("config", "steps", "start", "more"),
     [
-        ("llama3_debug_cpu.toml", 30, "zygote", ""),
+        pytest.param("llama3_debug_cpu.toml", 30, "zygote", "", marks=pytest.mark.smoke),
         ("llama3_debug_cpu_fsdp.toml", 20, "standby", "--launch.standbys 1"),
         pytest.param(
             "llama3_debug_cpu_fsdp.toml",

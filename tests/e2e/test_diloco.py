@@ -56,7 +56,7 @@ def test_undisturbed_replicas_share_one_global_copy(
     assert not cluster.events("replica_0", "fault") and [step for step in bases if step < 12] == [0]
 
 
-@pytest.mark.parametrize("phase", ["launch", "finish", "apply"])
+@pytest.mark.parametrize("phase", ["launch", pytest.param("finish", marks=pytest.mark.smoke), "apply"])
 def test_one_of_two_dies_in_a_sync(make_cluster: MakeCluster, phase: str) -> None:
     more = {"codec": "int8"} if phase == "finish" else {}
     cluster = make_cluster(expected=2, script=SCRIPT, step_ms=10, fragments=2, delay=1, **more)

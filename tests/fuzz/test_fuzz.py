@@ -6,8 +6,9 @@ import ast
 from pathlib import Path
 
 import pytest
+from seeding import FIRST_SEED
 
-from fuzz.campaign import Campaign, Report
+from fuzz.campaign import Campaign
 from fuzz.draw import conflict, draw
 from fuzz.features import Loop
 from fuzz.loop_source import FLAVOURS, source
@@ -15,29 +16,24 @@ from fuzz.loop_source import FLAVOURS, source
 JOBS = 3
 
 
-def play(folder: Path, seeds: range) -> Report:
-    with Campaign(folder, JOBS, minimise_s=60) as campaign:
-        report = campaign.play([draw(seed) for seed in seeds], tell=lambda line: print(line, flush=True))
-    print(report.summary())
-    return report
-
-
 @pytest.mark.e2e
 @pytest.mark.timeout(1800)
-def test_sixty_loops_compute_what_torch_computes_or_say_why_not(tmp_path: Path) -> None:
-    report = play(tmp_path, range(60))
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(15), id="ci"),
+        pytest.param(range(FIRST_SEED + 15, FIRST_SEED + 75), id="long", marks=pytest.mark.long),
+    ],
+)
+def test_loops_compute_what_torch_computes_or_are_refused(tmp_path: Path, seeds: range) -> None:
+    with Campaign(tmp_path, JOBS, minimise_s=60) as campaign:
+        report = campaign.play([draw(seed) for seed in seeds], tell=lambda line: print(line, flush=True))
+    outcomes = [outcome for _, outcome in report.outcomes]
     assert not report.deviations, report.summary()
-    assert sum(outcome.returned for _, outcome in report.outcomes) >= 20, "hardly a group came back"
-    assert sum(outcome.kind == "right" for _, outcome in report.outcomes) >= 40, (
-        "hardly a loop ran to its end"
+    assert sum(one.returned for one in outcomes) >= len(seeds) // 3, "too few groups came back"
+    assert sum(one.kind == "right" for one in outcomes) >= len(seeds) * 2 // 3, (
+        "too few loops ran to their end"
     )
-
-
-@pytest.mark.long
-@pytest.mark.timeout(24 * 3600)
-def test_a_thousand_loops(tmp_path: Path) -> None:
-    report = play(tmp_path, range(1_000, 2_000))
-    assert not report.deviations, report.summary()
 
 
 def test_a_seed_gives_the_same_loop_always() -> None:

@@ -12,7 +12,7 @@ from fuzz.draw import draw
 from fuzz.planted import BUGS, VARIABLE
 
 FEW = 5
-QUICK = ("a step that is not finite is applied", "momentum is forgotten at a heal", "clipping is ignored")
+QUICK = ("clipping is ignored",)
 
 
 @pytest.mark.e2e

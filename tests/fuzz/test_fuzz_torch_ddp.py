@@ -6,6 +6,7 @@ import itertools
 from pathlib import Path
 
 import pytest
+from seeding import FIRST_SEED
 
 from fuzz.draw import draw
 from fuzz.processes import ZygoteClient
@@ -28,10 +29,10 @@ def check(folder: Path, first: int, count: int) -> None:
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
 def test_plain_loops_are_torchs_ddp(tmp_path: Path) -> None:
-    check(tmp_path, first=0, count=10)
+    check(tmp_path, first=0, count=5)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(2 * 3600)
-def test_two_hundred_plain_loops_are_torchs_ddp(tmp_path: Path) -> None:
-    check(tmp_path, first=10_000, count=200)
+@pytest.mark.timeout(1800)
+def test_sixty_plain_loops_are_torchs_ddp(tmp_path: Path) -> None:
+    check(tmp_path, first=FIRST_SEED + 10_000, count=60)

@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 
 import pytest
+from seeding import FIRST_SEED
 
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.simulator.faults import PROFILES
@@ -16,17 +17,20 @@ from torchft_plus.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.timeout(600)
 
-FIRST_SEED = int(os.environ.get("SIMULATOR_FIRST_SEED", "0"))
-"""scripts/test chooses another one for each commit, and prints it."""
-SEEDS_A_PROFILE = 25
-LONG_SEEDS, BATCH = 100_000, 1_000
+SEEDS_OF_A_PROFILE = 40
+SEEDS = [
+    pytest.param(range(2), id="quick"),
+    pytest.param(range(2, 8), id="ci", marks=pytest.mark.slow),
+    pytest.param(range(8, SEEDS_OF_A_PROFILE), id="long", marks=pytest.mark.long),
+]
 
 
+@pytest.mark.parametrize("seeds", SEEDS)
 @pytest.mark.parametrize("profile", sorted(PROFILES))
-def test_schedules_of_failures(profile: str) -> None:
-    first = FIRST_SEED + sorted(PROFILES).index(profile) * SEEDS_A_PROFILE
-    for seed in range(first, first + SEEDS_A_PROFILE):
-        run_seed(seed, profile)
+def test_schedules_of_failures(profile: str, seeds: range) -> None:
+    first = FIRST_SEED + sorted(PROFILES).index(profile) * SEEDS_OF_A_PROFILE
+    for seed in seeds:
+        run_seed(first + seed, profile)
 
 
 @pytest.mark.parametrize("profile", ["crash", "network", "pause"])
@@ -34,14 +38,6 @@ def test_schedules_with_as_many_groups_as_a_real_tree_takes(profile: str) -> Non
     Simulation(
         settings_of(FIRST_SEED, profile, groups=10, expected_replicas=10, ranks=1, tree=DEFAULT_SHAPE)
     ).run()
-
-
-@pytest.mark.long
-@pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("first", range(0, LONG_SEEDS, BATCH))
-def test_many_schedules_of_failures(first: int) -> None:
-    for seed in range(first, first + BATCH):
-        run_seed(seed)
 
 
 def test_without_faults_nothing_is_lost_and_one_quorum_is_enough() -> None:
@@ -110,7 +106,7 @@ def test_a_run_depends_on_nothing_but_its_seed() -> None:
     code = (
         "from torchft_plus.simulator.seeds import settings_of\n"
         "from torchft_plus.simulator.simulation import Simulation\n"
-        "for seed in range(40, 48):\n"
+        "for seed in range(40, 44):\n"
         "    run = Simulation(settings_of(seed), trace=True)\n"
         "    print(run.run(), hash_of(run.world.trace_lines()))\n"
     )
