@@ -407,9 +407,8 @@ class QuorumCore:
         plan = forming.decide(view, self._roster, self._blame)
         stuck = isinstance(plan, Wait) and not (plan.awaited or plan.could_form)
         if stuck and (evicted := self._blame.awaiting_probe(self._timer.now_ms)):
-            for (
-                replica_id
-            ) in evicted:  # Nobody trains whom they could stall, and they may hold the only state.
+            # No group is training that they could stall, and they may hold the only state.
+            for replica_id in evicted:
                 self._blame.readmit(replica_id)
             plan = forming.decide(view, self._roster, self._blame)
         round_.awaited = set(plan.awaited) if isinstance(plan, Wait) else set()
