@@ -31,6 +31,8 @@ class Absences:
         """Of the groups that are well."""
         self._contributed: dict[str, bool] = {}
         self._last_steps: dict[str, int] = {}
+        self._in_sync: set[str] = set()
+        """The groups that have got the others' state and have not failed since."""
         self._ending: set[str] = set()
         self._orders: dict[str, str] = {}
         """What an operator has told the present life of a group: "drain" or "stop"."""
@@ -55,17 +57,31 @@ class Absences:
 
     @property
     def absent(self) -> list[str]:
-        """Groups that have not contributed since they failed, or never, or had no part in the last step."""
+        """The groups that had no part in the last step, or lacked the state at the end."""
+        return sorted(self._not_contributing().difference(self.not_yet_counted))
+
+    @property
+    def not_yet_counted(self) -> list[str]:
+        """The groups that were in sync and committed the last step, but have not contributed since they joined."""
+        last_step = max(self._last_steps.values(), default=0)
+        present = {name for name in self._in_sync if self._last_steps.get(name) == last_step}
+        return sorted(present & self._not_contributing())
+
+    def _not_contributing(self) -> set[str]:
         failed = {name for name, one in self._timelines.items() if one.healed_step is None and not one.busy}
         last_step = max(self._last_steps.values(), default=0)
         failed -= {failure.replica_id for failure in self.without_effect}
         failed |= {name for name, step in self._last_steps.items() if step < last_step}
-        return sorted(failed | {name for name, ever in self._contributed.items() if not ever})
+        return failed | {name for name, ever in self._contributed.items() if not ever}
 
     def add(self, event: Event) -> None:
         """Fold one event in."""
         who = event.subject
         self._has_launcher |= event.replica_id == "launcher"
+        if event.kind == "in_sync":
+            self._in_sync.add(who)
+        elif event.kind in ("start", "catching_up") and event.group_rank == 0:
+            self._in_sync.discard(who)
         if event.kind == "commit":
             self._commit(event)
         elif event.kind == "quorum":
@@ -197,6 +213,7 @@ class Absences:
         )
         self._timelines[who] = Timeline(failure, self.unit, runs_on, busy=is_planned)
         self._committed_at.pop(who, None)
+        self._in_sync.discard(who)
         return failure
 
     def _commit(self, event: Event) -> None:

@@ -128,7 +128,10 @@ class Charts:
             group = self.groups[replica.replica_id]
             self._of_group(group, event)
             if not group.states or group.states[-1][1] is not replica.state:
+                was_busy = bool(group.states) and group.states[-1][1] is Activity.BUSY
                 group.states.append((event.time, replica.state))
+                if replica.state is not Activity.BUSY and not was_busy and self._step:
+                    self.stragglers.state_changed(replica.replica_id, replica.state is Activity.TRAINING)
 
     def idle_s(self, now_s: float) -> float:
         """For how long the run has stood still, if it has. No step comes then that would lower its rates."""

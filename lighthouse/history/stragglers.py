@@ -13,6 +13,8 @@ _STREAKS = ((5, 0.4), (20, SLOW_SHARE))
 """Slow steps count if there are this many in a row, and the wait is this share of them. Load alone changes who is last."""
 _LEAST_S, _ALWAYS_S, _RUN_SHARE = 2.0, 60.0, 0.05
 _LONG_WAIT_S, _KEPT = 1.0, 1_000
+_RECOVERY_S, _WARM_UP_STEPS = 60.0, 5
+"""A recovery excuses slow steps for at most this long after its last progress, and for this many steps after its end."""
 
 
 @dataclass(slots=True)
@@ -28,18 +30,40 @@ class _Streak:
 
 
 class Stragglers:
-    """Takes, for each step, the group that came last."""
+    """Takes, for each step, the group that came last.
+
+    Steps during a recovery do not count. The donor serves state then, the new process competes for its host's cores, and
+    its first steps are slow.
+    """
 
     def __init__(self) -> None:
         self._streak = _Streak()
         self._delays_s: dict[str, float] = {}
         self._seconds = 0.0
         self._long_waits: OrderedDict[int, tuple[str, float]] = OrderedDict()
+        self._recovering: dict[str, float] = {}
+        """The groups that are away, each with the value of ``_seconds`` at its last change of state."""
+        self._warm_up_steps = 0
+
+    def state_changed(self, replica_id: str, is_training: bool) -> None:
+        """Record that a group went down, got further in its recovery, or trains again, after the run's first step."""
+        if not is_training:
+            self._recovering[replica_id] = self._seconds
+        else:
+            self._recovering.pop(replica_id, None)
+            self._warm_up_steps = _WARM_UP_STEPS + 1  # The step before its return is added later.
 
     def add(self, step: int, step_s: float, replica_id: str, delay_s: float) -> None:
         """Record that all other groups waited ``delay_s`` for this one, in a step that took ``step_s``."""
+        self._recovering = {
+            name: since_s
+            for name, since_s in self._recovering.items()
+            if self._seconds - since_s < _RECOVERY_S
+        }
+        is_excused = bool(self._recovering or self._warm_up_steps)
+        self._warm_up_steps = max(0, self._warm_up_steps - 1)
         self._seconds += step_s
-        is_slow = delay_s > max(_NOISE_S, SLOW_SHARE * step_s)
+        is_slow = not is_excused and delay_s > max(_NOISE_S, SLOW_SHARE * step_s)
         if not is_slow or replica_id != self._streak.replica_id:
             if self._streak.counts:
                 self._delays_s = self._totals_s()

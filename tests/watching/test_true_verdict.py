@@ -4,7 +4,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from made_up import BEGAN, event, history_of, step
+from made_up import BEGAN, begin, event, history_of, step
 
 from lighthouse.history.report import report_of
 from torchft_plus.chaos_options import Chaos
@@ -119,6 +119,37 @@ def test_waits_that_load_spreads_over_all_groups_name_nobody():
     draw = random.Random(0)
     noisy = [steps(n, n, waits_s={name: draw.uniform(0, 0.7) for name in AB}) for n in range(1, 500)]
     assert summary_of(start(), *noisy, finish(500)).reservations == []
+
+
+def test_waits_during_a_recovery_name_nobody():
+    """c's restart takes the core of b, and c's own first steps are slow."""
+    names, slow_b, slow_c = [*AB, "c"], {"a": 0.6, "b": 0.0}, {"a": 0.6, "b": 0.6, "c": 0.0}
+    killed = [
+        *begin(names, 200),
+        *steps(3, 10, names),
+        event("launcher", 10.1, "exit", replica_id="c", first=True, signal="SIGKILL"),
+    ]
+    back = [
+        event("launcher", 10.2, "spawn", replica_id="c", life=2),
+        *steps(11, 20, waits_s=slow_b),
+        event("c", 20.1, "start"),
+        event("c", 20.2, "in_sync"),
+    ]
+    warm_up = steps(21, 25, names, waits_s=slow_c)
+    assert summary_of(killed, back, warm_up, steps(26, 40, names)).stragglers == {}
+    assert list(summary_of(killed, back, steps(21, 40, names, waits_s=slow_c)).stragglers) == ["c"]
+    assert list(summary_of(killed, steps(11, 100, waits_s=slow_b)).stragglers) == ["b"]
+
+
+@pytest.mark.parametrize("is_in_sync", [True, False])
+def test_a_group_that_is_in_sync_at_the_end_is_not_absent(is_in_sync):
+    joins = [event("b", 0.1, "catching_up"), *[event("b", 0.2, "in_sync", step=0)] * is_in_sync]
+    syncs = [one for n in (1, 2) for one in steps(n, n, ["a"]) + steps(n, n, ["b"], contributed=False)]
+    history = history_of(start(steps_per_commit=5), joins, syncs, finish())
+    absences = history.record.absences
+    assert (absences.not_yet_counted, absences.absent) == ((["b"], []) if is_in_sync else ([], ["b"]))
+    (reservation,) = history.summary().reservations
+    assert ("without b" in reservation) != is_in_sync
 
 
 def test_a_stall_names_the_group_that_was_waited_for():
