@@ -1,6 +1,8 @@
 """Real trainers at a real Lighthouse, with no launcher: the Lighthouse's report and the folder's must agree."""
 
 import os
+import runpy
+import sys
 import time
 from pathlib import Path
 
@@ -13,7 +15,10 @@ from lighthouse.common.events import EventLog
 from lighthouse.history.event import parse_event, source_of
 from lighthouse.history.report import report_of
 from lighthouse.server.threaded import LighthouseServer
+from torchft_plus.config import RunFile
 from torchft_plus.launch.event_folder import read_history
+from torchft_plus.launch.host.rank_environment import common_environment
+from torchft_plus.manager import exit_report
 
 pytestmark = pytest.mark.e2e
 TRAINER = str(Path(__file__).with_name("leaving_trainer.py"))
@@ -92,3 +97,13 @@ def test_both_reports_show_the_end_and_the_crash_after_a_graceful_leave(tmp_path
     for path in [*tmp_path.glob("*.jsonl"), tmp_path / "lighthouse.aside"]:
         for event in (parse_event(*source_of(path.stem), line) for line in path.read_bytes().splitlines()):
             assert violations(event.replica_id, event.kind, event.fields) == []
+
+
+@pytest.mark.parametrize("has_launcher", [True, False])
+def test_sys_exit_is_wrapped_only_without_a_launcher(monkeypatch, has_launcher):
+    if has_launcher:
+        run = RunFile.from_document(Path("run.toml"), {})
+        monkeypatch.setattr(os, "environ", common_environment({}, run))
+    monkeypatch.setattr(sys, "exit", before := sys.exit)
+    runpy.run_path(exit_report.__file__)
+    assert (sys.exit is before) == has_launcher

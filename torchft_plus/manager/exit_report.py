@@ -4,7 +4,8 @@ A script often leaves the quorum gracefully before it fails, for example by ``fi
 the process shows that, and without a launcher nobody else sees it.
 
 Python does not tell exit handlers the exit status, so ``sys.exit`` is wrapped. That happens on import, because
-``sys.exit(main())`` looks the function up before a Manager exists. Until one does, the wrapper changes nothing.
+``sys.exit(main())`` looks the function up before a Manager exists. Until one does, the wrapper changes nothing. Our
+launcher sees the status itself, so its ranks keep Python's own ``sys.exit``.
 """
 
 from __future__ import annotations
@@ -99,16 +100,15 @@ class _Exit(SystemExit):
         return value
 
 
-def _wrap_exit() -> None:
-    original = sys.exit
-
-    @functools.wraps(original)
-    def exit_(status: Any = None, /) -> NoReturn:
-        if status and _reporter.pid == os.getpid() and threading.current_thread() is threading.main_thread():
-            raise _Exit(status)
-        original(status)
-
-    sys.exit = exit_
+_python_exit = sys.exit
 
 
-_wrap_exit()
+@functools.wraps(_python_exit)
+def _exit(status: Any = None, /) -> NoReturn:
+    if _reporter.pid == os.getpid() and threading.current_thread() is threading.main_thread() and status:
+        raise _Exit(status)
+    _python_exit(status)
+
+
+if not os.environ.get("TORCHFT_PLUS_LAUNCHED"):
+    sys.exit = _exit

@@ -71,6 +71,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         **base,
         **run.launch.env,
         "PYTHONUNBUFFERED": "1",
+        "TORCHFT_PLUS_LAUNCHED": "1",
         **sizes,
         **run.fault_tolerance.variables(),
     }
