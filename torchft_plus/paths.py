@@ -40,7 +40,7 @@ class Expander:
     def path(self, text: str, key: str) -> str:
         """Expand the value of ``key``. Raises ConfigError."""
         try:
-            return self._expand(text)
+            return self._expand(text, key)
         except LookupError as error:
             problem = f"{key} is {text!r}, but {error}"
             if not self.elsewhere:
@@ -85,12 +85,26 @@ class Expander:
 
     def _or_unchanged(self, text: str, key: str) -> str:
         try:
-            return self._expand(text)
+            return self._expand(text, key)
         except LookupError as error:
             self.warnings.append(f"{key} has {text!r}, which is passed on as written because {error}")
             return text
 
-    def _expand(self, text: str) -> str:
+    def _expand(self, text: str, key: str) -> str:
+        """Expand ``text``, unless it names something that exists as written. Raises LookupError."""
+        literal = text
+        try:
+            expanded = self._substitute(text)
+            if expanded == text or not os.path.lexists(text):
+                return expanded
+        except LookupError:
+            literal = re.sub(r"(\$[^/$]*)/[^$]*$", r"\1", text)  # Up to the last folder with a dollar sign.
+            if not os.path.lexists(literal):
+                raise
+        self.warnings.append(f"{key} is not expanded, because {os.path.abspath(literal)} exists as written")
+        return text
+
+    def _substitute(self, text: str) -> str:
         home = ""
         if found := re.match(r"~([\w.-]*)(?=/|$)", text):
             home = (not found[1] and self.environment.get("HOME")) or os.path.expanduser(found[0])

@@ -176,9 +176,15 @@ def test_programs_that_exist_pass_without_a_warning(check, command):
     assert check(file(command=json.dumps(command))) == []
 
 
-def test_an_event_of_the_script_itself_is_known(check):
-    Path("w.py").write_text('manager.events.emit("evaluated")')
-    assert check(chaos("evaluated")) == []
+@pytest.mark.parametrize("kind", ["evaluated", "epoch_started", "eval_end", "restart", "committed_batch"])
+def test_an_event_that_the_script_may_emit_is_a_warning(check, kind):
+    (line,) = check(chaos(kind))
+    assert "warning" in line and kind in line
+
+
+@pytest.mark.parametrize("kind", ["comit", "committ", "cmomit", "commot", "FetchStarted", "in sync"])
+def test_a_misspelt_event_is_refused(check, kind):
+    assert "did you mean" in check(chaos(kind), status=2)[0]
 
 
 @pytest.mark.parametrize(
@@ -267,6 +273,26 @@ def test_paths_are_expanded_once_and_other_text_is_not():
     assert Expander({}).path(words[words.index("--folder") + 1], "--folder") == str(Path(run.launch.folder))
     with pytest.raises(ConfigError, match="DATA is empty"):
         for_launcher(written, environment | {"DATA": ""})
+
+
+@pytest.mark.parametrize(
+    ("existing", "path", "expected"),
+    [
+        ("~/out", "~/out", "~/out"),
+        ("~/out", "~/token", "/home/me/token"),
+        ("a$HOME/out", "a$HOME/out", "a$HOME/out"),
+        ("a$UNSET", "a$UNSET/new/run", "a$UNSET/new/run"),
+    ],
+)
+def test_a_path_that_exists_as_written_keeps_its_meaning(existing, path, expected):
+    Path(existing).mkdir(parents=True)
+    paths = Expander({"HOME": "/home/me"})
+    assert (paths.path(path, "key"), len(paths.warnings)) == (expected, path == expected)
+
+
+def test_a_variable_that_differs_by_rank_is_left_to_the_program():
+    run = for_host(load(file(command='["python", "w.py", "--log=/logs/$RANK"]')), {"RANK": "0"})
+    assert run.launch.command[-1] == "--log=/logs/$RANK"
 
 
 def test_an_option_c_of_the_script_may_be_a_path():

@@ -41,8 +41,7 @@ def check(run: RunFile, *, thorough: bool) -> list[str]:
     if run.has_launch:
         run.security.resolve(os.environ)
         _check_program(run)
-        warnings += _missing_script(run)
-        _check_events(run)
+        warnings += _missing_script(run) + _check_events(run)
         if run.launch.is_local:
             _check_visible_devices(run)
         else:
@@ -67,8 +66,7 @@ def check(run: RunFile, *, thorough: bool) -> list[str]:
 
 def check_for_elsewhere(run: RunFile) -> None:
     """Check a run that is about to wait in a queue, without its files, and print its warnings. Raises ConfigError."""
-    warnings = list(run.warnings)
-    _check_events(run)
+    warnings = [*run.warnings, *_check_events(run)]
     if run.launch.runs_titan and find_spec("torchtitan") is None:
         warnings.append("TorchTitan's tables are not checked, since it is not installed here")
     elif run.launch.runs_titan:
@@ -83,21 +81,33 @@ def _warn(warnings: list[str]) -> None:
         print(f"{PROGRAM}: warning: {warning.removesuffix('.')}.", file=sys.stderr)
 
 
-def _check_events(run: RunFile) -> None:
-    """Each ``at_event`` must be a kind of ours, or one that the run's script emits."""
+def _check_events(run: RunFile) -> list[str]:
+    """Refuse an ``at_event`` that is a typo or cannot occur. Return a warning for each that the script may emit itself."""
+    warnings: list[str] = []
     for index, entry in enumerate(run.chaos):
         kind, known = entry.at_event, event_kinds(entry)
-        if kind is None or kind in known or (entry.target != "lighthouse" and _script_names(run, kind)):
+        if kind is None or kind in known:
             continue
+        subject = f"chaos[{index}].at_event is {kind!r}"
         near = difflib.get_close_matches(kind.lower(), known, n=1)
         hint = f'did you mean "{near[0]}"?' if near else f"known are {', '.join(known)}."
-        raise ConfigError(f"chaos[{index}].at_event is {kind!r}, which {entry.target} never logs; {hint}")
+        if entry.target == "lighthouse":
+            raise ConfigError(f"{subject}, which the lighthouse never logs; {hint}")
+        subject += ", which is not a built-in event"
+        if near and _is_typo(kind.lower(), near[0]):
+            raise ConfigError(f"{subject}; {hint}")
+        closest = f' (the closest is "{near[0]}")' if near else ""
+        warnings.append(f"{subject}{closest}: it fires only if the script emits it")
+    return warnings
 
 
-def _script_names(run: RunFile, kind: str) -> bool:
-    scripts = [word for word in run.launch.command if word.endswith(".py") and os.path.isfile(word)]
-    quoted = re.compile(f"[\"']{re.escape(kind)}[\"']")
-    return any(quoted.search(Path(script).read_text(errors="replace")) for script in scripts)
+def _is_typo(word: str, known: str) -> bool:
+    """Return whether one wrong, missing, extra or swapped character explains the difference, ignoring separators."""
+    word, known = (re.sub(r"[-_. ]", "", one) for one in (word, known))
+    start = next((place for place, sign in enumerate(word) if sign != known[place : place + 1]), len(word))
+    ours, theirs = word[start:], known[start:]
+    swapped = ours[1::-1] + ours[2:]
+    return ours[1:] in (theirs, theirs[1:]) or theirs in (swapped, theirs[:1] + ours)
 
 
 def _check_program(run: RunFile) -> None:

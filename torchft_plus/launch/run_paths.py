@@ -9,10 +9,13 @@ from lighthouse.common.addresses import IN_FILE
 from torchft_plus.config import RunFile
 from torchft_plus.launch.program import entry_point, takes_code
 from torchft_plus.paths import Expander
+from torchft_plus.unused_keys import SET_BY_LAUNCHER
 
 
 def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
     """Expand what a host needs to start its ranks: ``launch.env`` and ``launch.command``. Raises ConfigError."""
+    # Each rank has its own values of these, so those of this process would be wrong.
+    environment = {name: value for name, value in environment.items() if name not in SET_BY_LAUNCHER}
     paths = Expander(environment)
     env = {
         name: (paths.search_path if name.endswith("PATH") else paths.if_path)(value, f"launch.env.{name}")
