@@ -30,6 +30,7 @@ from torchft_plus.manager.training.shard_step import ShardStep
 from torchft_plus.manager.training.step_data import DataOfSteps, StepData
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.reduction import AttachedReduction
+from torchft_plus.state.errors import UnsupportedStateError
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.model.registry import StateRegistry
 
@@ -474,7 +475,7 @@ class Manager:
             return
         self._shut = True
         self._tell_end(reason)
-        if isinstance(process_end.unhandled_exception(), RegistrationError):
+        if isinstance(process_end.unhandled_exception(), RegistrationError | UnsupportedStateError):
             # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
             self._loop.core.ended, reason = True, None
         self._runtime.abandon(reason)

@@ -24,6 +24,7 @@ from typing import Any, NoReturn, Protocol
 from lighthouse.common import exit_status
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import RegistrationError
+from torchft_plus.state.errors import UnsupportedStateError
 
 logger = logging.getLogger(__name__)
 
@@ -129,7 +130,11 @@ def _exit(error: BaseException) -> NoReturn:
     if isinstance(error, KeyboardInterrupt):  # as Python does, so that a shell sees the signal
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGINT)
-    os._exit(exit_status.REFUSED if isinstance(error, SettingsError | RegistrationError) else EXIT_EXCEPTION)
+    os._exit(
+        exit_status.REFUSED
+        if isinstance(error, SettingsError | RegistrationError | UnsupportedStateError)
+        else EXIT_EXCEPTION
+    )
 
 
 def _forked() -> None:

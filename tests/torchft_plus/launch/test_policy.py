@@ -122,6 +122,13 @@ def test_which_statuses_of_a_group_that_has_trained_end_the_run(status: int, end
     assert (isinstance(last, End) and last.status == status) if ends else last == start(A)
 
 
+def test_a_refusal_during_training_ends_the_run_once_every_group_has_met_it() -> None:
+    policy = Policy((A, B), trained="ab")
+    assert not any(isinstance(effect, End | Say) for effect in policy.die(A, 1, 2))
+    last = policy.die(B, 2, 2)[-1]
+    assert isinstance(last, End) and last.status == 2
+
+
 def test_replicas_that_differ_end_the_run_and_the_first_status_stays() -> None:
     policy, reason = Policy((A, B), trained="ab"), "The run ends: replicas differ."
     assert policy.die(A, 1, 76) == [Kill(A), Say(reason), *terminated(B)]

@@ -172,6 +172,7 @@ def test_a_value_cannot_name_other_code(node: dict[str, Any]) -> None:
     [
         (object(), "neither a tensor nor a plain value: register it as"),
         ({"a": {"b": iter(())}}, "values/a/b is a builtins.tuple_iterator"),
+        (type("Layer", (torch.nn.Module,), {})(), "Layer"),
         (print, "builtin_function_or_method"),
         (2**2000, "integer of 2001 bits"),
         (torch.zeros(5000), "register it with register_tensors"),

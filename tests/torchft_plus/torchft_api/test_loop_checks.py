@@ -11,6 +11,7 @@ from torch import nn
 
 from torchft_plus import Optimizer
 from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.state.errors import UnsupportedStateError
 from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
 
 
@@ -185,3 +186,18 @@ def test_set_rank_local_takes_modules_and_tensors_before_the_first_step(manager)
     manager.start_quorum()
     with pytest.raises(ManagerError, match="after the first step"):
         manager.set_rank_local([])
+
+
+def test_state_that_cannot_be_carried_is_refused_after_the_first_step():
+    def run(manager, group):
+        model = net()
+        wrapped, optimizer = wrap(manager, model), sgd(manager, model)
+        optimizer.register_step_post_hook(lambda inner, *_: inner.state[model[0].bias].update(rows=iter(())))
+        with pytest.raises(UnsupportedStateError, match="optimizer/1/rows"):
+            for _ in range(3):
+                optimizer.zero_grad()
+                backward(wrapped)
+                optimizer.step()
+        return manager.current_step()
+
+    assert both(run) == [1, 1]

@@ -173,7 +173,9 @@ class RestartPolicy:
         group.suspect = group.hosts[event.rank * len(group.hosts) // self._ranks]
         if group.phase is Phase.RUNNING and not event.injected:
             self._charge(group)
-            if event.status == exit_status.REFUSED and not group.has_trained:
+            group.refused = event.status == exit_status.REFUSED and group.life.progressed
+            all_refused = all(one.refused for one in self.groups.values() if one.phase not in ENDED)
+            if event.status == exit_status.REFUSED and (all_refused or not group.has_trained):
                 self._status = event.status
         group.suspect.failed_audits += event.status == exit_status.FAILED_AUDIT
         if self._may_replace_rank(group, event):
@@ -203,7 +205,7 @@ class RestartPolicy:
     def _progressed(self, group: SupervisedGroup) -> None:
         if group.phase is Phase.RUNNING and not group.life.unwinding:
             group.life.progressed = group.has_trained = True
-            group.failures, group.moved = 0, False
+            group.failures, group.moved, group.refused = 0, False, False
             if self._ending:
                 self._grant_grace(group)  # It may have more data than the group that finished first.
             else:

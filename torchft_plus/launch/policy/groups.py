@@ -61,6 +61,8 @@ class SupervisedGroup:
     """Standbys that have ended by themselves since the last promotion."""
     has_trained: bool = False
     """Some life has made progress, so what looks like a wrong configuration later is a passing trouble."""
+    refused: bool = False
+    """Its last life trained and then ended with status 2. If every group did, the script itself was refused."""
     life: Life = field(default_factory=Life)
 
     @property

@@ -17,6 +17,10 @@ from pathlib import Path
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any
 
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
 from torchft_plus.state.errors import StateError
 
 _found: dict[str, type] = {}
@@ -72,7 +76,8 @@ def is_record(kind: type) -> bool:
 
 def is_trusted(kind: type, packages: Collection[str]) -> bool:
     """Return whether instances may be rebuilt: of dataclasses, and of classes of the script or of ``packages``."""
-    if hasattr(kind, "__del__"):
+    # A copy of a module, an optimizer or a scheduler would not be the one that the script goes on using.
+    if hasattr(kind, "__del__") or issubclass(kind, nn.Module | Optimizer | LRScheduler):
         return False
     return (
         kind in (SimpleNamespace, Namespace)

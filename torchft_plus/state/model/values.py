@@ -191,11 +191,10 @@ class _Encoder:
                 "items": self._items(items, path, depth),
             }
         if issubclass(kind, _NUMPY_NUMBERS):
-            number: Any = cast("Any", value)
             return {
                 _TAG: "number",
-                "dtype": number.dtype.name,
-                "value": self.encode(number.item(), path, depth),
+                "dtype": value.dtype.name,
+                "value": self.encode(value.item(), path, depth),
             }
         for base in (int, float):
             if isinstance(value, base):
