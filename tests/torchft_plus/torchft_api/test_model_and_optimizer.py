@@ -35,6 +35,7 @@ def test_hooks_of_the_wrapper_are_the_optimizer_s(manager: Manager) -> None:
         optimizer.register_load_state_dict_post_hook(lambda *a: told.append("loaded")),
     ]
     backward(wrapped)
+    told.clear()  # The registry has called state_dict, because its hooks may add state.
     optimizer.step()
     optimizer.load_state_dict(optimizer.state_dict())
     expected = ["pre True", "post True", "saves", "saved", "loads", "loaded"]
