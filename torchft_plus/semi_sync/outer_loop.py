@@ -56,6 +56,8 @@ class WindowManager(Protocol):
 
     def current_step(self) -> int: ...
 
+    def timeout_ms(self) -> int: ...
+
 
 class OuterLoop:
     """The outer half of DiLoCo for one rank. All methods are for the training thread.
@@ -70,6 +72,7 @@ class OuterLoop:
         error_feedback: add to a fragment's next pseudo-gradient what the codec took away.
         syncs: the run ends with this one; a group that is still catching up then does not wait for its state.
         on_commit: called with each committed sync before the next window begins, also while this group is catching up.
+        before_step: like ``on_commit``, but called before the outer optimizer steps.
         clock: monotonic seconds.
 
     Raises:
@@ -88,6 +91,7 @@ class OuterLoop:
         error_feedback: bool = False,
         syncs: int | None = None,
         on_commit: Callable[[StepOutcome], None] | None = None,
+        before_step: Callable[[StepOutcome], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         if schedule.fragments != len(fragments):
@@ -100,6 +104,7 @@ class OuterLoop:
         self._timed = timed
         self._syncs = syncs
         self._on_commit = on_commit
+        self._before_step = before_step
         self._clock = clock
         self._opened = False
         self._inner_steps = 0
@@ -201,7 +206,11 @@ class OuterLoop:
             return False
         timed = self._timed
         if timed is None:
-            return self._joined and self._manager.window_is_due(self._inner_steps)
+            if not self._joined:
+                return False
+            # Groups that start a run together lag only by their download of the initial state, so they are waited for.
+            grace_ms = 0 if self._manager.current_step() else self._manager.timeout_ms() // 4
+            return self._manager.window_is_due(self._inner_steps, grace_ms=grace_ms)
         return self._manager.window_is_due(
             self._inner_steps,
             ready=self._clock() - self._started_s >= timed.seconds,
@@ -255,6 +264,8 @@ class OuterLoop:
 
     def _conclude(self, turn: int, outcome: StepOutcome) -> None:
         """The sync is committed: the outer optimizer steps, or its step is recorded while this group is catching up."""
+        if self._before_step is not None:
+            self._before_step(outcome)
         if outcome.applied:
             optimizer = self._fragments[turn].outer_optimizer
             self._manager.record_or_step([optimizer], optimizer.step)

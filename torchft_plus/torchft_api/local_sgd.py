@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from types import TracebackType
 from typing import Any
 
 import torch
 from torch import nn
-from torch.optim.lr_scheduler import LRScheduler
 
+from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.reduce.codec import codec as codec_of
 from torchft_plus.reduce.layout import DEFAULT_BUCKET_BYTES, MEBIBYTE
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.semi_sync.fragment import Fragment
-from torchft_plus.semi_sync.inner_schedule import InnerSchedule
 from torchft_plus.semi_sync.outer_loop import OuterLoop
 from torchft_plus.semi_sync.parts import register_rest, trainable_parameters
+from torchft_plus.semi_sync.rate_schedule import OuterRateSchedule, RateCheck, RateSchedule, is_plain
 from torchft_plus.semi_sync.schedule import Schedule, timed_window
-from torchft_plus.state.errors import StateError
 from torchft_plus.state.formats import check_version, versioned
 from torchft_plus.state.model.ownership import refers_to
-from torchft_plus.state.model.schedulers import refuse_what_is_not_plain, schedulers_of
+from torchft_plus.state.model.schedulers import schedulers_of
 from torchft_plus.torchft_api.manager import Manager
 from torchft_plus.torchft_api.optim import Optimizer as FaultTolerantOptimizer
+
+logger = logging.getLogger(__name__)
 
 STATE_DICT_FORMAT = 1
 
@@ -45,7 +47,7 @@ class DiLoCo:
 
     What replicas share is the global copy and the outer optimizers' state. Inner optimizers stay local: a group that comes back
     begins with a fresh one, at the global parameters. It trains on until the others' next sync, and counts from the first
-    window that it has trained as a whole. Its learning-rate schedulers are moved to where the other groups' are.
+    window that it has trained as a whole. Its inner and outer learning-rate schedulers are moved to where the other groups' are.
 
     Args:
         manager: of this rank, before its first step.
@@ -116,7 +118,12 @@ class DiLoCo:
         ]
         chosen = codec or ("int8" if should_quantize else None)
         self._manager = manager
-        self._inner_schedule = InnerSchedule(inner_optimizer, manager.state)
+        self._inner_schedule = RateSchedule("inner_schedule", [inner_optimizer], manager.state)
+        self._outer_schedule = OuterRateSchedule("outer_schedule", outers, manager.state)
+        self._schedules = (self._inner_schedule, self._outer_schedule)
+        self._unscheduled = list(self._schedules)
+        self._rate_check = RateCheck(self._inner_schedule)
+        self._compares_rates = sync_seconds is None  # Otherwise the groups take different numbers of steps.
         self._loop = OuterLoop(
             manager,
             self._fragments,
@@ -125,7 +132,8 @@ class DiLoCo:
             bucket_bytes=DEFAULT_BUCKET_BYTES if bucket_cap_mb is None else bucket_cap_mb * MEBIBYTE,
             codec=None if chosen is None else codec_of(chosen),
             error_feedback=error_feedback,
-            on_commit=self._inner_schedule.committed,
+            on_commit=self._committed,
+            before_step=self._outer_schedule.before_outer_step,
         )
         register_rest(manager.state, model_fragments)
         for module, fragment in zip(model_fragments, self._fragments, strict=True):
@@ -136,7 +144,7 @@ class DiLoCo:
         self._hooks: list[Any] = []
         self.step_tokens = 1.0
         """Tokens of an inner step, the same on every rank of the group; may be set before each."""
-        self._loaded = self._opened = self._has_stepped = False
+        self._loaded = self._opened = False
 
     def __enter__(self) -> DiLoCo:
         """Take the model as it is for the global copy, and enter the run; blocks as the first ``start_quorum`` does.
@@ -169,47 +177,62 @@ class DiLoCo:
         if self._opened:
             return False
         self._opened = True
-        self._follow_schedulers()
-        joined = self._loop.open()
+        for schedule in self._schedules:
+            self._follow_schedulers(schedule)
+        with self._outer_schedule.shared_options():
+            joined = self._loop.open()
         if joined:
-            self._inner_schedule.take_over(in_step=False)
+            self._continue_schedules(in_step=False)
         return joined
 
-    def _follow_schedulers(self) -> None:
-        """Find the inner optimizer's schedulers. One whose state cannot be sent is left to a script that registers it."""
+    def _follow_schedulers(self, schedule: RateSchedule) -> None:
+        """Find the schedulers. One whose state cannot be sent is left to the script if that registers it."""
         calls = [call for pair in self._manager.script_state.callables.values() for call in pair]
-        followed: list[LRScheduler] = []
-        for scheduler in schedulers_of([self._inner_optimizer]):
-            try:
-                refuse_what_is_not_plain(scheduler)
-                followed.append(scheduler)
-            except StateError:
-                if not (
-                    self._manager.state.holds(scheduler) or any(refers_to(call, scheduler) for call in calls)
-                ):
-                    raise
-        self._inner_schedule.follow(followed)
+        schedule.follow(
+            [
+                one
+                for one in schedulers_of(schedule.optimizers)
+                if is_plain(one.state_dict())
+                or not (self._manager.state.holds(one) or any(refers_to(call, one) for call in calls))
+            ]
+        )
+
+    def _continue_schedules(self, in_step: bool) -> None:
+        for schedule in self._schedules:
+            schedule.take_over(in_step)
+        if self._compares_rates and self._manager.current_step():
+            self._rate_check.returned()
 
     def _before_inner_step(self, *arguments: Any) -> None:
         del arguments
-        if self._has_stepped:
-            return
-        self._has_stepped = True
-        is_scheduled = any("initial_lr" in group for group in self._inner_optimizer.param_groups)
-        if self._opened and is_scheduled and not self._inner_schedule.schedulers:
-            self._follow_schedulers()  # The script made them inside the with block.
         if self._open():
             for parameter in self._parameters:
                 parameter.grad = None  # of parameters that were replaced just now
+        # The search is slow, so it is repeated only once, when torch shows that the script has made a scheduler.
+        for schedule in [one for one in self._unscheduled if any(map(_is_scheduled, one.optimizers))]:
+            self._unscheduled.remove(schedule)
+            if not schedule.schedulers:
+                self._follow_schedulers(schedule)
 
     def _after_inner_step(self, *arguments: Any) -> None:
         del arguments
-        self._inner_schedule.inner_step_done()
-        outcome = self._loop.inner_step_done(self._inner_schedule.scalars, tokens=self.step_tokens)
+        self._inner_schedule.step_done()
+        with self._outer_schedule.shared_options():
+            outcome = self._loop.inner_step_done(self._scalars, tokens=self.step_tokens)
         if outcome is not None and self._loop.joined:
-            self._inner_schedule.take_over(in_step=True)
+            self._continue_schedules(in_step=True)
         if self._loop.spoilt:
             self._inner_optimizer.state.clear()
+
+    def _scalars(self) -> dict[str, float]:
+        self._outer_schedule.step_done()
+        return self._inner_schedule.scalars() | self._outer_schedule.scalars() | self._rate_check.scalars()
+
+    def _committed(self, outcome: StepOutcome) -> None:
+        self._inner_schedule.committed(outcome)
+        if text := self._rate_check.committed(outcome):
+            logger.warning("%s", text)
+            self._manager.events.emit("warning", text=f"{self._manager.replica_id()}: {text}")
 
     @property
     def inner_steps(self) -> int:
@@ -247,6 +270,10 @@ class DiLoCo:
             fragment.outer_optimizer.load_state_dict(one["outer_optimizer"])
             fragment.reset()
         self._loaded = True
+
+
+def _is_scheduled(optimizer: torch.optim.Optimizer) -> bool:
+    return any("initial_lr" in group for group in optimizer.param_groups)
 
 
 def _check_backup(backup: torch.device | None, device: torch.device) -> None:
