@@ -176,7 +176,7 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     if absent := record.absences.absent:
         found.append(f"it ended without {', '.join(absent)}")
     if joiners := record.absences.not_yet_counted:
-        found.append(f"{', '.join(joiners)} joined but had not contributed yet when it ended")
+        found.append(f"{', '.join(joiners)} had not contributed since joining")
     if summary.stalls:
         found.append(f"healthy groups stood still for up to {summary.stalls[0].seconds:.1f} s")
     if len(record.groups) > 1 and not (summary.digests.compared or summary.digests.checked_commits):
