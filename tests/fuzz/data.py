@@ -4,9 +4,20 @@ from __future__ import annotations
 
 import torch
 
+from fuzz.features import Loop
 from fuzz.model_source import WIDTH_IN, WIDTH_OUT
 
 ROWS = 6
+
+
+def part_of(loop: Loop, rank: int, micro: int) -> int:
+    """The micro-batch within the group's step. Tensor-parallel ranks read the same one."""
+    return micro if loop.layout == "tp" else micro + 4 * rank
+
+
+def rows_of(group: int, step: int, micro: int) -> int:
+    """How many rows count where batches have uneven lengths."""
+    return 1 + seed_of(group, step, micro) ** 2 % 11 % ROWS
 
 
 def seed_of(group: int, step: int, micro: int) -> int:

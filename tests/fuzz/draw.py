@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 
 from fuzz.features import Fault, Loop
-from fuzz.optimizers import OPTIMIZERS, SCHEDULERS, WITHOUT_MOMENTUM
+from fuzz.optimizers import OPTIMIZERS, SCHEDULERS, UNUSUAL, WITHOUT_MOMENTUM
 
 Change = Callable[[random.Random, Loop], Loop]
 
@@ -17,12 +17,14 @@ def draw(seed: int) -> Loop:
     loop = Loop(seed, groups=dice.choice((2, 2, 3)), style="calls" if dice.random() < 0.3 else "wrapper")
     if dice.random() < 0.9:
         loop = loop.having(optimizer=dice.choice(sorted(OPTIMIZERS)))
-    changes = [*_COMMON, *(_CALLS if loop.style == "calls" else _WRAPPER)]
-    for change in dice.sample(changes, k=min(len(changes), dice.choice((1, 2, 2, 3, 3, 4, 5)))):
+    kinds = [change for chance, change in _KINDS if dice.random() < chance]
+    changes = [*_COMMON, *(_CALLS if loop.style == "calls" and _ranks not in kinds else _WRAPPER)]
+    for change in kinds + dice.sample(changes, k=dice.choice((1, 2, 2, 3, 3, 4, 5))):
         changed = change(dice, loop)
         if conflict(changed) is None:
             loop = changed
-    return loop.having(faults=_faults(dice, loop))
+    faults = _faults(dice, loop)
+    return loop.having(faults=faults, slow_fetch=dice.choice((0, 3, 6)) if faults else 0)
 
 
 def conflict(loop: Loop) -> str | None:
@@ -37,19 +39,20 @@ def _faults(dice: random.Random, loop: Loop) -> tuple[Fault, ...]:
     if not loop.model.compile and not loop.loss.grad_call:
         points.append("backward")
     group = dice.randrange(loop.groups)
-    faults = [_fault(dice, group, points)]
+    faults = [_fault(dice, loop, group, points)]
     if dice.random() < 0.25:
-        faults.append(_fault(dice, (group + 1) % loop.groups, points))
+        faults.append(_fault(dice, loop, (group + 1) % loop.groups, points))
     return tuple(faults)
 
 
-def _fault(dice: random.Random, group: int, points: list[str]) -> Fault:
+def _fault(dice: random.Random, loop: Loop, group: int, points: list[str]) -> Fault:
     kind = dice.choice(("kill",) * 6 + ("raise", "stop", "stop"))
-    step, point = dice.randint(3, 14), dice.choice(points)
+    # A stream must have had the time to save a state, or to begin its second epoch.
+    step, point = dice.randint(3, 50 if loop.stream else 14), dice.choice(points)
     if kind == "stop":
         return Fault(kind, group, step, "begin", dice.choice((50, 400, 2300, 3500)))
     delay_ms = dice.choice((0, 0, 0.3, 1.0, 2.5, 6.0)) if kind == "kill" else 0
-    return Fault(kind, group, step, point, delay_ms)
+    return Fault(kind, group, step, point, delay_ms, dice.randrange(loop.ranks))
 
 
 def _set(**values: object) -> Change:
@@ -107,6 +110,21 @@ def _plateau(dice: random.Random, loop: Loop) -> Loop:
     return loop.having(scheduler="plateau", metric=dice.random() < 0.7)
 
 
+def _ranks(dice: random.Random, loop: Loop) -> Loop:
+    layout = dice.choice(("", "", "seeds", "ddp", "ddp", "zero", "fsdp", "fsdp", "tp"))
+    ranks = 3 if layout in ("", "fsdp") and dice.random() < 0.2 else 2
+    return loop.having(groups=2, style="wrapper", ranks=ranks, layout=layout)
+
+
+_KINDS: list[tuple[float, Change]] = [
+    (0.3, _ranks),
+    (0.3, _set(optimizer=tuple(UNUSUAL))),
+    (0.25, _set(module=("extra_state", "extra_state", "own_state_dict", "weight_norm", "transposed"))),
+    (0.3, _set(touch=("adaptive", "decay", "shrink", "adaptive:hook", "decay:hook", "shrink:hook"))),
+    (0.25, _set(tokens=True)),
+    (0.25, _set(stream=("Stream", "StatefulStream", "LossyStream"))),
+]
+"""Drawn first, each with its own chance: they matter most in a recovery."""
 _COMMON: list[Change] = [
     _buffers,
     _scheduler,
@@ -157,7 +175,55 @@ _CALLS: list[Change] = [
     _set(vote=("manual", "record")),
 ]
 
+
+def _has(loop: Loop, *features: str) -> bool:
+    """Whether the loop has one of ``features``, each given as ``field`` or ``field=value``."""
+    return any(name in features or name.partition("=")[0] in features for name in loop.names())
+
+
+def _apart(these: str, those: str, why: str) -> tuple[Callable[[Loop], bool], str]:
+    """None of ``these`` features goes with one of ``those``."""
+    return lambda it: _has(it, *these.split()) and _has(it, *those.split()), why
+
+
+_UNUSUAL = " ".join(f"optimizer={name}" for name in UNUSUAL)
+_TORCH_LAYOUTS = "layout=ddp layout=zero layout=fsdp layout=tp"
 _CONFLICTS: tuple[tuple[Callable[[Loop], bool], str], ...] = (
+    (lambda it: bool(it.layout) and it.ranks == 1, "a layout is of several ranks"),
+    _apart("ranks", "metric scheduler=plateau", "Manager.allreduce does not average within a group"),
+    _apart("layout=seeds", "ema", "the copy is made before the ranks are made equal"),
+    _apart(_TORCH_LAYOUTS, "buffers", "torch does not average buffers"),
+    _apart(_TORCH_LAYOUTS, "grad_call replaced_at frozen=thaw frozen=freeze", "torch's hooks are set once"),
+    _apart(
+        "layout=fsdp layout=tp",
+        f"{_UNUSUAL} optimizer=adamw_fused compile penalty sam ema scaler huge",
+        "written for plain tensors",
+    ),
+    _apart("layout=fsdp", "output=object module=transposed module=weight_norm", "FSDP2 does not take it"),
+    (
+        lambda it: it.layout == "fsdp" and bool(it.evaluate) and _has(it, "zero=model", "added_group_at"),
+        "after an evaluation the model's zero_grad sees the gathered parameters",
+    ),
+    _apart(
+        "layout=tp",
+        "tied clip optimizer=sgd_dampening optimizer=adamw_foreach",
+        "tensors and DTensors in one call",
+    ),
+    _apart("layout=zero", f"{_UNUSUAL} optimizers added_group_at state", "ZeRO wraps one stock optimizer"),
+    _apart(
+        "optimizer=GlobalNoise", "dropout ranks replaced_at", "the generators must agree while nothing fails"
+    ),
+    _apart("optimizer=SubclassMomentum", "dtype", "load_state_dict would cast the subclass"),
+    _apart("module=extra_state module=own_state_dict", "compile", "a compilation for each value"),
+    _apart("touch", "scaler grad_call huge how=unwaited", "it needs the true averages"),
+    _apart("touch=shrink", "style=calls", "weights would change before the vote"),
+    _apart("tokens", "style=calls weights", "one weight, and only for the wrapper"),
+    _apart("tokens", "zero=model", "the step must have begun when the tokens are counted"),
+    (
+        lambda it: it.loss.tokens and it.ranks > 1 and _has(it, "twice", "penalty", "huge", "sam"),
+        "terms that are no sum over tokens",
+    ),
+    _apart("stream", "style=calls infinite_every", "a skipped batch moves the stream too"),
     (
         lambda it: (
             bool(it.loss.sam) and (it.loss.micro > 1 or bool(it.loss.scaler) or it.model.dtype != "float32")

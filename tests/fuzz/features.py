@@ -18,6 +18,7 @@ class Fault:
         step: at this committed step of the group, or at the first one after it.
         point: where in the loop: see ``POINTS``.
         delay_ms: a kill comes so long after the point, from another thread; a stop lasts so long.
+        rank: the rank that is killed or raises. A stop freezes all ranks.
     """
 
     kind: str
@@ -25,6 +26,7 @@ class Fault:
     step: int
     point: str
     delay_ms: float = 0.0
+    rank: int = 0
 
 
 POINTS = ("begin", "forward", "backward", "reduced", "stepped", "end")
@@ -38,6 +40,8 @@ class ModelFeatures:
 
     buffers: tuple[str, ...] = ()
     """Of "batchnorm", "inplace", "rebind", "counter", "local", "scratch"."""
+    module: str = ""
+    """"", "extra_state" or "own_state_dict" (a counter is kept that way), "weight_norm" or "transposed"."""
     tied: bool = False
     output: str = "tensor"
     """"tensor", "tuple", "dict", "list", "dataclass" or "object"."""
@@ -71,6 +75,8 @@ class LossFeatures:
     """A half-precision parameter whose gradients fit and whose sums do not."""
     grad_call: bool = False
     """Gradients by ``torch.autograd.grad``, assigned to ``.grad`` by hand."""
+    tokens: bool = False
+    """Batches have uneven lengths, and the loss is the mean over the rows of all groups."""
     metric: bool = False
     """The loss, averaged for the log by Manager.allreduce."""
 
@@ -97,7 +103,15 @@ class Loop:
     groups: int = 2
     style: str = "wrapper"
     """"wrapper": DistributedDataParallel; "calls": Manager.allreduce."""
+    ranks: int = 1
+    layout: str = ""
+    """Of a group's ranks: "" (replicas without a process group), "seeds" (replicas that start from different seeds),
+    "ddp" (torch's inside our wrapper), "zero" (the same with ZeroRedundancyOptimizer), "fsdp" or "tp"."""
+    stream: str = ""
+    """"" (the step number selects the batch), or a class of ``stream.py`` behind a CommittedStream."""
     faults: tuple[Fault, ...] = ()
+    slow_fetch: int = 0
+    """One rank of a returning group delays its fetch for this many steps."""
 
     model: ModelFeatures = field(default_factory=ModelFeatures)
 
@@ -106,6 +120,9 @@ class Loop:
     # gradients and optimizer
     clip: str = ""
     """"", "norm" or "value"."""
+    touch: str = ""
+    """What uses the weights between backward and update: "", "adaptive" (clipping), "decay" (added to the gradient)
+    or "shrink" (the weights themselves). With ":hook" it is a pre-hook of the optimizer."""
     check_finite: bool = False
     optimizer: str = "sgd"
     optimizers: int = 1
@@ -132,6 +149,10 @@ class Loop:
     """"registered" module by module, or "callables": torchft's pair."""
 
     calls: CallFeatures = field(default_factory=CallFeatures)
+
+    def members(self) -> list[tuple[int, int]]:
+        """(group, rank) of every process. Its place in this list is a process's member number."""
+        return [(group, rank) for group in range(self.groups) for rank in range(self.ranks)]
 
     def features(self) -> dict[str, Any]:
         """All fields by name, with those of its parts in place of the parts."""
@@ -160,7 +181,7 @@ class Loop:
     def describe(self) -> str:
         """One line for people."""
         faults = ", ".join(
-            f"{f.kind} g{f.group}@{f.step}/{f.point}" + (f"+{f.delay_ms:g}ms" if f.delay_ms else "")
+            f"{f.kind} g{f.group}.{f.rank}@{f.step}/{f.point}" + (f"+{f.delay_ms:g}ms" if f.delay_ms else "")
             for f in self.faults
         )
         return f"{' '.join(self.names()) or 'plain'} | {faults or 'no fault'}"

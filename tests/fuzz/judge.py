@@ -1,6 +1,6 @@
 """What a finished run proves: groups agree bit for bit, and hold what plain torch computes. Run in a child.
 
-``python -m fuzz.judge`` with FUZZ_FOLDER: reads records and events there, writes ``verdict.json``.
+``python -m fuzz.judge`` with FUZZ_FOLDER and FUZZ_EXPELLED: reads records and events there, writes ``verdict.json``.
 """
 
 from __future__ import annotations
@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 import math
 import os
+from collections import Counter
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -15,18 +17,24 @@ from fuzz.events import Line, read
 from fuzz.features import Loop
 from fuzz.picture import Picture
 from fuzz.reference import PlainLoopFailed, Reference, Step
+from fuzz.stream import batch_number
 from fuzz.tolerance import tolerance
 
 Head = tuple[int, int]
 
 
-def judge(folder: Path) -> dict[str, Any]:
-    """The verdict: ``differences`` are sentences, first the earliest; empty if all is right."""
+def judge(folder: Path, expelled: Collection[int] = ()) -> dict[str, Any]:
+    """The verdict: ``differences`` are messages, the earliest first; empty if all is right.
+
+    What the ``expelled`` groups held is not compared, but their contributions are.
+    """
     loop = Loop.from_json((folder / "loop.json").read_text())
-    records = {group: read(folder / f"records_{group}.jsonl") for group in range(loop.groups)}
+    records = {member: read(folder / f"records_{member}.jsonl") for member in range(len(loop.members()))}
     events = {group: read(folder / "events" / f"replica_{group}.0.jsonl") for group in range(loop.groups)}
-    held = _held(records)
-    compared, disagreements = _agreement(loop, held, events)
+    held = _held({member: lines for member, lines in records.items() if member // loop.ranks not in expelled})
+    compared, disagreements = _agreement(
+        loop, held, {group: lines for group, lines in events.items() if group not in expelled}
+    )
     steps, trouble = committed_steps(loop, events, records)
     differences = trouble + disagreements + _unexpected_skips(loop, steps)
     if steps and not trouble:
@@ -41,7 +49,7 @@ def judge(folder: Path) -> dict[str, Any]:
 
 
 def _held(records: dict[int, list[Line]]) -> dict[Head, dict[int, Picture]]:
-    """What each group held at each head: the last it wrote down in its life."""
+    """What each member held at each head: the last it wrote down in its life."""
     held: dict[Head, dict[int, Picture]] = {}
     for group, lines in records.items():
         for line in lines:
@@ -59,7 +67,7 @@ def _agreement(
     for head, groups in held.items():
         if len(groups) < 2:
             continue
-        compared += 1
+        compared += len(groups) > loop.ranks
         first, *others = sorted(groups)
         for other in others:
             parts = [part for part in groups[first] if not _same(groups[first][part], groups[other][part])]
@@ -67,7 +75,8 @@ def _agreement(
                 what = ", ".join(
                     f"{part} {_where(groups[first][part], groups[other][part])}" for part in parts
                 )
-                differences.append((head, f"step {head[0]}: groups {first} and {other} differ in {what}"))
+                who = f"groups {_name(loop, first)} and {_name(loop, other)}"
+                differences.append((head, f"step {head[0]}: {who} differ in {what}"))
     digests: dict[Head, dict[str, list[int]]] = {}
     for group, lines in events.items():
         for line in lines:
@@ -78,6 +87,11 @@ def _agreement(
         if len(found) > 1:
             differences.append((head, f"step {head[0]}: digests differ: groups {sorted(found.values())}"))
     return compared, [sentence for _, sentence in sorted(differences, key=lambda pair: pair[0])]
+
+
+def _name(loop: Loop, member: int) -> str:
+    group, rank = loop.members()[member]
+    return f"{group}.{rank}" if loop.ranks > 1 else str(group)
 
 
 def _same(a: list[float], b: list[float]) -> bool:
@@ -99,8 +113,8 @@ def committed_steps(
 ) -> tuple[dict[int, Step], list[str]]:
     """From the event logs: who contributed to each committed step."""
     used = {
-        (group, line["step"]): line["used"]
-        for group, lines in records.items()
+        (member // loop.ranks, line["step"]): line["used"]
+        for member, lines in records.items()
         for line in lines
         if line["used"] is not None
     }
@@ -114,6 +128,7 @@ def committed_steps(
                 skipped.add(line["step"])
     steps: dict[int, Step] = {}
     trouble: list[str] = []
+    positions: Counter[int] = Counter()
     for number in range(1, max(commits, default=0) + 1):
         lines = commits.get(number, [])
         if len({line["quorum_id"] for _, line in lines}) != 1:
@@ -132,6 +147,14 @@ def committed_steps(
             trouble.append(f"step {number} has {count} contributors, of which only {sorted(who)} are known")
             break
         batches = {group: used.get((group, number), number - 1) for group in sorted(who)}
+        if loop.stream:  # The n-th contribution of a group must be the n-th batch of its stream.
+            batches = {group: batch_number(positions[group]) for group in batches}
+            positions.update(who)
+            trouble += [
+                f"step {number}: group {group} trained on batch {used[group, number]} instead of {due}"
+                for group, due in batches.items()
+                if used.get((group, number), due) != due
+            ]
         steps[number] = Step(batches, number in skipped)
     return steps, trouble
 
@@ -172,10 +195,11 @@ def _beside_plain_torch(
             wrong = [
                 f"{part} {sentence}"
                 for part in expected
-                if (sentence := beside(expected[part], found[part], *tolerance(loop, part))) is not None
+                if (loop.layout, part) != ("zero", "state")  # ZeRO keeps it in an inner optimizer.
+                and (sentence := beside(expected[part], found[part], *tolerance(loop, part))) is not None
             ]
             if wrong:
-                return [f"step {step}: group {group} beside plain torch: {'; '.join(wrong)}"]
+                return [f"step {step}: group {_name(loop, group)} beside plain torch: {'; '.join(wrong)}"]
     return []
 
 
@@ -200,5 +224,5 @@ def beside(expected: list[float], found: list[float], relative: float, absolute:
 
 if __name__ == "__main__":
     where = Path(os.environ["FUZZ_FOLDER"])
-    (where / "verdict.json").write_text(json.dumps(judge(where)))
+    (where / "verdict.json").write_text(json.dumps(judge(where, json.loads(os.environ["FUZZ_EXPELLED"]))))
     os._exit(0)  # the end of an interpreter takes longer than the judgement

@@ -23,6 +23,7 @@ class Known:
         line: what in the script it makes its reader change.
         deserved: which loops may end so.
         differs: groups may differ at the last steps: that is what the sentence says.
+        alone: only the group that says it differs. The others must go on and be right.
     """
 
     name: str
@@ -31,6 +32,7 @@ class Known:
     line: str
     deserved: Callable[[Loop], bool]
     differs: bool = False
+    alone: bool = False
 
 
 def _several_backwards(loop: Loop) -> bool:
@@ -88,6 +90,14 @@ TABLE: tuple[Known, ...] = (
         "the state that is not registered",
         _parts_ways,
         differs=True,
+    ),
+    Known(
+        "update depends on unregistered state",
+        r"received the exact state of step \d+, and one step later it differs from the others in",
+        "the global random generator is each group's own, so no fetch can make the next update equal",
+        "the random numbers of the update: seed them from the step number",
+        lambda loop: loop.optimizer == "GlobalNoise",
+        alone=True,
     ),
 )
 

@@ -8,12 +8,17 @@ from __future__ import annotations
 
 from fuzz.calls_source import write_reduction, write_use_of_results
 from fuzz.features import Loop
-from fuzz.model_source import value_of, write_model
-from fuzz.optimizers import OPTIMIZERS, SCHEDULERS
+from fuzz.model_source import has_counter, value_of, write_model
+from fuzz.optimizers import OPTIMIZERS, SCHEDULERS, UNUSUAL
 from fuzz.writer import Writer
 
 FLAVOURS = ("ours", "plain", "ddp")
 TIMEOUT_S = 24
+_TOUCHES = {
+    "adaptive": "one.grad.mul_((0.05 * (one.norm() + 1e-3) / (one.grad.norm() + 1e-6)).clamp(max=1))",
+    "decay": "one.grad.add_(one, alpha=0.05)",
+    "shrink": "one.mul_(0.995)",
+}
 
 
 def source(loop: Loop, flavour: str) -> str:
@@ -31,6 +36,11 @@ class _Script:
         self._out = Writer()
         self._names = ["model"] if loop.model.towers == 1 else ["left", "right"]
         self._calls = loop.style == "calls"
+        self._layout = loop.layout if self._ours else ""
+        self._process_group = self._layout not in ("", "seeds")
+        self._index = "index" if self._ours and loop.stream else "step"
+        """The variable that selects the batch."""
+        self._committed = {"ours": "manager.committed", "plain": "seat.commits(step)", "ddp": "True"}[flavour]
         self._wrapped_optimizer = self._ours and not (self._calls and loop.calls.vote != "optimizer")
 
     def text(self) -> str:
@@ -43,9 +53,17 @@ class _Script:
         out.add("from torch import nn", "from torch.distributed import ReduceOp")
         out.add("from torch.optim import lr_scheduler as S")
         out.add("from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn", "")
-        out.add("from fuzz.seat import Seat")
+        if self._process_group:
+            out.add(
+                "from torch.distributed.fsdp import fully_shard",
+                "from torch.distributed.optim import ZeroRedundancyOptimizer",
+                "from torch.distributed.tensor import init_device_mesh, parallel",
+            )
+        out.add("from fuzz import stream, unusual", "from fuzz.seat import Seat")
         if self._ours:
-            out.add("from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo")
+            out.add(
+                "from torchft_plus import CommittedStream, DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo"
+            )
         if self._ddp:
             out.add("from torch.nn.parallel import DistributedDataParallel")
         out.add("", "")
@@ -72,7 +90,10 @@ class _Script:
 
     def _setup(self) -> None:
         out, loop = self._out, self._loop
-        out.add("torch.manual_seed(7)  # every group starts with the same parameters")
+        seed = "7 + seat.rank" if self._layout == "seeds" else "7"
+        out.add(f"torch.manual_seed({seed})  # every group starts with the same parameters")
+        if self._process_group:
+            out.add('dist.init_process_group("gloo")')
         if self._ddp:
             out.add("seat.init_process_group()")
         for name in self._names:
@@ -82,15 +103,50 @@ class _Script:
         if loop.frozen in ("start", "thaw"):
             with out.block("for net in nets:"):
                 out.add("net.first.requires_grad_(False)")
+        self._shard()
         self._setup_ema()
         if self._ours:
             self._setup_manager()
         self._setup_wrappers()
         self._setup_optimizers()
+        self._setup_touch()
+        if self._ours and loop.stream:
+            out.add(
+                f"data = CommittedStream(manager, stream.{loop.stream}(), epochs=None, groups={loop.groups}, "
+                "reader_state_every=4)"
+            )
         if loop.loss.scaler:
             out.add('scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=5)')
             if self._ours and loop.loss.scaler == "registered":
                 out.add('manager.state.register_values("scaler", scaler.state_dict, scaler.load_state_dict)')
+
+    def _shard(self) -> None:
+        out = self._out
+        if self._layout not in ("fsdp", "tp"):
+            return
+        out.add(f'mesh = init_device_mesh("cpu", ({self._loop.ranks},))')
+        with out.block("for net in nets:"):
+            if self._layout == "fsdp":
+                out.add("fully_shard(net.first, mesh=mesh)", "fully_shard(net, mesh=mesh)")
+            else:
+                plan = '{"second": parallel.ColwiseParallel(), "third": parallel.RowwiseParallel()}'
+                out.add(f"parallel.parallelize_module(net, mesh, {plan})")
+
+    def _setup_touch(self) -> None:
+        out = self._out
+        kind, _, hook = self._loop.touch.partition(":")
+        if not kind:
+            return
+        out.add("", "@torch.no_grad()")
+        with (
+            out.block("def touch(*_):"),
+            out.block("for one in parameters:"),
+            out.block("if one.requires_grad and one.grad is not None:"),
+        ):
+            out.add(_TOUCHES[kind])
+        out.add("")
+        if hook:
+            out.add("inner[0].register_step_pre_hook(touch)")
 
     def _setup_ema(self) -> None:
         if self._loop.ema == "hand":
@@ -147,7 +203,9 @@ class _Script:
         where, _, backend = loop.model.compile.partition(":")
         backend = backend if self._ours else ""
         for name in self._names:
-            inner = name
+            inner = (
+                f"nn.parallel.DistributedDataParallel({name})" if self._layout in ("ddp", "zero") else name
+            )
             if backend and where == "model":
                 inner = f'torch.compile({name}, backend="{backend}")'
             elif backend and where == "inplace":
@@ -183,7 +241,10 @@ class _Script:
         out.add("parameters = list(nets.parameters())")
         out.add("heads = [one for net in nets for one in net.head.parameters()]")
         out.add("rest = [one for one in parameters if not any(one is other for other in heads)]")
-        kind = OPTIMIZERS[loop.optimizer]
+        kind = (OPTIMIZERS | UNUSUAL)[loop.optimizer]
+        if self._layout == "zero":
+            name, _, options = kind.partition("({p}")
+            kind = f"ZeroRedundancyOptimizer({{p}}, {name}{options}"
         if loop.optimizers == 2:
             made = [kind.format(p="heads"), kind.format(p="rest")]
         elif loop.added_group_at:
@@ -227,6 +288,8 @@ class _Script:
         if self._ours:
             out.add("step = manager.current_step()")
             self._point("begin")
+            if loop.stream:
+                out.add("index = next(data)")
             if self._calls and (loop.calls.vote != "optimizer" or loop.zero != "first"):
                 out.add("manager.start_quorum()", "step = manager.current_step()")
                 begun = True
@@ -238,6 +301,8 @@ class _Script:
             with out.block("for net in nets:"):
                 out.add(f"net.zero_grad(set_to_none={loop.set_to_none})")
         self._changes()
+        if loop.loss.tokens:
+            self._count_tokens()
         self._point("forward")
         self._gradients()
         if self._calls:
@@ -286,6 +351,15 @@ class _Script:
                     "inner[0].param_groups[0]['params'] += list(model.head.parameters())",
                 )
 
+    def _count_tokens(self) -> None:
+        """Each rank of the plain loop is weighted by its own count; with a process group ours uses the group's mean."""
+        out, loop = self._out, self._loop
+        out.add(f"tokens = sum(seat.rows({self._index}, micro) for micro in range({loop.loss.micro}))")
+        if self._process_group:
+            out.add("total = torch.tensor(tokens)", "dist.all_reduce(total)")
+            out.add(f"tokens = total.item() / {loop.ranks}")
+        out.add(f"{'manager' if self._ours else 'seat'}.set_weight(tokens)")
+
     def _gradients(self) -> None:
         out, loop = self._out, self._loop
         if loop.loss.sam:
@@ -323,21 +397,24 @@ class _Script:
 
     def _loss(self, micro: str) -> None:
         out, loop = self._out, self._loop
-        out.add(f"x, y = seat.batch(step, {micro})")
+        out.add(f"x, y = seat.batch({self._index}, {micro})")
         if loop.model.dtype != "float32":
             out.add(f"x, y = x.to(torch.{loop.model.dtype}), y.to(torch.{loop.model.dtype})")
         if loop.loss.penalty:
             out.add("x.requires_grad_(True)")
         if loop.model.dropout:
-            out.add(f"seat.seed(step, {micro})")
+            out.add(f"seat.seed({self._index}, {micro})")
         with out.block_if(loop.loss.autocast, 'with torch.autocast("cpu", dtype=torch.bfloat16):'):
             out.add(f"out = {self._predict('x')}")
             if any(fault.point == "backward" for fault in loop.faults) and self._ours:
                 out.add("seat.during_backward(out, step)")
         value = "out.float()" if loop.loss.autocast else "out"
-        out.add(
-            f"loss = ({value} - y).square().mean()" + (f" / {loop.loss.micro}" if loop.loss.micro > 1 else "")
-        )
+        if loop.loss.tokens:
+            out.add(
+                f"loss = ({value} - y)[: seat.rows({self._index}, {micro})].square().mean(1).sum() / tokens"
+            )
+        else:
+            out.add(f"loss = ({value} - y).square().mean()" + f" / {loop.loss.micro}" * (loop.loss.micro > 1))
         if loop.loss.twice:
             out.add(f"loss = loss + 0.5 * ({self._predict('-x')} + y).square().mean()")
         if loop.loss.penalty:
@@ -423,6 +500,9 @@ class _Script:
 
     def _clip(self) -> None:
         out, loop = self._out, self._loop
+        if loop.touch in _TOUCHES:
+            with out.block_if(loop.touch == "shrink", f"if {self._committed}:"):
+                out.add("touch()")
         if not loop.clip:
             return
         if loop.loss.scaler:
@@ -435,6 +515,9 @@ class _Script:
 
     def _after_step(self) -> None:
         out, loop = self._out, self._loop
+        if has_counter(loop):
+            with out.block(f"if {self._committed}:"), out.block("for net in nets:"):
+                out.add("net.ticks += 1")
         if loop.projection == "hand":
             out.add("project()")
         if loop.ema == "hand":

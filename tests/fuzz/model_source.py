@@ -6,6 +6,31 @@ from fuzz.features import Loop
 from fuzz.writer import Writer
 
 WIDTH_IN, WIDTH, WIDTH_OUT = 6, 8, 2
+_STATE_METHODS = {
+    "extra_state": (
+        "",
+        "def get_extra_state(self):",
+        '    return {"ticks": self.ticks}',
+        "",
+        "def set_extra_state(self, state):",
+        '    self.ticks = state["ticks"]',
+    ),
+    "own_state_dict": (
+        "",
+        "def _save_to_state_dict(self, destination, prefix, keep_vars):",
+        "    super()._save_to_state_dict(destination, prefix, keep_vars)",
+        '    destination[prefix + "ticks"] = torch.tensor(self.ticks)',
+        "",
+        "def _load_from_state_dict(self, state, prefix, *rest):",
+        '    self.ticks = int(state.pop(prefix + "ticks"))',
+        "    super()._load_from_state_dict(state, prefix, *rest)",
+    ),
+}
+
+
+def has_counter(loop: Loop) -> bool:
+    """The model has a Python counter that the loop advances and that only ``state_dict()`` shows."""
+    return loop.model.module in _STATE_METHODS
 
 
 def write_model(out: Writer, loop: Loop) -> None:
@@ -32,12 +57,19 @@ def write_model(out: Writer, loop: Loop) -> None:
         out.add("")
         with out.block("def forward(self, x):"):
             _forward(out, loop)
+        out.add(*_STATE_METHODS.get(loop.model.module, ()))
     out.add("", "")
 
 
 def _init(out: Writer, loop: Loop) -> None:
     bias = ", bias=False" if "batchnorm" in loop.model.buffers else ""  # a norm takes the bias away again
     out.add("super().__init__()", f"self.first = nn.Linear({WIDTH_IN}, {WIDTH}{bias})")
+    if has_counter(loop):
+        out.add("self.ticks = 0")
+    elif loop.model.module == "weight_norm":
+        out.add("nn.utils.parametrizations.weight_norm(self.first)")
+    elif loop.model.module == "transposed":
+        out.add("self.first.weight = nn.Parameter(self.first.weight.detach().t().contiguous().t())")
     if "batchnorm" in loop.model.buffers:
         out.add(f"self.norm = nn.BatchNorm1d({WIDTH})")
     out.add(
@@ -82,6 +114,8 @@ def _forward(out: Writer, loop: Loop) -> None:
     if "batchnorm" in loop.model.buffers:
         out.add("h = self.norm(h)")
     out.add("h = torch.tanh(h)")
+    if has_counter(loop):
+        out.add("h = h * (1 - self.ticks % 5 / 10)")
     if loop.model.checkpoint:
         reentrant = loop.model.checkpoint == "reentrant"
         out.add(f"h = torch.utils.checkpoint.checkpoint(self.middle, h, use_reentrant={reentrant})")

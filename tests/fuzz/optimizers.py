@@ -20,10 +20,18 @@ OPTIMIZERS = {
     "adagrad": "torch.optim.Adagrad({p}, lr=0.05, eps=1e-5)",
     "rmsprop": "torch.optim.RMSprop({p}, lr=0.005, momentum=0.5, centered=True, eps=1e-3)",
     "asgd": "torch.optim.ASGD({p}, lr=0.05, t0=20)",
+    "adafactor": "torch.optim.Adafactor({p}, lr=0.01, eps=(1e-3, 1e-3))",
 }
 """With an eps that is no noise amplifier: a gradient that is zero but for rounding must not become a whole step."""
 
-WITHOUT_MOMENTUM = frozenset({"sgd_plain", "adadelta", "adagrad", "asgd"})
+UNUSUAL = {
+    name: f"unusual.{name}({{p}}, lr=0.05)"
+    for name in (
+        "SubclassMomentum", "History", "GroupCounter", "Lookahead", "SeededNoise", "GeneratorNoise", "GlobalNoise",
+    )
+}  # fmt: skip
+
+WITHOUT_MOMENTUM = frozenset({"sgd_plain", "adadelta", "adagrad", "asgd", "adafactor", *UNUSUAL})
 
 SCHEDULERS = {
     "step": "S.StepLR({o}, 3, 0.8)",

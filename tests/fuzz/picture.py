@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import nn
+from torch.distributed.tensor import DTensor
+
+from fuzz.unusual import Split
 
 LOCAL = ("recent", "scratch")
 """Buffers that are each group's own."""
@@ -18,23 +22,20 @@ def picture(
     nets: nn.ModuleList, optimizers: Sequence[torch.optim.Optimizer], average: nn.Module | None, scaler: Any
 ) -> Picture:
     """Exact values in float64, by part: parameters, buffers, optimizer state, options, average, scale."""
-    trained = dict(nets.named_parameters(remove_duplicate=False))
+    # Not by nets.state_dict(): FSDP2 would reshard, and hide weights that are stale.
     parts: Picture = {
-        "parameters": _numbers(parameter for _, parameter in nets.named_parameters()),
+        "parameters": _numbers(list(nets.parameters())),
         "buffers": _numbers(
-            buffer
-            for name, buffer in sorted(nets.state_dict().items())
-            if name.rpartition(".")[2] not in LOCAL and name not in trained
+            {name: buffer for name, buffer in nets.named_buffers() if name.rpartition(".")[2] not in LOCAL}
         ),
+        "counters": [getattr(net, "ticks", 0) for net in nets],
         "state": [],
         "options": [],
     }
     for optimizer in optimizers:
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                state = optimizer.state.get(parameter, {})
-                kept = [state[key] for key in sorted(state) if state[key] is not None]
-                parts["state"] += _numbers(torch.as_tensor(value, dtype=None) for value in kept)
+                parts["state"] += _numbers(optimizer.state.get(parameter))
             parts["options"] += _options(group)
     if average is not None:
         kept = {
@@ -42,14 +43,25 @@ def picture(
             for name, value in average.state_dict().items()
             if name.rpartition(".")[2] not in LOCAL
         }
-        parts["average"] = _numbers(kept.values())
+        parts["average"] = _numbers(kept)
     if scaler is not None:
         parts["scale"] = [float(scaler.get_scale())]
     return parts
 
 
-def _numbers(tensors: Any) -> list[float]:
-    return [number for tensor in tensors for number in tensor.detach().to(torch.float64).reshape(-1).tolist()]
+def _numbers(value: Any) -> list[float]:
+    """All numbers in ``value``. A DTensor is gathered, so all ranks must call this together."""
+    if value is None or isinstance(value, torch.Generator):
+        return []
+    if isinstance(value, Mapping):
+        value = [value[key] for key in sorted(value)]
+    if isinstance(value, list | tuple | deque):
+        return [number for item in value for number in _numbers(item)]
+    if isinstance(value, Split):
+        value = value.joined()
+    if isinstance(value, DTensor):
+        value = value.detach().full_tensor()
+    return torch.as_tensor(value).detach().to(torch.float64).reshape(-1).tolist()
 
 
 def _options(group: dict[str, Any]) -> list[float]:

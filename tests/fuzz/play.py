@@ -10,11 +10,13 @@ import uuid
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from torch.distributed import TCPStore
+
 from fuzz.events import Follower, Line
 from fuzz.features import Fault, Loop, LoopOutcome
 from fuzz.known_sentences import explanation
 from fuzz.loop_source import source
-from fuzz.processes import Child, ZygoteClient
+from fuzz.processes import Ranks, ZygoteClient
 
 POLL_S = 0.02
 TOGETHER = 5
@@ -29,7 +31,8 @@ PATIENCE_S = float(os.environ.get("FUZZ_PATIENCE_S", "90"))
 class _PlayedGroup:
     number: int
     follower: Follower
-    child: Child | None = None
+    child: Ranks | None = None
+    store: TCPStore | None = None
     life: int = 0
     step: int = 0
     contributed: int = 0
@@ -106,14 +109,28 @@ class Play:
             "TORCHFT_PLUS_EVENTS": str(self._folder / "events"),
             "RES_OPTIONS": "timeout:1 attempts:1",
         }
+        if self._loop.ranks > 1:
+            group.store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+            environment |= {
+                "WORLD_SIZE": str(self._loop.ranks),
+                "MASTER_ADDR": "127.0.0.1",
+                "MASTER_PORT": str(group.store.port),
+                "TORCHELASTIC_USE_AGENT_STORE": "True",
+                "TORCHFT_PLUS_INCARNATION": uuid.uuid4().hex,
+            }
         log = self._folder / f"log_{group.number}_{group.life}.txt"
         group.contributed = 0
-        group.child = self._zygote.run(environment=environment, log=log, script=self._script)
+        group.child = Ranks(
+            [
+                self._zygote.run(environment=environment | {"RANK": str(rank)}, log=log, script=self._script)
+                for rank in range(self._loop.ranks)
+            ]
+        )
 
     def _pause(self) -> None:
         running = [group.child for group in self._groups if group.status is None and group.child is not None]
-        if running:
-            running[0].wait(POLL_S)
+        for ranks in running:
+            ranks.wait(POLL_S / len(running))
 
     def _look(self) -> None:
         for group in self._groups:
@@ -230,9 +247,8 @@ class Play:
 
     def _kill_all(self) -> None:
         for group in self._groups:
-            if group.child is not None and group.child.status is None:
-                group.child.signal(signal.SIGKILL)
-                group.child.wait(10)
+            if group.child is not None:
+                group.child.kill()
 
     # --- the verdict -------------------------------------------------------------------------------------------------
 
@@ -243,6 +259,7 @@ class Play:
     def _judge(self) -> LoopOutcome:
         sentences: list[str] = []
         differs = False
+        expelled: list[int] = []
         for group in self._groups:
             if group.status in (None, 0):
                 continue
@@ -255,7 +272,10 @@ class Play:
             else:
                 sentences.append(known.name)
                 differs |= known.differs
-        verdict = self._compare()
+                expelled += [group.number] * known.alone
+        if len(expelled) == len(self._groups):
+            self._trouble.append("a recovery ended the run")
+        verdict = self._compare(expelled)
         numbers = {key: verdict[key] for key in ("steps", "compared", "skipped")}
         refused = bool(sentences)
         found = [] if differs else verdict["differences"]
@@ -271,9 +291,10 @@ class Play:
             **numbers,
         )
 
-    def _compare(self) -> dict[str, object]:
+    def _compare(self, expelled: list[int]) -> dict[str, object]:
         log = self._folder / "judge.txt"
-        child = self._zygote.run(environment={"FUZZ_FOLDER": str(self._folder)}, log=log, module="fuzz.judge")
+        environment = {"FUZZ_FOLDER": str(self._folder), "FUZZ_EXPELLED": json.dumps(expelled)}
+        child = self._zygote.run(environment=environment, log=log, module="fuzz.judge")
         path = self._folder / "verdict.json"
         if not child.wait(PATIENCE_S) or child.status != 0 or not path.exists():
             child.signal(signal.SIGKILL)

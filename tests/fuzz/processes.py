@@ -9,11 +9,13 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 import uuid
 from pathlib import Path
 from typing import Any
 
 IMPORTS_S = 120
+GRACE_S = 10
 TESTS = Path(__file__).resolve().parent.parent
 
 
@@ -37,6 +39,39 @@ class Child:
     def ended(self, status: int) -> None:
         self.status = status
         self._over.set()
+
+
+class Ranks:
+    """The processes of one group. When one fails the others are killed, as a launcher does."""
+
+    def __init__(self, children: list[Child]) -> None:
+        self._children = children
+        self._deadline: float | None = None
+        self.status: int | None = None
+        """None while the group runs. Otherwise 0, or the lowest other status with which a rank ended by itself."""
+
+    def signal(self, number: signal.Signals) -> None:
+        for child in self._children:
+            child.signal(number)
+
+    def wait(self, timeout_s: float) -> None:
+        """Wait for a rank that is still running, then update ``status``."""
+        for child in [child for child in self._children if child.status is None][:1]:
+            child.wait(timeout_s)
+        statuses = [child.status for child in self._children]
+        failed = [status for status in statuses if status]
+        if self.status is not None or (None in statuses and not failed):
+            return
+        self._deadline = self._deadline or time.monotonic() + GRACE_S  # for the others to log their error
+        if None not in statuses or -signal.SIGKILL in failed or time.monotonic() > self._deadline:
+            self.kill()
+            self.status = min(failed, default=0)
+
+    def kill(self) -> None:
+        for child in self._children:
+            if child.status is None:
+                child.signal(signal.SIGKILL)
+                child.wait(10)
 
 
 class ZygoteClient:

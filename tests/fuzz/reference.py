@@ -1,4 +1,4 @@
-"""Plain torch in one process: every group's loop in turn, averages over those who contributed."""
+"""Plain torch in one process: every rank's loop in turn, averages over those who contributed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from fuzz.data import batch, held_out, seed_of
+from fuzz.data import batch, held_out, part_of, rows_of, seed_of
 from fuzz.features import Loop
 from fuzz.loop_source import source
 from fuzz.picture import LOCAL, Picture, picture
@@ -30,7 +30,7 @@ class PlainLoopFailed(RuntimeError):
 
 
 class _Turns:
-    """One group's loop runs at a time; it hands over where it exchanges something with the others."""
+    """One rank's loop runs at a time; it hands over where it exchanges something with the others."""
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -81,12 +81,14 @@ class _Turns:
 
 
 class _Seat:
-    """What the plain loop of one group is given."""
+    """What the plain loop of one rank is given."""
 
-    def __init__(self, reference: Reference, group: int) -> None:
+    def __init__(self, reference: Reference, member: int) -> None:
         self._reference = reference
-        self.group = group
+        self._member = member
         self.loop = reference.loop
+        self.group, self.rank = self.loop.members()[member]
+        self._weight = self.loop.weights[self.group] if self.loop.weights else 1.0
         self._before: dict[str, torch.Tensor] = {}
         """Buffers as of the end of the last iteration."""
 
@@ -96,16 +98,23 @@ class _Seat:
             yield step
 
     def batch(self, step: int, micro: int) -> tuple[torch.Tensor, torch.Tensor]:
-        return batch(self.group, self._used(step), micro)
+        return batch(*self._place(step, micro))
+
+    def rows(self, step: int, micro: int) -> int:
+        return rows_of(*self._place(step, micro))
+
+    def set_weight(self, weight: float) -> None:
+        self._weight = weight
 
     def held_out(self) -> tuple[torch.Tensor, torch.Tensor]:
         return held_out()
 
     def seed(self, step: int, micro: int) -> None:
-        torch.manual_seed(seed_of(self.group, self._used(step), micro))
+        torch.manual_seed(seed_of(*self._place(step, micro)))
 
-    def _used(self, step: int) -> int:
-        return self._reference.steps[step + 1].contributors.get(self.group, step)
+    def _place(self, step: int, micro: int) -> tuple[int, int, int]:
+        used = self._reference.steps[step + 1].contributors.get(self.group, step)
+        return self.group, used, part_of(self.loop, self.rank, micro)
 
     def commits(self, step: int) -> bool:
         return not self._reference.steps[step + 1].skipped
@@ -116,8 +125,8 @@ class _Seat:
         mine = [None if one.grad is None else one.grad.detach().clone() for one in parameters]
         shared = _buffers(nets) if buffers else {}
         kept = {name: buffer.detach().clone() for name, buffer in shared.items()}
-        gathered = self._exchange((mine, kept))
-        weights = self._reference.weights(step)
+        gathered = self._exchange((mine, kept, self._weight))
+        weights = {member: gathered[member][2] for member in self._reference.contributors(step)}
         if not self.commits(step):
             if buffers:  # a step that was refused leaves nothing behind
                 for parameter in parameters:
@@ -138,7 +147,7 @@ class _Seat:
     def average_one(self, step: int, value: torch.Tensor) -> torch.Tensor:
         """Manager.allreduce of one tensor: the average over the contributors, whatever their weight."""
         gathered = self._exchange(value.detach().clone())
-        groups = list(self._reference.weights(step))
+        groups = self._reference.contributors(step)
         if not groups:
             return value
         return torch.stack([gathered[group].double() for group in groups]).mean(0).to(value.dtype)
@@ -147,15 +156,16 @@ class _Seat:
         self, step: int, *, nets: Any, optimizers: list[Any], average: Any = None, scaler: Any = None
     ) -> None:
         self._before = {name: buffer.detach().clone() for name, buffer in _buffers(nets).items()}
-        if self.group == self._reference.witness(step):
+        if (self.group, self.rank) == (self._reference.witness(step), 0):
             self._reference.pictures[step] = picture(nets, optimizers, average, scaler)
 
     def _exchange(self, value: Any) -> dict[int, Any]:
         board = self._reference.board
-        board[self.group] = value
-        self._reference.turns.hand_over(self.group)
-        gathered = dict(board)
-        self._reference.turns.hand_over(self.group)  # nobody writes again before all have read
+        board[self._member] = value
+        with torch.random.fork_rng(devices=[]):  # Each process has a global generator of its own.
+            self._reference.turns.hand_over(self._member)
+            gathered = dict(board)
+            self._reference.turns.hand_over(self._member)  # nobody writes again before all have read
         return gathered
 
 
@@ -172,23 +182,23 @@ class Reference:
         self.count = len(steps)
         self.board: dict[int, Any] = {}
         self.pictures: dict[int, Picture] = {}
-        self.turns = _Turns(loop.groups)
+        self.turns = _Turns(len(loop.members()))
 
     def run(self) -> None:
         """Raises PlainLoopFailed if the plain loop itself fails."""
         text = source(self.loop, "plain")
         code = compile(text, "plain.py", "exec")
         bodies: list[Callable[[], None]] = []
-        for group in range(self.loop.groups):
+        for member in range(len(self.loop.members())):
             names: dict[str, Any] = {"__name__": "plain"}
             exec(code, names)
-            bodies.append(lambda main=names["main"], group=group: main(_Seat(self, group)))
+            bodies.append(lambda main=names["main"], member=member: main(_Seat(self, member)))
         self.turns.run(bodies)
 
-    def weights(self, step: int) -> dict[int, float]:
-        """Of those who contributed to the commit that follows ``step`` committed steps."""
-        groups = sorted(self.steps[step + 1].contributors)
-        return {group: self.loop.weights[group] if self.loop.weights else 1.0 for group in groups}
+    def contributors(self, step: int) -> list[int]:
+        """The members that contributed to the commit that follows ``step`` committed steps."""
+        groups = self.steps[step + 1].contributors
+        return [member for member, (group, _) in enumerate(self.loop.members()) if group in groups]
 
     def witness(self, step: int) -> int:
         return min(self.steps[step].contributors, default=0)

@@ -14,19 +14,22 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from fuzz.data import batch, held_out, seed_of
+from fuzz.data import batch, held_out, part_of, rows_of, seed_of
 from fuzz.features import Loop
 from fuzz.picture import picture
 
 MOST_STEPS = 2_000
 PACE_S = 0.015
 """A step takes at least so long, as if it read its data: a group that comes back must find the others still training."""
+LONGEST_DELAY_S = 1.0
+"""Of a slowed fetch, for the recoveries in which no step passes because the others wait."""
 
 
 class Seat:
     """Of one process of a run.
 
     Environment: FUZZ_FOLDER (of the loop), FUZZ_GROUP, FUZZ_LIFE (0 for the first one), FUZZ_STEPS (of a run with torch's DDP).
+    With several ranks also RANK, MASTER_ADDR and MASTER_PORT.
     """
 
     def __init__(self) -> None:
@@ -34,14 +37,20 @@ class Seat:
         self.group = int(os.environ["FUZZ_GROUP"])
         self._life = int(os.environ["FUZZ_LIFE"])
         self.loop = Loop.from_json((self._folder / "loop.json").read_text())
+        self.rank = int(os.environ["RANK"]) if self.loop.ranks > 1 else 0
         self._stop = self._folder / "stop"
-        records = self._folder / f"records_{self.group}.jsonl"
+        records = self._folder / f"records_{self.loop.members().index((self.group, self.rank))}.jsonl"
         self._file = records.open("a", buffering=1)
         self._file.truncate(records.read_bytes().rfind(b"\n") + 1)  # A kill may have cut the last line.
         self._used: int | None = None
         self._struck: set[int] = set()
         self._next = time.monotonic()
+        self._iterations = 0
         torch.set_num_threads(1)
+        if self.loop.ranks > 1:
+            self._store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+        if self.loop.slow_fetch and self.rank == self.loop.seed % self.loop.ranks:
+            self._slow_down_fetches()
 
     # --- the course of the run ---------------------------------------------------------------------------------------
 
@@ -51,9 +60,11 @@ class Seat:
         if self._next > now:
             time.sleep(self._next - now)
         self._next = time.monotonic() + PACE_S
-        if self._stop.exists():
-            return step < int(self._stop.read_text())
-        return step < MOST_STEPS
+        self._iterations += 1
+        last = self._stop.read_text() if self._stop.exists() else str(MOST_STEPS)
+        if self.loop.ranks > 1:  # The first rank to arrive decides for the group.
+            last = self._store.compare_set(f"fuzz/last/{self._iterations}", "", last)
+        return step < int(last)
 
     def steps(self) -> range:
         """The steps of a run without faults (torch's DDP)."""
@@ -76,7 +87,11 @@ class Seat:
     def batch(self, step: int, micro: int) -> tuple[torch.Tensor, torch.Tensor]:
         """This group's share of the step."""
         self._used = step
-        return batch(self.group, step, micro)
+        return batch(self.group, step, part_of(self.loop, self.rank, micro))
+
+    def rows(self, step: int, micro: int) -> int:
+        """How many rows of that batch count."""
+        return rows_of(self.group, step, part_of(self.loop, self.rank, micro))
 
     def held_out(self) -> tuple[torch.Tensor, torch.Tensor]:
         """What is evaluated on."""
@@ -84,7 +99,7 @@ class Seat:
 
     def seed(self, step: int, micro: int) -> None:
         """Dropout of this step."""
-        torch.manual_seed(seed_of(self.group, step, micro))
+        torch.manual_seed(seed_of(self.group, step, part_of(self.loop, self.rank, micro)))
 
     # --- faults ------------------------------------------------------------------------------------------------------
 
@@ -93,7 +108,11 @@ class Seat:
         if self._life > 0:
             return
         for index, fault in enumerate(self.loop.faults):
-            if fault.kind == "stop" or fault.group != self.group or fault.point != name:
+            if fault.kind == "stop" or (fault.group, fault.rank, fault.point) != (
+                self.group,
+                self.rank,
+                name,
+            ):
                 continue
             armed = index == 0 or (self._folder / f"armed_{index}").exists()
             if step >= fault.step and index not in self._struck and armed:
@@ -109,6 +128,21 @@ class Seat:
         """The place within the backward."""
         if tensor.requires_grad:
             tensor.register_hook(lambda gradient: self.point("backward", step))
+
+    def _slow_down_fetches(self) -> None:
+        """Delay the tensors of every recovery. The manifest and the plain values arrive at once."""
+        from torchft_plus.state.joiner.fetch_worker import FetchWorker
+
+        run = FetchWorker.run
+
+        def delayed(worker: FetchWorker) -> None:
+            if self._life > 0 or self._iterations > 2:
+                until, deadline = self._iterations + self.loop.slow_fetch, time.monotonic() + LONGEST_DELAY_S
+                while self._iterations < until and time.monotonic() < deadline:
+                    time.sleep(PACE_S)
+            run(worker)
+
+        FetchWorker.run = delayed
 
     # --- what is held ------------------------------------------------------------------------------------------------
 

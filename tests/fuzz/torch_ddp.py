@@ -19,7 +19,8 @@ from fuzz.tolerance import tolerance
 
 STEPS = 20
 _BEYOND: tuple[tuple[Callable[[Loop], bool], str], ...] = (
-    (lambda loop: bool(loop.weights), "it has no weights"),
+    (lambda loop: bool(loop.weights) or loop.loss.tokens, "it has no weights"),
+    (lambda loop: loop.ranks > 1 or bool(loop.stream), "it has neither groups nor committed positions"),
     (
         lambda loop: bool(set(loop.model.buffers) & {"inplace", "rebind", "local"}),
         "it copies rank 0's buffers",

@@ -33,14 +33,29 @@ def imports() -> None:
     import torch._functorch.aot_autograd
     import torch._functorch.compile_utils
     import torch._inductor.pattern_matcher
-    import torch.distributed
+    import torch.distributed.fsdp
+    import torch.distributed.optim
+    import torch.distributed.tensor.parallel
     import torch.optim.swa_utils
     import torch.utils.checkpoint
 
     from fuzz.planted import plant_from_environment
-    from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo, heap
+    from torchft_plus import (
+        CommittedStream,
+        DistributedDataParallel,
+        Manager,
+        Optimizer,
+        ProcessGroupGloo,
+        heap,
+    )
 
-    del DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo  # imported lazily, and so here
+    del (
+        CommittedStream,
+        DistributedDataParallel,
+        Manager,
+        Optimizer,
+        ProcessGroupGloo,
+    )  # imported lazily, and so here
 
     plant_from_environment()
     torch.set_num_threads(1)
