@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import random
 from collections.abc import Callable
 
@@ -176,9 +177,14 @@ _CALLS: list[Change] = [
 ]
 
 
+@functools.lru_cache(maxsize=1)
+def _features_of(loop: Loop) -> frozenset[str]:
+    return frozenset(form for name in loop.names() for form in (name, name.partition("=")[0]))
+
+
 def _has(loop: Loop, *features: str) -> bool:
     """Whether the loop has one of ``features``, each given as ``field`` or ``field=value``."""
-    return any(name in features or name.partition("=")[0] in features for name in loop.names())
+    return not _features_of(loop).isdisjoint(features)
 
 
 def _apart(these: str, those: str, why: str) -> tuple[Callable[[Loop], bool], str]:
