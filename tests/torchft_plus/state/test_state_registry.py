@@ -155,6 +155,12 @@ def test_a_manifest_cannot_make_us_allocate_without_bound() -> None:
         joiner.registry.plan_load(_manifest(donor.registry))
 
 
+def test_register_tensors_names_an_entry_that_is_no_tensor() -> None:
+    state = {"weight": torch.ones(2), "_extra_state": {"ticks": 0}}
+    with pytest.raises(StateError, match=r"'_extra_state' of 'average' is a dict.*register_state_dict"):
+        StateRegistry().register_tensors("average", lambda: state)
+
+
 def test_missing_registrations_are_named() -> None:
     registry, other = StateRegistry(), StateRegistry()
     registry.register_values("schedule", lambda: 1, lambda _: None)

@@ -572,6 +572,11 @@ class TensorsSource(Source):
     def capture(self) -> Captured:
         captured = Captured()
         for name, tensor in self._get().items():
+            if not isinstance(cast(object, tensor), torch.Tensor):
+                raise UnsupportedStateError(
+                    f"{name!r} of {self.name!r} is a {type(tensor).__name__}, and register_tensors takes only tensors: "
+                    "use register_module for a module, or register_state_dict for nested values"
+                )
             captured.add_whole(
                 f"{self.name}/{name}", tensor, shared=self.shared, changes_in_forward=self._changes_in_forward
             )
