@@ -117,5 +117,6 @@ def line_of(loop: Loop, outcome: LoopOutcome) -> str:
     detail = f" ({outcome.detail})" if outcome.detail else ""
     return (
         f"seed {loop.seed}: {outcome.kind}{detail}; {loop.describe()}; {outcome.steps} steps, "
-        f"{outcome.compared} compared, {outcome.skipped} skipped, {outcome.seconds:.1f} s"
+        f"{outcome.compared} compared, {outcome.skipped} skipped, {outcome.replayed} replayed, "
+        f"{outcome.rejected} replays rejected, {outcome.seconds:.1f} s"
     )

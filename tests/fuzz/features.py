@@ -218,5 +218,9 @@ class LoopOutcome:
     skipped: int = 0
     returned: int = 0
     """Groups that came back and were in sync again."""
+    replayed: int = 0
+    """The most steps that one of them replayed."""
+    rejected: int = 0
+    """Replays that failed their verification."""
     seconds: float = 0.0
     sentences: list[str] = field(default_factory=list[str])

@@ -171,7 +171,9 @@ class _Script:
         local = _local(["recent"] if "local" in loop.model.buffers else [])
         for name in self._names:
             out.add(f'manager.state.register_module("{name}", {name}{local})')
-        if loop.ema == "hook":
+        if loop.ema == "hook" and loop.model.module:
+            out.add('manager.state.register_module("average", average, advanced_by_optimizer=True)')
+        elif loop.ema == "hook":
             out.add(
                 'manager.state.register_tensors("average", lambda: average.state_dict(keep_vars=True), '
                 "advanced_by_optimizer=True)"

@@ -94,6 +94,11 @@ class Play:
         outcome = self._judge()
         outcome.seconds = time.monotonic() - began
         outcome.returned = self._returned
+        lines = [line for group in self._groups for line in group.follower.lines]
+        outcome.replayed = max(
+            (one["recorded_steps"] for one in lines if one["kind"] == "caught_up"), default=0
+        )
+        outcome.rejected = sum(one["kind"] == "replay_rejected" for one in lines)
         return outcome
 
     # --- the course --------------------------------------------------------------------------------------------------
