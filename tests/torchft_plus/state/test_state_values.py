@@ -9,6 +9,7 @@ import json
 import math
 import random
 import sys
+import tracemalloc
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from fractions import Fraction
 from pathlib import Path
@@ -22,7 +23,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from torchft_plus.state import StateError
-from torchft_plus.state.model.values import canonical, decode, encode, parse_json
+from torchft_plus.state.model.values import Scope, canonical, decode, encode, parse_json
 
 SCALARS = (
     st.none()
@@ -165,6 +166,71 @@ def test_a_value_cannot_name_other_code(node: dict[str, Any]) -> None:
     with pytest.raises(StateError):
         decode(node, "x")
     assert "this" not in sys.modules
+
+
+CALLS: list[object] = []
+
+
+class Open(enum.Enum):
+    ONE = 1
+
+    @classmethod
+    def _missing_(cls, value: object) -> None:
+        CALLS.append(value)
+
+
+@dataclasses.dataclass
+class OfALibrary:
+    __module__ = "numpy"
+
+    def __call__(self) -> None:
+        CALLS.append(self)
+
+
+def posing_as_tensor(method: str) -> dict[str, Any]:
+    return {
+        "!": "object",
+        "class": "types.SimpleNamespace",
+        "fields": {method: {"!": "function", "path": "f"}},
+    }
+
+
+@pytest.mark.parametrize(
+    "node",
+    [
+        {"!": "array", "dtype": "|u1", "shape": [0], "order": "C", "data": posing_as_tensor("numpy")},
+        {"!": "cast", "class": "torch.Tensor", "tensor": posing_as_tensor("as_subclass")},
+        {"!": "record", "class": f"{__name__}.Open", "items": ["chosen"]},
+        {"!": "object", "class": "numpy.OfALibrary", "fields": {}},
+    ],
+)
+def test_decoding_calls_nothing_that_the_sender_chooses(node: dict[str, Any]) -> None:
+    CALLS.clear()
+    with pytest.raises(StateError, match="not understood"):
+        decode(node, "x", scope=Scope(functions={"f": lambda *arguments: CALLS.append(arguments)}))
+    assert CALLS == []
+
+
+LONG_RANGE = {"!": "made", "class": "range", "items": [0, 10**6, 1]}
+
+
+@pytest.mark.parametrize(
+    "node",
+    [
+        {"!": "number", "dtype": "float64", "value": LONG_RANGE},
+        {"!": "dict", "items": [LONG_RANGE]},
+        {"!": "made", "class": "Fraction", "items": ["1e999999"]},
+        {"!": "made", "class": "Decimal", "items": ["1e999999"]},
+    ],
+)
+def test_a_short_value_cannot_expand(node: dict[str, Any]) -> None:
+    tracemalloc.start()
+    try:
+        with pytest.raises(StateError):
+            decode(node, "x")
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.parametrize(

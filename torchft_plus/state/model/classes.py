@@ -71,17 +71,33 @@ def packages_of(kind: type) -> frozenset[str]:
 
 def is_record(kind: type) -> bool:
     """Return whether ``kind`` is an enum or a named tuple, which hold nothing but their values."""
-    return issubclass(kind, enum.Enum) or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
+    is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_fields")
+    return issubclass(kind, enum.Enum) or (is_named_tuple and not _acts(kind))
+
+
+def _acts(kind: type) -> bool:
+    """Return whether an instance can pose as a function, or runs code when it is freed."""
+    return any(name in vars(base) for base in kind.__mro__ for name in ("__call__", "__del__"))
+
+
+def member_of(kind: type[enum.Enum], value: object) -> enum.Enum:
+    """Return the member that has ``value``. Calling ``kind`` would pass an unknown value to its ``_missing_``."""
+    if issubclass(kind, enum.Flag) and type(value) is int:
+        return kind(value)
+    for member in kind:
+        if member.value == value:
+            return member
+    raise ValueError(f"{kind.__name__} has no such member")
 
 
 def is_trusted(kind: type, packages: Collection[str]) -> bool:
-    """Return whether instances may be rebuilt: of dataclasses, and of classes of the script or of ``packages``."""
+    """Return whether instances may be rebuilt: those of the script's classes, of ``packages``, and of plain dataclasses."""
     # A copy of a module, an optimizer or a scheduler would not be the one that the script goes on using.
     if hasattr(kind, "__del__") or issubclass(kind, nn.Module | Optimizer | LRScheduler):
         return False
     return (
         kind in (SimpleNamespace, Namespace)
-        or dataclasses.is_dataclass(kind)
+        or (dataclasses.is_dataclass(kind) and not _acts(kind))
         or kind.__module__.partition(".")[0] in packages
         or _is_script(kind.__module__)
     )

@@ -58,14 +58,27 @@ def _text(value: object) -> list[str]:
     return [str(value)]
 
 
+def _decimal(text: str) -> Decimal:
+    """Converting a number with a huge exponent to an integer would take unbounded time and memory."""
+    number = Decimal(text)
+    if abs(number.adjusted()) > MAX_INT_BITS:
+        raise ValueError("the exponent is too large")
+    return number
+
+
+def _fraction(numerator: int, denominator: int) -> Fraction:
+    """With two arguments, ``Fraction`` does not parse text such as "1e999999999"."""
+    return Fraction(numerator, denominator)
+
+
 _BY_ARGUMENTS: dict[type, tuple[Callable[[Any], list[Any]], Callable[..., Any]]] = {
     bytes: (lambda value: [value.hex()], bytes.fromhex),
     bytearray: (lambda value: [value.hex()], bytearray.fromhex),
     complex: (_fields("real", "imag"), complex),
     range: (_fields("start", "stop", "step"), range),
     slice: (_fields("start", "stop", "step"), slice),
-    Fraction: (_fields("numerator", "denominator"), Fraction),
-    Decimal: (_text, Decimal),
+    Fraction: (_fields("numerator", "denominator"), _fraction),
+    Decimal: (_text, _decimal),
     PosixPath: (_text, PosixPath),
     PurePosixPath: (_text, PurePosixPath),
     datetime.timedelta: (_fields("days", "seconds", "microseconds"), datetime.timedelta),
@@ -486,13 +499,12 @@ class _Decoder:
                 return _MAKERS[node["class"]](*self._items(node["items"], path, depth))
             case "record" if classes.is_record(kind := classes.find_class(node["class"], path)):
                 items = self._items(node["items"], path, depth)
-                return (
-                    tuple.__new__(kind, items)
-                    if issubclass(kind, tuple) and not issubclass(kind, enum.Enum)
-                    else kind(items[0])
-                )  # pyright: ignore
+                if issubclass(kind, enum.Enum):
+                    return classes.member_of(kind, items[0])
+                return tuple.__new__(kind, items)  # pyright: ignore
             case "number" if np.dtype(node["dtype"]).kind in "biuf":
-                return np.dtype(node["dtype"]).type(self.decode(node["value"], path, depth))
+                number = _checked(self.decode(node["value"], path, depth), int, float)
+                return np.dtype(node["dtype"]).type(number)
             case "constant":
                 return _CONSTANTS[node["name"]]
             case "numpy dtype":
@@ -518,7 +530,7 @@ class _Decoder:
             case "mapping":
                 return self._mapping(node, path, depth)
             case "dict" | "counter":  # as in the reader states that earlier releases stored
-                pairs = dict(self._items(node["items"], path, depth))
+                pairs = dict(_checked(pair, list, tuple) for pair in self._items(node["items"], path, depth))
                 return pairs if node[_TAG] == "dict" else Counter(pairs)
             case "deque":
                 if getattr(own, "maxlen", None) != node["maxlen"]:
@@ -578,10 +590,9 @@ class _Decoder:
 
     def _array(self, node: dict[str, Any], own: Any, path: str, depth: int) -> Any:
         data = node["data"]
-        raw = bytearray.fromhex(data) if isinstance(data, str) else self.decode(data, path, depth).numpy()
-        array: Any = np.frombuffer(
-            raw, np.dtype(str(node["dtype"]))
-        )  # This refuses dtypes that hold objects.
+        raw = bytearray.fromhex(data) if isinstance(data, str) else self._as_tensor(data, path, depth).numpy()
+        # This refuses dtypes that hold objects.
+        array: Any = np.frombuffer(raw, np.dtype(str(node["dtype"])))
         if node["shape"] is None:
             return array[0]
         array = array.reshape(node["shape"], order=node["order"])
@@ -594,26 +605,39 @@ class _Decoder:
             return cast("Any", own)
         return array
 
+    def _as_tensor(self, node: Json, path: str, depth: int) -> Any:
+        return _checked(self.decode(node, path, depth), torch.Tensor)
+
+    def _parts(self, node: dict[str, Any], path: str, depth: int) -> dict[str, torch.Tensor]:
+        return {name: self._as_tensor(part, f"{path}/{name}", depth) for name, part in node["parts"].items()}
+
     def _tensor(self, node: dict[str, Any], path: str, depth: int) -> torch.Tensor:
         if node[_TAG] == "dtensor":
-            local = self.decode(node["local"], path, depth)
+            local = self._as_tensor(node["local"], path, depth)
             shape, placements = tuple(node["shape"]), tuple(node["placements"])
             tensor = as_dtensor(local, path, placements, shape, self._scope.tensors(), tuple(node["strides"]))
         elif node[_TAG] == "sparse":
-            parts, layout = self._named(node["parts"], path, depth), _CONSTANTS[node["layout"]]
+            parts, layout = self._parts(node, path, depth), _CONSTANTS[node["layout"]]
             tensor = sparse_from(parts, cast("torch.layout", layout), node["shape"], node["coalesced"])
         else:
             kind: Any = classes.find_class(node["class"], path)
             if not issubclass(kind, torch.Tensor):
                 raise ValueError("its class is not a tensor")
             if node[_TAG] == "cast":
-                tensor = self.decode(node["tensor"], path, depth)
+                tensor = self._as_tensor(node["tensor"], path, depth)
                 return tensor if type(tensor) is kind else tensor.as_subclass(kind)
             decoder = _Decoder(self._decode_tensor, _with_package(self._scope, kind), {})
             context = decoder.decode(node["context"], f"{path}/context", depth)
-            parts, shape = self._named(node["parts"], path, depth), torch.Size(node["shape"])
+            parts, shape = self._parts(node, path, depth), torch.Size(node["shape"])
             tensor = cast("Any", kind).__tensor_unflatten__(parts, context, shape, tuple(node["strides"]))
         return tensor.requires_grad_() if node["requires_grad"] and not tensor.requires_grad else tensor
+
+
+def _checked(value: Any, *kinds: type) -> Any:
+    """Check a decoded value before it is used. Another object's attributes, and so its methods, are the sender's choice."""
+    if not isinstance(value, kinds):
+        raise ValueError(f"a {kinds[0].__name__} was expected")
+    return cast("Any", value)
 
 
 def _refill(container: Any, items: Any) -> Any:
