@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -13,36 +13,56 @@ import xxhash
 from torchft_plus.state.model.composite import leaves
 from torchft_plus.state.model.digest import plain
 
+LABEL_BITS = (1 << 32) - 1
+"""These bits of a fingerprint, and of a sum of fingerprints, depend only on the batches' integers and text."""
 _MAX_ELEMENTS = 1 << 14
 """Larger tensors and arrays are sampled evenly, so that a batch of images costs microseconds."""
 _MAX_DEPTH = 8
 _SCALARS = (bool, int, float, complex, str, type(None))
 
 
-def batch_digest(batch: object, position: int, epoch: int) -> int:
-    """Return a 64-bit fingerprint of ``batch`` at its place in the stream."""
-    digest = xxhash.xxh3_64(f"{position} {epoch}".encode())
-    _add(digest, batch, 0)
-    return digest.intdigest()
+class Contents(NamedTuple):
+    """Hashes of the two kinds of data in a batch."""
+
+    labels: int
+    """Integers and text, such as labels, ids and tokens."""
+    signals: int
+    """Floating-point numbers and images, which augmentation usually changes."""
+
+    def digest(self, position: int, epoch: int) -> int:
+        """Return a 64-bit fingerprint of the batch at its place in the stream. See ``LABEL_BITS``."""
+        labels, signals = (xxhash.xxh32_intdigest(f"{position} {epoch} {one}".encode()) for one in self)
+        return signals << 32 | labels
 
 
-def _add(digest: xxhash.xxh3_64, value: object, depth: int) -> None:
+def contents_of(batch: object) -> Contents:
+    """Hash ``batch``."""
+    labels, signals = xxhash.xxh3_64(), xxhash.xxh3_64()
+    _add(labels, signals, batch, 0)
+    return Contents(labels.intdigest(), signals.intdigest())
+
+
+def _add(labels: xxhash.xxh3_64, signals: xxhash.xxh3_64, value: object, depth: int) -> None:
     if type(value) in _SCALARS:
+        digest = signals if isinstance(value, float | complex) else labels
         digest.update(repr(value).encode(errors="backslashreplace"))
     elif isinstance(value, bytes | bytearray):
-        digest.update(value)
+        labels.update(value)
     elif isinstance(value, torch.Tensor):
         for leaf in leaves(value):
+            is_image = leaf.dtype == torch.uint8 and leaf.dim() > 2
+            digest = signals if is_image or leaf.is_floating_point() or leaf.is_complex() else labels
             digest.update(plain(_sample(leaf.detach()).cpu()).numpy().data)
     elif hasattr(value, "__array_interface__"):  # NumPy values and PIL images
-        array = _sample(np.asarray(value))
+        array = np.asarray(value)
         if array.dtype.hasobject:
-            _add(digest, array.tolist(), depth + 1)
+            _add(labels, signals, _sample(array).tolist(), depth + 1)
         else:
-            digest.update(array.tobytes())
+            is_image = array.dtype == np.uint8 and array.ndim > 2
+            (signals if is_image or array.dtype.kind in "fc" else labels).update(_sample(array).tobytes())
     elif depth < _MAX_DEPTH:
         for item in _items(value):
-            _add(digest, item, depth + 1)
+            _add(labels, signals, item, depth + 1)
 
 
 def _sample(array: Any) -> Any:

@@ -4,7 +4,8 @@ A loader's ``state_dict`` can be lossy: a shuffle buffer is usually not part of 
 the fingerprints of all batches, and shares two things with the other groups. The *reference* is a loader state that at
 least ``CHECKED_BATCHES`` batches have followed, or the start of an epoch. The *check* is the sum at a recent position.
 A restored reader must reproduce the check. If it does not, it reads again from the start of the epoch, and then from the
-start of the data.
+start of the data. If no attempt gives the same batches, they may be augmented at random, so the attempts are repeated
+with only their integers and text compared.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from lighthouse.common.formats import check_format
-from torchft_plus.data.batch_digest import batch_digest
+from torchft_plus.data.batch_digest import LABEL_BITS, contents_of
 from torchft_plus.data.hugging_face import HuggingFaceStreams
 from torchft_plus.data.reader_state import FORMAT, from_json, to_json
 from torchft_plus.manager.training.readers import ReaderState
@@ -91,6 +92,9 @@ class CheckedReader:
         self._places: list[_Place] = []
         """Noted after the reference, in order."""
         self._checks: dict[int, int] = {}
+        self._labels: int | None = None
+        self._labels_vary = False
+        """The integers and text of two batches have differed, so they say something about the samples."""
         self._shared: tuple[int, int] | None = None
         """Positions of the reference and of the epoch's start in ``_states``."""
         self._states: dict[str, ReaderState] = {}
@@ -226,30 +230,44 @@ class CheckedReader:
         if self._batches is None or not nearest.position <= self.position <= position:
             self._open(nearest)
         elif self._saver is not None and check is not None:
-            if self._read_to(position, check, strict=True):
+            if self._read_to(position, check, MASK):
                 return
             self._open(nearest)
         if self._saver is not None and check is not None:
-            if self._read_to(position, check, strict=True):
+            if self._search(position, check, MASK):
                 return
-            earlier = [start] if start is not reference and start.state is not None else []
-            earlier += [start._replace(state=None)] if start.position else []
-            for place in (*earlier, _BEGINNING):
+            self._open(nearest)
+            if self._labels_vary:
+                if self._search(position, check, LABEL_BITS):
+                    return
+                self._open(nearest)
+        if not self._read_to(position, check, None) and self.position == position:
+            self._report_loss(start.position, position)
+
+    def _search(self, position: int, check: tuple[int, int], bits: int) -> bool:
+        """Try to reproduce ``check`` from here, then from the start of the epoch, then from the start of the data."""
+        start = self._epoch_start
+        earlier = [start] if start is not self._reference and start.state is not None else []
+        earlier += [start._replace(state=None)] if start.position else []
+        if self._read_to(position, check, bits):
+            return True
+        for place in (*earlier, _BEGINNING):
+            self._open(place)
+            if self._read_to(position, check, bits):
                 logger.warning(
                     "%r does not repeat its batches after load_state_dict (a shuffle buffer is usually not part of a "
-                    "loader's state): reading again from batch %d",
+                    "loader's state), so it was read again from batch %d",
                     self._name,
                     place.position,
                 )
-                self._open(place)
-                if self._read_to(position, check, strict=True):
-                    return
-            self._open(nearest)
-        if not self._read_to(position, check, strict=False) and self.position == position:
-            self._report_loss(start.position, position)
+                return True
+        return False
 
-    def _read_to(self, position: int, check: tuple[int, int] | None, *, strict: bool) -> bool:
-        """Read and drop batches up to ``position``. Return False if they differ; with ``strict``, as soon as they do."""
+    def _read_to(self, position: int, check: tuple[int, int] | None, bits: int | None) -> bool:
+        """Read and drop batches up to ``position``, and return whether they are the samples that were trained on.
+
+        It stops at the first difference in ``bits`` of their fingerprints. With None it reads on whatever they are.
+        """
         if position > self.position:
             logger.info(
                 "reading on by %d batches, from %d to %d", position - self.position, self.position, position
@@ -261,20 +279,28 @@ class CheckedReader:
             if self.position == reference.position:
                 self._digest = reference.digest
             if check is not None and self.position == check[0]:
-                if self._digest != check[1]:
-                    if strict:
+                if difference := self._digest ^ check[1]:
+                    if difference & (bits or 0):
                         return False
-                    same, self._digest, self._places = False, check[1], []
+                    same = self._labels_vary and not difference & LABEL_BITS
+                    self._digest, self._places = check[1], []
+                    if same:
+                        logger.info(
+                            "%r repeats its labels but not its other values: assuming augmentation",
+                            self._name,
+                        )
                 self._checks[check[0]] = check[1]
             if self.position == position:
                 return same
             first, before = firsts.get(self.position), self._digest
-            if next(self, None) is None or (strict and first not in (None, (self._digest - before) & MASK)):
+            if next(self, None) is None:
+                return False
+            if first is not None and (first ^ (self._digest - before)) & (bits or 0):
                 return False
 
     def _report_loss(self, start: int, end: int) -> None:
         text = (
-            f"the data {self._name!r} cannot be reproduced: batches {start} to {end} are not the ones that were trained "
+            f"the data {self._name!r} cannot be reproduced: batches {start} to {end} differ from those that were trained "
             "on, so samples may be lost or repeated. Seed its shuffling; if only random augmentation differs, seed that "
             "by the sample, or give CommittedStream an identify= function that returns the ids of a batch"
         )
@@ -317,7 +343,10 @@ class CheckedReader:
                 if batch is _END:
                     break
                 self._streams.batch_read()
-                digest = batch_digest(self._identify(batch) if self._identify else batch, position, epoch)
+                contents = contents_of(self._identify(batch) if self._identify else batch)
+                digest = contents.digest(position, epoch)
+                self._labels_vary |= self._labels not in (None, contents.labels)
+                self._labels = contents.labels
                 if starts_epoch or state is not None:
                     first = digest if starts_epoch else None
                     self._places.append(_Place(position, epoch, state, self._digest, first))

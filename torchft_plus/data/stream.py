@@ -24,16 +24,16 @@ class CommittedStream(CommittedData):
 
     Args:
         manager: the group's Manager; before its first step.
-        batches: gives this group's share, the same batches in the same order in every life; may be iterated again. Each
+        batches: gives this group's share, the same batches in the same order after every restart; may be iterated again. Each
             data-parallel rank needs its own part of the share, and all ranks of a group must have equally many batches.
-        epochs: it is iterated so often; None: without end. Who has ``set_epoch`` is told the number before each.
+        epochs: how often it is iterated; None: without end. Its ``set_epoch``, if it has one, is called before each.
         accumulate: a draw is a list of up to so many batches, all of one step; None: a batch.
         name: of this data, if there are several.
         group, groups: as in ``CommittedDataLoader``.
         note_every: batches between two calls of ``state_dict``; at least 16 are used.
         reader_state_every: batches between two states that are given to the other groups.
-        identify: returns the part of a batch that identifies its samples, such as their ids. Pass it if the batches are
-            augmented at random. By default the whole batch is fingerprinted.
+        identify: returns the part of a batch that identifies its samples, such as their ids. Pass it if random
+            augmentation changes tokens or labels, or if the batches have none. By default the whole batch is fingerprinted.
 
     Raises:
         ValueError: an argument is wrong.

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from torchft_plus.data import CommittedStream
-from torchft_plus.data.batch_digest import batch_digest
+from torchft_plus.data.batch_digest import contents_of
 from torchft_plus.data.checked_reader import CheckedReader
 
 
@@ -148,11 +148,54 @@ def test_an_unseeded_shuffle_is_restored_from_the_state():
     assert events == []
 
 
+@pytest.mark.parametrize("kind", [StatefulDataLoader, DataLoader])
+@pytest.mark.parametrize("dataset", [hugging_face, shuffled])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.uint8])
+def test_random_augmentation_loses_no_sample(kind, dataset, dtype):
+    noise, read = torch.Generator().manual_seed(0), []
+
+    def augment(rows):
+        read.append(rows)
+        image = torch.randint(255, (2, 3, 3), generator=noise).to(dtype)
+        return {"id": torch.tensor([row["id"] for row in rows]), "image": image}
+
+    def make():
+        read.clear()
+        return kind(dataset(), batch_size=2, collate_fn=augment)
+
+    expected = uninterrupted(make(), 177)
+    assert run(make, (3, 52, 62, 60)) == (expected, [])
+
+
+def test_random_augmentation_does_not_cause_the_epoch_to_be_read_again():
+    noise, read = random.Random(0), []
+
+    def make():
+        read.clear()
+        return StatefulDataLoader(
+            range(1000), collate_fn=lambda rows: read.append(rows) or {"id": rows, "noise": noise.random()}
+        )
+
+    assert run(make, (600, 1)) == ([[n] for n in range(601)], [])
+    assert len(read) < 150
+
+
+def test_constant_labels_do_not_vouch_for_other_samples():
+    noise = random.Random(0)
+    _, events = run(
+        lambda: StatefulDataLoader(range(200), collate_fn=lambda _: {"id": noise.random(), "mask": [1]}),
+        (70, 1),
+    )
+    assert [kind for kind, _ in events] == ["samples_lost"]
+
+
 def test_only_a_stream_that_cannot_be_reproduced_is_reported():
     noise = random.Random(0)
 
     def make():
-        return StatefulDataLoader(range(200), collate_fn=lambda rows: {"id": rows, "noise": noise.random()})
+        return StatefulDataLoader(
+            range(200), collate_fn=lambda rows: {"id": rows, "masked": noise.randrange(99)}
+        )
 
     trained, events = run(make, (70, 10))
     assert trained == [[n] for n in range(80)]
@@ -172,7 +215,11 @@ def test_only_a_stream_that_cannot_be_reproduced_is_reported():
     ],
 )
 def test_fingerprints_follow_the_contents(make):
-    assert batch_digest(make(1), 5, 0) == batch_digest(make(1), 5, 0) != batch_digest(make(2), 5, 0)
+    assert (
+        contents_of(make(1)).digest(5, 0)
+        == contents_of(make(1)).digest(5, 0)
+        != contents_of(make(2)).digest(5, 0)
+    )
 
 
 def test_seeking_forward_reads_on_and_stops_at_the_end_of_the_data():
