@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 import torch
 from torch import nn
+from torch.distributed.fsdp import FSDPModule
 
 from torchft_plus.batch_options import ShardOptions
 from torchft_plus.data.fingerprint import probe
@@ -17,6 +19,8 @@ from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.model_buffers import persistent_buffers
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.strict_table import load_table
+
+logger = logging.getLogger(__name__)
 
 B = TypeVar("B")
 
@@ -35,12 +39,15 @@ class ConstantBatch(Generic[B]):
         model: whose gradients and persistent buffers are averaged.
         shards: micro-batches in a step, over all groups; each comes from its own shard of the data.
         load: gives this rank's micro-batch for a shard and a position in it, the same in every group.
-        count: tokens or samples of these micro-batches: the mean over the data-parallel ranks of the group if their
-            gradients are averaged (plain ranks, DDP, FSDP2), and the sum if they are summed.
+        count: tokens or samples of these micro-batches, summed over the data-parallel ranks of the group unless
+            ``per_rank`` is set.
         backward: runs forward and backward of a micro-batch's summed loss divided by the given number, and returns
             this rank's part of that quotient.
         stride: so far a micro-batch moves the position of its shard.
         attach: False if the caller has attached a reduction of the gradients itself.
+        per_rank: for groups of several ranks. True: their gradients are averaged, and ``count`` returns the mean of their
+            tokens; plain ranks, which this class then averages, may each return their own. False or None: the script sums
+            their gradients, and ``count`` returns the sum. None warns if the model is under FSDP2 or DDP, which average.
         options: ``on_death``, ``max_micro_batches``, ``active_groups``, ``audit_every``, ``audit_tolerance``.
 
     Raises:
@@ -59,6 +66,7 @@ class ConstantBatch(Generic[B]):
         backward: Callable[[B, float], torch.Tensor],
         stride: int = 1,
         attach: bool = True,
+        per_rank: bool | None = None,
         **options: Any,
     ) -> None:
         chosen = load_table(ShardOptions, options, "ConstantBatch")
@@ -84,6 +92,18 @@ class ConstantBatch(Generic[B]):
         if attach:
             parameters, buffers = list(model.named_parameters()), persistent_buffers(model)
             manager.attach(GradientReducer(parameters, check_finite=True, buffers=buffers, module=model))
+        for reducer in manager.attached:
+            if isinstance(reducer, GradientReducer):
+                reducer.ranks_are_summed = not per_rank
+        ranks = manager._runtime.settings.group_world_size  # pyright: ignore[reportPrivateUsage]
+        # Scalars are summed over the ranks of a group, while their weights are averaged.
+        self._loss_share = 1 / ranks if per_rank else 1.0
+        if per_rank is None and attach and ranks > 1 and any(map(_averages_ranks, model.modules())):
+            logger.warning(
+                "FSDP2 and DDP average the gradients of a group's ranks by default, so a count that is summed over the ranks "
+                "makes them too small. Pass per_rank=True to ConstantBatch and let count return the mean, or pass "
+                "per_rank=False if the gradients are summed"
+            )
 
     def run(
         self, plan: StepPlan, scalars: Callable[[Mapping[str, int]], Mapping[str, float]] = lambda _: {}
@@ -125,9 +145,13 @@ class ConstantBatch(Generic[B]):
             self._step.micro_batch_begins(tokens or LEAST_WEIGHT, last=number == len(batches))
             losses.append(self._backward(batch, tokens or 1.0).detach().sum())
         self._tokens = tokens
-        self._loss_sum += float(torch.stack(losses).sum()) * tokens
+        self._loss_sum += float(torch.stack(losses).sum()) * tokens * self._loss_share
 
     def _audit(self, step: int) -> None:
         tokens, sketch = float(self._count(self._audited)) or 1.0, self._policy.audit_tolerance > 0
         self._step.micro_batch_begins(0.0, last=False)
         self._step.audited(probe(self._model, lambda: self._backward(self._audited[0], tokens), step, sketch))
+
+
+def _averages_ranks(module: nn.Module) -> bool:
+    return isinstance(module, FSDPModule | nn.parallel.DistributedDataParallel)

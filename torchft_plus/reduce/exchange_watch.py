@@ -1,7 +1,7 @@
 """Notices when a script sends activations or weights to other ranks, as pipelines and hand-sharded layers do.
 
-Every operation of a ``torch.distributed`` process group passes through an operator of the ``c10d`` namespace. While somebody
-watches, a kernel in front of the backends looks at each call and passes it on unchanged.
+Every operation of a ``torch.distributed`` process group passes through an operator of the ``c10d`` namespace. During the
+watch, a kernel in front of the backends looks at each call and passes it on unchanged.
 """
 
 # The dispatcher's Python interface has private names.
@@ -24,7 +24,6 @@ _MOVES_DATA = ("send", "recv", "alltoall")
 _COLLECTIVES = ("reduce", "gather", "scatter", "broadcast")
 _KNOWN_LAYOUTS = (
     "torch.distributed.fsdp",
-    "torch.distributed.tensor",
     "torch.distributed.optim",
     "torch.distributed.checkpoint",
     "torch.nn.parallel",
@@ -32,21 +31,24 @@ _KNOWN_LAYOUTS = (
     "torchft_plus.communicators",
 )
 """What these modules exchange says nothing about plain parameters."""
+_DTENSOR = "torch.distributed.tensor"
 MAX_METRICS = 64
-"""A vector of at most so many numbers without a graph is taken for losses and counts."""
+"""A vector of at most this many numbers without a graph is treated as losses and counts."""
 
 
 class ExchangeWatch:
     """Watches from its construction until ``stop``.
 
     Args:
-        before_first: called before the first exchange starts, on its thread.
+        before: called before each exchange starts, on its thread.
+        count_dtensors: redistributing a DTensor counts as an exchange too.
     """
 
-    def __init__(self, before_first: Callable[[], None]) -> None:
+    def __init__(self, before: Callable[[], None], count_dtensors: bool) -> None:
         self.first = ""
         """The operator of the first exchange, or "" while there was none."""
-        self._before_first = before_first
+        self._before = before
+        self._ignored = _KNOWN_LAYOUTS if count_dtensors else (*_KNOWN_LAYOUTS, _DTENSOR)
         torch_c: Any = torch._C
         self._below = torch_c._dispatch_keyset_full_after(torch_c.DispatchKey.BackendSelect)
         self._library: Any = torch.library.Library("c10d", "IMPL")
@@ -63,19 +65,19 @@ class ExchangeWatch:
             library._destroy()
 
     def _called(self, name: str, keys: Any, *arguments: Any, **named: Any) -> Any:
-        if not self.first and _is_exchange(name, arguments):
-            self.first = name
-            self._before_first()
+        if _is_exchange(name, arguments, self._ignored):
+            self.first = self.first or name
+            self._before()
         return getattr(torch.ops.c10d, name).default.redispatch(keys & self._below, *arguments, **named)
 
 
-def _is_exchange(name: str, arguments: tuple[Any, ...]) -> bool:
+def _is_exchange(name: str, arguments: tuple[Any, ...], ignored: tuple[str, ...]) -> bool:
     if current_task() != -1:
-        return False  # In a backward scripts average gradients; a model in parts has shown itself before.
+        return False  # Scripts average gradients in the backward. A split model has already exchanged in the forward.
     frame: FrameType | None = sys._getframe()
     # Stop at the script's innermost frame: the forward of torch's DDP is further out while the script's layers run.
     while frame is not None and _calls_through(frame, ("torch.", "torchft_plus.")):
-        if _calls_through(frame, _KNOWN_LAYOUTS):
+        if _calls_through(frame, ignored):
             return False
         frame = frame.f_back
     tensors = [one for one in tree_leaves(arguments) if isinstance(one, torch.Tensor)]

@@ -36,6 +36,8 @@ class RankReport:
     """The model also has DTensors."""
     declared: bool
     """The script has said which tensors are rank-local."""
+    beside_ddp: bool = False
+    """Other parameters of the model are under torch's DDP."""
 
 
 class Start(Enum):
@@ -43,9 +45,11 @@ class Start(Enum):
 
     EQUAL = "equal"
     UNSEEDED = "unseeded"
-    """They differ as copies of one model do that were initialised from different seeds."""
+    """They differ as copies of one model do that were initialized from different seeds."""
     OTHER_VALUES = "other values"
     OTHER_SHAPES = "other shapes"
+    BESIDE_DDP = "beside DDP"
+    """They differ, and the script has left them out of the DDP that keeps its other parameters equal."""
 
 
 def compare(reports: Sequence[RankReport]) -> tuple[Start, str]:
@@ -59,6 +63,8 @@ def compare(reports: Sequence[RankReport]) -> tuple[Start, str]:
         return Start.EQUAL, ""
     if all(report.declared for report in reports):
         return Start.UNSEEDED, differ[0]
+    if reports[0].beside_ddp:
+        return Start.BESIDE_DDP, differ[0]
     learned = {name for name, one in trained[0].items() if one.varied and not one.frozen}
     by_seed = len({report.seed for report in reports}) > 1 and learned <= set(differ)
     # FSDP and TP copy nothing at the start, so their scripts seed all ranks alike.

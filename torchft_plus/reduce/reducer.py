@@ -128,6 +128,8 @@ class GradientReducer:
         self._hook_failure: Exception | None = None
         self._finite: bool | None = None
         self.module = module
+        self.ranks_are_summed = False
+        """The script sums the gradients of the group's ranks itself, so they must not be averaged."""
         self.share = 1.0
         """The factor that the results of the last step still lack. A lone group weights nothing, though its ranks' weights
         may differ."""

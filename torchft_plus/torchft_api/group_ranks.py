@@ -48,6 +48,10 @@ _DECLARE = (
     "before the first step call manager.set_rank_local([...]) with the modules or parameters that differ between the ranks "
     "on purpose, or with [] if there are none; all others are then copied from rank 0 and averaged"
 )
+_PER_RANK = (
+    "pass per_rank=True to ConstantBatch, which then averages the ranks, and let count return one rank's tokens instead of "
+    "their sum"
+)
 _AGENT_NOTICES_S = 2.0
 
 
@@ -63,6 +67,8 @@ class _Member:
     wrapped: bool
     """An attached reduction averages its gradient between the groups."""
     trained: bool
+    summed: bool = False
+    """The script sums its gradient over the ranks itself."""
 
 
 class GroupRanks:
@@ -93,6 +99,13 @@ class GroupRanks:
         """Tensors that got rank 0's values on a guess, each with its own values."""
         self._forward_hooks: list[Any] = []
         self._computed = False
+        self._beside_ddp = False
+        self._references: dict[str, int] = {}
+        """How many references each plain parameter had at the start. An autograd graph that uses it adds one."""
+        self._used_early: set[str] | None = None
+        """The parameters that were used before the first exchange."""
+        self._sees_use = False
+        """A graph was seen to use a parameter. A compiled forward shows none until it has ended."""
         self._replicated: bool | None = None
         """Whether the plain parameters are copies of one model; None until the first commit."""
 
@@ -123,11 +136,13 @@ class GroupRanks:
         local = self._sort(members)
         tensors = {one.name: one.parameter for one in self._plain} | self._collect_buffers(local)
         trained = {one.name for one in self._plain if one.trained}
+        sharded = any(isinstance(one.parameter, DTensor) for one in members)
         own = [
             {name: _describe(tensor, name in trained) for name, tensor in tensors.items()},
             torch.initial_seed(),
-            any(isinstance(one.parameter, DTensor) for one in members),
+            sharded,
             self._local is not None,
+            self._beside_ddp,
         ]
         self._reports = [
             RankReport({name: Held(*held) for name, held in described.items()}, *rest)
@@ -141,9 +156,12 @@ class GroupRanks:
         if self._local is not None or not any(one.trained for one in self._all_held()):
             self._replicated = True
         elif dist.is_initialized():
-            self._watch = ExchangeWatch(self._restore)
+            # Context parallelism also sends DTensors between replicas, but those start from equal values.
+            self._watch = ExchangeWatch(self._before_exchange, not sharded and self._start is not Start.EQUAL)
         if self._start in (Start.EQUAL, Start.UNSEEDED):
             self._copy_from_first(group, tensors)
+        if self._watch is not None:
+            self._references = {one.name: _references(one.parameter) for one in self._plain}
 
     # --- each step -------------------------------------------------------------------------------------------------------
 
@@ -251,14 +269,17 @@ class GroupRanks:
         attached, state = self._manager.attached, self._manager.state
         found: dict[int, _Member] = {}
 
-        def add(name: str, tensor: torch.Tensor, wrapped: bool, trained: bool) -> None:
+        def add(name: str, tensor: torch.Tensor, wrapped: bool, trained: bool, summed: bool = False) -> None:
             if isinstance(tensor, Parameter) and id(tensor) not in found:
                 original = self._originals.get(id(tensor), tensor)
-                found[id(tensor)] = found[id(original)] = _Member(name, original, tensor, wrapped, trained)
+                found[id(tensor)] = found[id(original)] = _Member(
+                    name, original, tensor, wrapped, trained, summed
+                )
 
         for number, reduction in enumerate(attached):
+            summed = isinstance(reduction, GradientReducer) and reduction.ranks_are_summed
             for name, tensor in reduction.held_parameters():
-                add(f"{name} of model {number}" if number else name, tensor, True, True)
+                add(f"{name} of model {number}" if number else name, tensor, True, True, summed)
         stepped = [
             one for part in state.optimizers() for group in part.param_groups for one in group["params"]
         ]
@@ -295,6 +316,8 @@ class GroupRanks:
             elif (peers := under_ddp.get(id(one.parameter))) is None:
                 self._plain.append(one)
                 continue
+            else:
+                self._beside_ddp |= one.trained and peers == str(list(range(dist.get_world_size())))
             if peers and one.trained and _is_ordinary(tensor := local_part(one.shared)):
                 self._copies.append(Copy(one.name, one.shared, peers, strict=tensor.is_cpu))
         return local
@@ -378,10 +401,27 @@ class GroupRanks:
     def _forward_begins(self, module: nn.Module, inputs: object) -> None:
         self._computed = True
 
+    def _before_exchange(self) -> None:
+        """Note which parameters the forward has used. Hooks miss those of a ``ParameterList``, or of a direct ``forward``."""
+        if self._used_early is not None and (self._sees_use or self._has_gradients()):
+            return
+        used = {one.name for one in self._plain if _references(one.parameter) > self._references[one.name]}
+        self._sees_use = bool(used)
+        if self._used_early is None:
+            self._used_early = used
+            changed = {id(tensor) for tensor, _ in self._overwritten}
+            self._computed |= any(
+                id(one.parameter) in changed and (one.name in used or one.parameter.grad is not None)
+                for one in self._plain
+            )
+            self._restore()
+
     def _restore(self) -> None:
-        """The script is about to exchange activations. A later pipeline stage does so before it has used its parameters."""
+        """Undo the copy from rank 0 if nothing has used it yet, as on a later pipeline stage."""
         if self._overwritten and self._models and not self._computed:
-            logger.warning("this rank holds its own part of the model after all, and keeps its own values")
+            logger.warning(
+                "this rank holds a separate part of the model, so its own initial values are restored"
+            )
             for tensor, own in self._overwritten:
                 tensor.data.copy_(own)
             self._drop_own_values()
@@ -401,14 +441,14 @@ class GroupRanks:
         exchanges = "exchanges" in notes
         if "overwritten" in notes if exchanges else "other values" in notes:
             raise UnsupportedLoopError(
-                f"{self._first_difference!r} starts with different values on the ranks of a group, and it cannot be told "
+                f"{self._first_difference!r} starts with different values on the ranks of a group, and it is unclear "
                 f"whether they hold copies of one model or parts of it: {_DECLARE}"
             )
-        if not exchanges and self._start is not Start.OTHER_SHAPES:
+        if not exchanges and self._start not in (Start.OTHER_SHAPES, Start.BESIDE_DDP):
             return True
         if self._rank == 0:
             logger.warning(
-                "the ranks of this group %s, so their plain parameters are taken for parts of one model and are not "
+                "the ranks of this group %s, so their plain parameters are treated as parts of one model and are not "
                 "averaged within the group. To state the layout, %s",
                 "exchange activations"
                 if exchanges
@@ -428,19 +468,29 @@ class GroupRanks:
         return [held for report in self._reports for held in report.tensors.values()]
 
     def _averaged(self) -> list[_Member]:
-        return [one for one in self._plain if one.wrapped]
+        return [one for one in self._plain if one.wrapped and not one.summed]
 
-    def _compare_from_now_on(self, role: str) -> None:
-        """``role`` tells apart pipeline stages that start with equal values: the first sends, and the last receives."""
-        copies = list(self._copies)
-        for one in self._plain:
+    def _compared_plain(self, first_exchange: str) -> list[_Member]:
+        """Leave out later pipeline stages and experts, which often start from equal values and then differ.
+
+        The layers before them are still compared, which is enough to notice replicas that nothing averages.
+        """
+        if not self._replicated and first_exchange.startswith("recv"):
+            return []
+        if not self._replicated and first_exchange.startswith("alltoall") and self._sees_use:
+            return [one for one in self._plain if one.name in (self._used_early or ())]
+        return self._plain
+
+    def _compare_from_now_on(self, first_exchange: str) -> None:
+        copies, role = list(self._copies), "" if self._replicated else first_exchange
+        for one in self._compared_plain(first_exchange):
             peers = (
                 range(self._ranks)
                 if self._replicated
                 else rank_layout.twins(self._reports, self._rank, one.name)
             )
             if one.trained and len(peers) > 1 and _is_ordinary(one.shared):
-                copies.append(Copy(one.name, one.shared, f"plain {peers} {'' if self._replicated else role}"))
+                copies.append(Copy(one.name, one.shared, f"plain {peers} {role}"))
         self._comparison, self._compares_plain = RankComparison(copies), True
 
     def _average(self, group: WithinGroup, members: Sequence[_Member]) -> None:
@@ -461,6 +511,10 @@ class GroupRanks:
         group.average([*tensors, *buffers.values()], share)
 
     def _refuse_unequal_weights(self) -> None:
+        if any(one.summed for one in self._plain):
+            raise UnsupportedLoopError(
+                f"count returned different numbers on the ranks of a group: {_PER_RANK}"
+            )
         if not self.averages_everything():
             raise UnsupportedLoopError(
                 "the ranks of a group passed different numbers to set_weight (or ConstantBatch's count), and they compute "
@@ -481,6 +535,8 @@ class GroupRanks:
                 "manager.allreduce averages each rank only with the same rank of the other groups. Wrap the model with "
                 "DistributedDataParallel(manager, model), or pass it to manager.set_rank_local if the ranks differ on purpose"
             )
+        elif member.summed and self._replicated:
+            cure = f"nothing sums their gradients. To fix it, {_PER_RANK}"
         elif self._replicated:
             cure = "its gradient is averaged, so the script changes it, or its optimizer's state, differently on each rank"
         else:
@@ -505,6 +561,10 @@ class GroupRanks:
 def _is_ordinary(tensor: torch.Tensor) -> bool:
     """Its bytes are its value, unlike those of a sparse or a quantised tensor."""
     return type(tensor.data) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_meta
+
+
+def _references(tensor: torch.Tensor) -> int:
+    return tensor._use_count()  # pyright: ignore
 
 
 def _describe(tensor: torch.Tensor, trained: bool) -> Held:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import sys
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -26,7 +27,9 @@ BY_TOKENS = (
     "manager.set_weight(tokens) before the backward"
 )
 WATCHED_STEPS = 2
-"""So many steps are checked for updates in gradient hooks, since the first may have a learning rate of 0."""
+"""This many steps are checked for updates in gradient hooks, since the first may have a learning rate of 0."""
+WATCHED_REDUCTIONS = 4
+"""How often each line that reduces outside a step is checked. A check reads all gradients twice and waits for the device."""
 
 
 class UpdatesInBackward:
@@ -124,6 +127,7 @@ class OutsideReductions:
         self._manager = manager
         self._rank = rank
         self._line = ""
+        self._checks = Counter[str]()
         self._pending: _Reduced | None = None
         self._notes: dict[str, float] = {}
 
@@ -141,7 +145,8 @@ class OutsideReductions:
                 "%s: a reduction outside a step is not exchanged, and keeps this group's value", line
             )
         self._line = self._line or line
-        if before_update and self._pending is None:
+        if before_update and self._pending is None and self._checks[line] < WATCHED_REDUCTIONS:
+            self._checks[line] += 1
             values = local_part(tensor.detach()).flatten()[:8].clone()
             self._pending = _Reduced(line, values, of_gradients(_wrapped_parameters(self._manager)))
 

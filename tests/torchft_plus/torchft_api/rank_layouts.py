@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.nn.functional import all_to_all_single
-from torch.distributed.tensor import DTensor
+from torch.distributed.nn.functional import all_reduce, all_to_all_single
+from torch.distributed.tensor import DTensor, Partial
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from torchft_plus import DistributedDataParallel, LocalSGD, Manager, Optimizer, ProcessGroupGloo, heap
@@ -108,9 +108,9 @@ class Script:
     def loss(self, model, step):
         return losses(model, torch.cat([self.rows(step, *place) for place in self.places()])).mean()
 
-    def train_plainly(self, model):
+    def train_plainly(self, model, steps=STEPS):
         optimizer = sgd(model.parameters())
-        for step in range(STEPS):
+        for step in range(steps):
             optimizer.zero_grad()
             self.loss(model, step).backward()
             optimizer.step()
@@ -123,6 +123,18 @@ class Script:
 class SeedByRank(Script):
     def model(self, rank):
         return mlp(rank)
+
+
+class Logging(SeedByRank):
+    """It communicates, but only to log."""
+
+    def backward(self, net, step, seat):
+        loss = losses(net, self.rows(step, seat.group, seat.rank)).mean()
+        dist.all_reduce(loss.clone())
+        dist.all_reduce(torch.tensor([loss.item(), 6.0]))
+        dist.all_gather_object([None] * RANKS, {"loss": loss.item()})
+        dist.barrier()
+        loss.backward()
 
 
 class LoadedOnRankZero(Script):
@@ -326,9 +338,9 @@ class Pipeline(Script):
 class Mixture(nn.Module):
     """Half of each rank's rows go to each rank's expert."""
 
-    def __init__(self, experts):
+    def __init__(self, seeds):
         super().__init__()
-        self.experts, self.trunk = nn.ModuleList(layer(1 + one) for one in experts), layer(0)
+        self.experts, self.trunk = nn.ModuleList(map(layer, seeds)), layer(0)
 
     def forward(self, inputs):
         hidden = self.trunk(inputs)
@@ -343,9 +355,10 @@ class Mixture(nn.Module):
 @dataclass
 class Experts(Script):
     trunk: str = "averaged by hand"
+    seeds: tuple[int, int] = (1, 2)
 
     def model(self, rank):
-        return Mixture([rank])
+        return Mixture([self.seeds[rank]])
 
     def inside_group(self, model, seat):
         # An expert gets the gradients of both ranks' losses, and their mean is wanted.
@@ -364,8 +377,51 @@ class Experts(Script):
         return sum(losses(model, batch(step, *place)).mean() for place in self.places()) / len(self.places())
 
     def expected(self, rank):
-        model = self.train_plainly(Mixture([0, 1]))
+        model = self.train_plainly(Mixture(self.seeds))
         return values(model.experts[rank]) + values(model.trunk)
+
+
+class Heads(Script):
+    """Each rank has its own head on a trunk under torch's DDP, and the ranks exchange no activations."""
+
+    def model(self, rank):
+        return nn.Sequential(layer(5), layer(rank))
+
+    def inside_group(self, model, seat):
+        model[0] = nn.parallel.DistributedDataParallel(model[0])
+        for parameter in model[1].parameters():
+            parameter.register_hook(lambda gradient: gradient / RANKS)
+        return model
+
+    def loss(self, model, step):
+        each = [losses(nn.Sequential(model[0], model[1 + at[1]]), batch(step, *at)) for at in self.places()]
+        return torch.cat(each).mean()
+
+    def expected(self, rank):
+        model = self.train_plainly(nn.Sequential(layer(5), layer(0), layer(1)))
+        return values(model[0]) + values(model[1 + rank])
+
+
+class Summand(nn.Module):
+    """Tensor parallelism by hand. No hook sees the use of its weight."""
+
+    def __init__(self, seed, join):
+        super().__init__()
+        self.weights, self.join = nn.ParameterList([layer(seed).weight]), join
+
+    def forward(self, inputs):
+        return self.join(inputs @ self.weights[0])
+
+
+@dataclass
+class Summands(Script):
+    as_dtensor: bool = False
+
+    def model(self, rank):
+        mesh = init_device_mesh("cpu", (RANKS,))
+        if self.as_dtensor:
+            return Summand(rank, lambda part: DTensor.from_local(part, mesh, [Partial()]).full_tensor())
+        return Summand(rank, all_reduce)
 
 
 class ByHand(Script):
@@ -380,12 +436,20 @@ class ByHand(Script):
             optimizer.step()
 
 
+@dataclass
 class Constant(SeedByRank):
+    count: str = "own"
+    per_rank: bool | None = True
+    sums_by_hand: bool = False
+    fsdp: bool = False
+
     def rows(self, step, group, rank):
         return batch(step, group, rank, rows=2 + (step + group + 3 * rank) % 5)
 
     def run(self, seat):
-        manager, model = seat.manager, self.model(seat.rank)
+        manager, model = seat.manager, self.model(0 if self.fsdp else seat.rank)
+        if self.fsdp:
+            fully_shard(model, mesh=init_device_mesh("cpu", (RANKS,)))
         optimizer = sgd(model.parameters())
         manager.state.register_module("model", model)
         manager.state.register_optimizer("optimizer", optimizer)
@@ -395,20 +459,33 @@ class Constant(SeedByRank):
             loss.backward()
             return loss
 
+        def count(batches):
+            total = torch.tensor(sum(map(len, batches)))
+            if self.count != "own":
+                dist.all_reduce(total)
+            return total.item() / (RANKS if self.count == "mean" else 1)
+
         steps = ConstantBatch(
             manager,
             model,
             2,
             load=lambda shard, position: self.rows(position, shard, seat.rank),
-            count=lambda batches: sum(map(len, batches)),
+            count=count,
             backward=backward,
+            per_rank=self.per_rank,
         )
         for _ in range(STEPS):
             plan = manager.start_step()
             optimizer.zero_grad()
-            if steps.run(plan).applied:
-                manager.record_or_step([optimizer], optimizer.step)
-        return values(model)
+            outcome = steps.run(plan)
+            for parameter in model.parameters() if self.sums_by_hand else ():
+                dist.all_reduce(parameter.grad)
+            manager.record_or_step([optimizer], optimizer.step)
+        return [*values(model), outcome.scalars["loss_sum"] / outcome.total_weight]
+
+    def expected(self, rank):
+        before_last = self.train_plainly(self.model(0), STEPS - 1)
+        return [*super().expected(rank), self.loss(before_last, STEPS - 1).item()]
 
 
 @dataclass
@@ -469,6 +546,9 @@ RIGHT = {
     "same data on ranks": SameOnRanks(),
     "same data in groups": SameInGroups(),
     "seed by rank with torch.distributed": SeedByRank(True),
+    "logging": Logging(True),
+    "constant batch summed by hand": Constant(True, count="sum", per_rank=None, sums_by_hand=True),
+    "constant batch under FSDP": Constant(True, count="mean", fsdp=True),
     "global tokens": GlobalTokens(True),
     "inner DDP": InnerDDP(True),
     "inner DDP with bucket views": InnerDDPWithViews(True),
@@ -483,6 +563,8 @@ RIGHT = {
     "pipeline seeded by rank": Pipeline(True),
     "pipeline of equal stages": Pipeline(True, seeds=(0, 0)),
     "experts": Experts(True),
+    "experts from equal values": Experts(True, seeds=(1, 1)),
+    "heads beside a trunk under DDP": Heads(True),
     "experts beside a trunk under DDP": Experts(True, trunk="under DDP"),
     "declared experts": Experts(True, trunk="declared"),
 }
@@ -493,6 +575,10 @@ REFUSED = {
     "drifting HSDP": (DriftingHsdp(True), 4, r"after step 3 the ranks of a group differ in '0\.bias':"),
     "drifting DDP": (DriftingDDP(True), 4, r"after step 3 the ranks of a group differ in 'module\.0\.bias':"),
     "FSDP with own tokens": (FsdpOwnTokens(True), 1, r"different numbers to set_weight"),
+    "constant batch with a summed count": (Constant(True, count="sum", per_rank=None), 2, "per_rank=True"),
+    "constant batch with own counts": (Constant(per_rank=None), 1, "per_rank=True"),
+    "TP by hand": (Summands(True), 1, "set_rank_local"),
+    "TP by hand through a DTensor": (Summands(True, as_dtensor=True), 1, "set_rank_local"),
     "experts with a forgotten trunk": (
         Experts(True, trunk=""),
         2,

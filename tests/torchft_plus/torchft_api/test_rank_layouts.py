@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from rank_layouts import RANKS, REFUSED, RIGHT, Experts, Pipeline, run_all
+from rank_layouts import RANKS, REFUSED, RIGHT, Experts, Heads, Pipeline, run_all
 from rank_processes import run_ranks
 
 from lighthouse.server.threaded import LighthouseServer
@@ -28,7 +28,10 @@ def test_a_layout_trains_as_plain_torch_does(name, results):
     assert [one.error for one in ranks] == [""] * RANKS * script.groups
     for number, one in enumerate(ranks):
         assert one.values == pytest.approx(script.expected(number % RANKS), rel=0, abs=1e-12)
-        assert one.values == ranks[number % RANKS if isinstance(script, Pipeline | Experts) else 0].values
+        assert (
+            one.values
+            == ranks[number % RANKS if isinstance(script, Pipeline | Experts | Heads) else 0].values
+        )
 
 
 @pytest.mark.parametrize("name", REFUSED)
