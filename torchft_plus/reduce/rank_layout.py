@@ -48,8 +48,9 @@ class Start(Enum):
     """They differ as copies of one model do that were initialized from different seeds."""
     OTHER_VALUES = "other values"
     OTHER_SHAPES = "other shapes"
-    BESIDE_DDP = "beside DDP"
-    """They differ, and the script has left them out of the DDP that keeps its other parameters equal."""
+    PARTLY_SHARED = "partly shared"
+    """Some differ, and others are under torch's DDP or start equal. If the script does not keep those equal, the comparison
+    between the ranks ends the run."""
 
 
 def compare(reports: Sequence[RankReport]) -> tuple[Start, str]:
@@ -63,10 +64,10 @@ def compare(reports: Sequence[RankReport]) -> tuple[Start, str]:
         return Start.EQUAL, ""
     if all(report.declared for report in reports):
         return Start.UNSEEDED, differ[0]
-    if reports[0].beside_ddp:
-        return Start.BESIDE_DDP, differ[0]
     learned = {name for name, one in trained[0].items() if one.varied and not one.frozen}
-    by_seed = len({report.seed for report in reports}) > 1 and learned <= set(differ)
+    if reports[0].beside_ddp or learned - set(differ):
+        return Start.PARTLY_SHARED, differ[0]
+    by_seed = len({report.seed for report in reports}) > 1
     # FSDP and TP copy nothing at the start, so their scripts seed all ranks alike.
     return Start.UNSEEDED if by_seed and not reports[0].sharded else Start.OTHER_VALUES, differ[0]
 

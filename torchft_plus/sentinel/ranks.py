@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 import torch
 import xxhash
+from torch.distributed.tensor import DTensor
 
 from torchft_plus.state.model.digest import combine, device_digest, host_digest, plain, unsigned
 from torchft_plus.state.model.memory import local_tensor
@@ -101,6 +102,16 @@ def differences(ranks: Sequence[Digests]) -> dict[str, list[str]]:
         if len(values) > 1:
             found.setdefault(label, []).append(name)
     return found
+
+
+def replicas_of(tensor: DTensor) -> str:
+    """The ranks that hold the same shard as this one, as text; "" if there are no others."""
+    coordinate = tensor.device_mesh.get_coordinate()
+    if coordinate is None:
+        return ""
+    places = zip(tensor.placements, coordinate, strict=True)
+    ranks = tensor.device_mesh.mesh[tuple(slice(None) if one.is_replicate() else at for one, at in places)]
+    return str([int(rank) for rank in ranks.flatten()]) if ranks.numel() > 1 else ""
 
 
 def is_strict(label: str) -> bool:

@@ -36,7 +36,14 @@ from torchft_plus.reduce.rank_layout import Held, RankReport, Start
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.within_group import WithinGroup
 from torchft_plus.sentinel.pending import part_digest
-from torchft_plus.sentinel.ranks import Copy, RankComparison, differ_in_every_group, differences, is_strict
+from torchft_plus.sentinel.ranks import (
+    Copy,
+    RankComparison,
+    differ_in_every_group,
+    differences,
+    is_strict,
+    replicas_of,
+)
 from torchft_plus.state.model.digest import plain
 from torchft_plus.torchft_api.step_notes import UnsupportedLoopError, against_first
 
@@ -312,7 +319,7 @@ class GroupRanks:
             if id(one.parameter) in local or getattr(one.parameter, "_fsdp_flattened", False):
                 continue
             if isinstance(one.parameter, DTensor):
-                peers = _replicas_of(one.parameter)
+                peers = replicas_of(one.parameter)
             elif (peers := under_ddp.get(id(one.parameter))) is None:
                 self._plain.append(one)
                 continue
@@ -444,15 +451,13 @@ class GroupRanks:
                 f"{self._first_difference!r} starts with different values on the ranks of a group, and it is unclear "
                 f"whether they hold copies of one model or parts of it: {_DECLARE}"
             )
-        if not exchanges and self._start not in (Start.OTHER_SHAPES, Start.BESIDE_DDP):
+        if not exchanges and self._start not in (Start.OTHER_SHAPES, Start.PARTLY_SHARED):
             return True
         if self._rank == 0:
             logger.warning(
                 "the ranks of this group %s, so their plain parameters are treated as parts of one model and are not "
                 "averaged within the group. To state the layout, %s",
-                "exchange activations"
-                if exchanges
-                else f"do not all have the same {self._first_difference!r}",
+                "exchange activations" if exchanges else f"differ in {self._first_difference!r}",
                 _DECLARE,
             )
         return False
@@ -540,7 +545,12 @@ class GroupRanks:
         elif self._replicated:
             cure = "its gradient is averaged, so the script changes it, or its optimizer's state, differently on each rank"
         else:
-            cure = f"it started equal, and is not averaged because the ranks seem to hold parts of one model: {_DECLARE}"
+            why = (
+                f"start with different {self._first_difference!r}"
+                if self._first_difference
+                else "exchange activations"
+            )
+            cure = f"it started equal, but is not averaged because the ranks {why}: {_DECLARE}"
         more = f" and {len(names) - 1} others" if len(names) > 1 else ""
         reason = f"after step {step} the ranks of a group differ in {names[0]!r}{more}: {cure}"
         ends = self._runtime.settings.on_divergence != "warn" and any(map(is_strict, found))
@@ -575,16 +585,6 @@ def _describe(tensor: torch.Tensor, trained: bool) -> Held:
     elements = data.view(tensor.numel(), -1)
     varied = not torch.equal(elements[1:], elements[:-1])
     return Held(kind, f"{part_digest([data]):x}", varied, trained, frozen)
-
-
-def _replicas_of(tensor: DTensor) -> str:
-    """The ranks that hold the same shard as this one, as text; "" if there are no others."""
-    coordinate = tensor.device_mesh.get_coordinate()
-    if coordinate is None:
-        return ""
-    places = zip(tensor.placements, coordinate, strict=True)
-    ranks = tensor.device_mesh.mesh[tuple(slice(None) if one.is_replicate() else at for one, at in places)]
-    return str([int(rank) for rank in ranks.flatten()]) if ranks.numel() > 1 else ""
 
 
 def _hash(weight: float) -> int:

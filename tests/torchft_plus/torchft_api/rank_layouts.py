@@ -144,6 +144,13 @@ class LoadedOnRankZero(Script):
         return model
 
 
+class AllLoadedOnRankZero(Script):
+    def model(self, rank):
+        model = mlp(rank)
+        torch.manual_seed(0)
+        return model
+
+
 class Declared(LoadedOnRankZero):
     def inside_group(self, model, seat):
         seat.manager.set_rank_local([])
@@ -367,7 +374,7 @@ class Experts(Script):
         if self.trunk == "declared":
             seat.manager.set_rank_local([model.experts])
         if self.trunk == "under DDP":
-            torch.manual_seed(seat.rank)  # So the experts look like replicas until their first exchange.
+            torch.manual_seed(seat.rank)  # The experts alone would look like unseeded replicas.
             model.trunk = nn.parallel.DistributedDataParallel(model.trunk)
         for parameter in model.trunk.parameters() if self.trunk == "averaged by hand" else ():
             parameter.register_post_accumulate_grad_hook(lambda one: dist.all_reduce(one.grad.div_(RANKS)))
@@ -400,6 +407,16 @@ class Heads(Script):
     def expected(self, rank):
         model = self.train_plainly(nn.Sequential(layer(5), layer(0), layer(1)))
         return values(model[0]) + values(model[1 + rank])
+
+
+class HeadsByHand(Heads):
+    def inside_group(self, model, seat):
+        return model
+
+    def backward(self, net, step, seat):
+        (losses(net, self.rows(step, seat.group, seat.rank)).mean() / RANKS).backward()
+        for parameter in net.module[0].parameters():
+            dist.all_reduce(parameter.grad)
 
 
 class Summand(nn.Module):
@@ -565,11 +582,17 @@ RIGHT = {
     "experts": Experts(True),
     "experts from equal values": Experts(True, seeds=(1, 1)),
     "heads beside a trunk under DDP": Heads(True),
+    "heads beside a trunk that is summed by hand": HeadsByHand(True),
     "experts beside a trunk under DDP": Experts(True, trunk="under DDP"),
     "declared experts": Experts(True, trunk="declared"),
 }
 REFUSED = {
-    "loaded on rank 0": (LoadedOnRankZero(), 1, r"'0\.weight' starts with different values.*set_rank_local"),
+    "loaded on rank 0": (
+        AllLoadedOnRankZero(),
+        1,
+        r"'0\.weight' starts with different values.*set_rank_local",
+    ),
+    "partly loaded on rank 0": (LoadedOnRankZero(), 2, r"start with different '0\.weight'.*set_rank_local"),
     "reduced by hand": (ByHand(), 2, r"ranks of a group differ.*Wrap the model"),
     "drifting": (Drifting(), 4, r"after step 3 the ranks of a group differ in '0\.bias':"),
     "drifting HSDP": (DriftingHsdp(True), 4, r"after step 3 the ranks of a group differ in '0\.bias':"),
@@ -586,6 +609,45 @@ REFUSED = {
     ),
 }
 SCRIPTS = RIGHT | {name: script for name, (script, _, _) in REFUSED.items()}
+
+
+def run_four_stages(process, lighthouse):
+    """One group is a pipeline whose stages start from equal values. Return this stage's values and plain torch's."""
+    heap.freeze()
+    rank, script = process.rank, Script()
+    dist.init_process_group("gloo", store=process.store("torch"), rank=rank, world_size=4)
+    manager = Manager(
+        ProcessGroupGloo(),
+        min_replica_size=1,
+        lighthouse_addr=lighthouse,
+        replica_id="pipeline",
+        rank=rank,
+        world_size=4,
+        store_addr="127.0.0.1",
+        store_port=process.port,
+    )
+    stage = layer(0)
+    manager.state.register_module("model", stage)
+    net, optimizer = DistributedDataParallel(manager, stage), Optimizer(manager, sgd(stage.parameters()))
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        rows = torch.cat([batch(step, *place) for place in script.places()])
+        inputs, gradient = rows.clone(), torch.empty_like(rows)
+        if rank:
+            dist.recv(inputs, rank - 1)
+        with net.no_sync():
+            outputs = net(inputs.requires_grad_())
+            if rank == 3:
+                (outputs - rows.sin()).square().sum(1).mean().backward()
+            else:
+                dist.send(outputs.detach(), rank + 1)
+                dist.recv(gradient, rank + 1)
+                outputs.backward(gradient)
+        if rank:
+            dist.send(inputs.grad, rank - 1)
+        optimizer.step()
+    manager.shutdown()
+    return values(stage), values(script.train_plainly(nn.Sequential(*(layer(0) for _ in range(4))))[rank])
 
 
 @dataclass

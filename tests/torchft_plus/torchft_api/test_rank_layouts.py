@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from rank_layouts import RANKS, REFUSED, RIGHT, Experts, Heads, Pipeline, run_all
+from rank_layouts import RANKS, REFUSED, RIGHT, Experts, Heads, Pipeline, run_all, run_four_stages
 from rank_processes import run_ranks
 
 from lighthouse.server.threaded import LighthouseServer
@@ -40,6 +40,12 @@ def test_what_cannot_be_right_ends_on_every_rank_in_the_same_step(name, results)
     for one in results:
         assert re.search(pattern, one[name].error)
         assert one[name].step == step
+
+
+def test_the_middle_stages_of_a_pipeline_may_start_from_equal_values():
+    with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+        for got, expected in run_ranks(run_four_stages, 4, lighthouse.address()):
+            assert got == pytest.approx(expected, rel=0, abs=1e-12)
 
 
 def test_identical_gradients_are_reported_once_by_each_group_and_only_where_data_is_shared(results):

@@ -637,7 +637,7 @@ def _checked(value: Any, *kinds: type) -> Any:
     """Check a decoded value before it is used. Another object's attributes, and so its methods, are the sender's choice."""
     if not isinstance(value, kinds):
         raise ValueError(f"a {kinds[0].__name__} was expected")
-    return cast("Any", value)
+    return value
 
 
 def _refill(container: Any, items: Any) -> Any:

@@ -19,6 +19,7 @@ from torchft_plus.titan.training.experts import ExpertBalance
 from torchft_plus.titan.training.gradients import IGNORE_INDEX, lay_out_gradient, may_change_after_hooks
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
+from torchft_plus.titan.training.replicas import ReplicaCheck
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
 from torchft_plus.titan.training.state import TrainingState
 
@@ -111,6 +112,7 @@ class GradientSteps:
         self.shares: int = trainer.share.size
         self._options = trainer.plugin.fault_tolerance.batching
         self._budget: TokenBudget | None = None
+        self._replicas: ReplicaCheck
         self._schedule_steps = 1
         """So far the committed step moves the schedule."""
 
@@ -131,6 +133,8 @@ class GradientSteps:
             manager.state.register_optimizer(f"optimizer_{index}", optimizer)
         manager.state.register_values("titan", self._state.get, self._state.set)
         manager.attach(gradient_reducer(parameters, may_change_after_hooks(trainer)))
+        only_replicates = 1 < trainer.parallel_dims.dp_replicate == dist.get_world_size()
+        self._replicas = ReplicaCheck(manager, parameters, only_replicates, trainer.device)
         self._experts.join(manager, trainer.optimizers)
         manager.state.steps_are_collective = container_may_be_collective(trainer.optimizers)
         self._join_data(manager)
@@ -150,6 +154,7 @@ class GradientSteps:
         self._outcome = None
         plan = self._start_step()
         self._catching_up = plan.catching_up
+        self._replicas.step_begins()
         if plan.caught_up:
             self._head = manager.head()
         self.metrics.started(plan.catching_up, time.monotonic())
@@ -187,6 +192,7 @@ class GradientSteps:
     def backward_ended(self) -> None:
         """Average over the groups, vote, and note what was committed."""
         outcome = self._outcome = self._finish_step()
+        self._replicas.step_finished(outcome)
         if not outcome.refused:
             # A group whose replay was rejected in this step has nothing to validate or save.
             self._head, self._catching_up = outcome.head, outcome.catching_up
@@ -210,7 +216,7 @@ class GradientSteps:
 
     def _scalars(self, batches: Sequence[Batch], positions: Mapping[str, int]) -> dict[str, float]:
         tokens = float(sum(self._trainer.tokens_of(labels) for _, labels in batches))
-        return self.metrics.with_report({"tokens": tokens}, positions)
+        return self.metrics.with_report({"tokens": tokens}, positions) | self._replicas.scalars()
 
     def _add_tokens(self, tokens: int, step: int) -> None:
         """With a budget of tokens, the step at which torchtitan ends moves with what is left of it."""
