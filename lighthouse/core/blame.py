@@ -22,6 +22,8 @@ class Blame:
         self._ended_id = 0
         self._fruitless: deque[frozenset[tuple[Process, bool]]] = deque(maxlen=2)
         """The members of the last quorums that committed nothing, and whether each held the state."""
+        self._holders_failed: deque[frozenset[Process]] = deque(maxlen=2)
+        """The members of the last such quorums that had no joiner and a fault, whatever quorums came between them."""
         self._delay_ms: dict[str, int] = {}
         self._out_until_ms: dict[str, int] = {}
         self._unprobed: dict[str, None] = {}
@@ -37,17 +39,25 @@ class Blame:
         self._ended_id = quorum.id
         if committed:
             self._fruitless.clear()
+            self._holders_failed.clear()
             self._faults.clear()
             for replica_id in (EVERYBODY, *(m.process.replica_id for m in quorum.members)):
                 self._delay_ms.pop(replica_id, None)
         else:
             self._fruitless.append(frozenset((m.process, m.contributor) for m in quorum.members))
+            if all(m.contributor for m in quorum.members) and any(
+                key[0] == quorum.id for key in self._faults
+            ):
+                self._holders_failed.append(frozenset(m.process for m in quorum.members))
 
     def failures(self, members: Sequence[Process], holders: Collection[Process]) -> int:
         """How many of the last two quorums in a row had these members in these roles, and committed nothing.
 
-        A death changes the members, and a finished recovery changes the roles, so neither counts.
+        A death changes the members, and a finished recovery changes the roles, so neither counts. Holders that have
+        failed twice without any joiner count as two failures.
         """
+        if self._fail_alone(holders):
+            return 2
         seats = frozenset((member, member in holders) for member in members)
         return self._fruitless.count(seats) if self._fruitless and self._fruitless[-1] == seats else 0
 
@@ -56,12 +66,17 @@ class Blame:
 
         Joiners go first, because they have no step to lose, and the faults cannot tell a holder that waits for two slow
         joiners from a joiner that reaches nobody (F49). A joiner that has not committed since its last eviction goes
-        after one failure.
+        after one failure. But if the holders have failed twice by themselves, evicting a joiner again cannot help.
         """
+        if self._fail_alone(holders):
+            return [member for member in members if member in holders]
         failures, joiners = self.failures(members, holders), [m for m in members if m not in holders]
         if failures == 1:
             return [joiner for joiner in joiners if joiner.replica_id in self._delay_ms]
         return (joiners or list(members)) if failures else []
+
+    def _fail_alone(self, holders: Collection[Process]) -> bool:
+        return len(holders) > 1 and self._holders_failed.count(frozenset(holders)) == 2
 
     def most_blamed(self, members: Sequence[Process], candidates: Sequence[Process]) -> Process:
         """The candidate that explains most of the faults between ``members``.
@@ -91,6 +106,8 @@ class Blame:
         if replica_id != EVERYBODY:
             self._unprobed[replica_id] = None
         self._fruitless.clear()
+        if len(self._holders_failed) == 2:
+            self._holders_failed.clear()
         return delay_ms
 
     def is_out(self, replica_id: str, now_ms: int) -> bool:

@@ -365,6 +365,21 @@ def test_a_readmitted_joiner_that_cannot_be_spared_gets_another_try() -> None:
     pytest.fail("the pauses never began")
 
 
+def test_a_joiner_that_keeps_returning_does_not_hide_a_broken_link_between_holders() -> None:
+    driver, seen = Driver(expected_replicas=2), []
+    driver.form("a b")
+    driver.form("c")
+    head = Head(1, driver.quorum.id)
+    driver.ask_fenced("a b", head=head)
+    while "b" in driver.members.split() and len(seen) < 9:
+        seen.append(driver.members)
+        driver.wait(45_000, beats="a b c")
+        driver.fault("a", "b")
+        driver.ask("c", Position(driver.quorum.id, head, in_sync=False))
+        driver.ask_fenced("a b", head=head)
+    assert seen == ["a b (c)", "a b (c)", "a b", "a b (c)", "a b"] and driver.members == "a (c)"
+
+
 def test_the_most_blamed_is_left_out() -> None:
     driver = trio()
     for _ in range(2):
