@@ -19,6 +19,7 @@ Result = TypeVar("Result")
 
 _POLL_S = 0.01
 _EXIT_S = 0.2
+_DESTRUCTORS_S = 30
 _left_behind: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 os.register_at_fork(after_in_child=_left_behind.clear)
 
@@ -107,6 +108,8 @@ def _park_threads_left_behind() -> None:
 
     Python ends such a thread by unwinding it, and torch's frames turn that into ``std::terminate``. With ``pause`` as
     the terminate handler the thread sleeps instead, as it does from Python 3.14 on, and the exit status is the script's.
+    The handler would also put the main thread to sleep if a C++ destructor failed there, so an alarm limits the time
+    that the process may take once Python has finalized.
     """
     threads, end_s = list(_left_behind), time.monotonic() + _EXIT_S
     for thread in threads:
@@ -114,7 +117,9 @@ def _park_threads_left_behind() -> None:
     if any(thread.is_alive() for thread in threads):
         with contextlib.suppress(OSError, AttributeError):  # Another C++ runtime.
             set_terminate = ctypes.CDLL("libstdc++.so.6")["_ZSt13set_terminatePFvvE"]
-            set_terminate(ctypes.CDLL(None).pause)
+            libc = ctypes.CDLL(None)
+            libc["__cxa_atexit"](libc.alarm, ctypes.c_void_p(_DESTRUCTORS_S), None)
+            set_terminate(libc.pause)
 
 
 def run_in_background(timeout_ms: int, function: Callable[[], None], name: str) -> None:
