@@ -22,6 +22,7 @@ from matrix_rows import REPLAYED_STEPS
 from torchft_plus.manager.agent.system import SYSTEM
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.state.joiner.catch_up import LEAST_STEPS, CatchUp
 from torchft_plus.titan import versions
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.adapters import load_adapter
@@ -146,6 +147,12 @@ class Plot:
         self.sent.clear()
         return posted
 
+    def record(self, ours: Any, catch_up: Any, *arguments: Any, **named: Any) -> None:
+        """Notes if a rank leaves a long queue to the replay for which the other groups wait."""
+        ours(catch_up, *arguments, **named)
+        if catch_up.recorded_steps > LEAST_STEPS and catch_up.nearly_in_sync:
+            (self.folder / "lock_step").touch()
+
     def fetch(self, stock: Any, *arguments: Any, **named: Any) -> Any:
         report = stock(*arguments, **named)
         assert self.may_arrive.wait(200), "no steps were committed while this group was behind"
@@ -165,5 +172,6 @@ def train(arguments: list[str]) -> int:
     wrap(FaultTolerantMixin, "train_step", plot.step)
     wrap(GradientReducer, "_gradients", plot.pack)
     wrap(GradientReducer, "post", plot.post)
+    wrap(CatchUp, "record", plot.record)
     wrap(SYSTEM, "fetch_state", plot.fetch)
     return main(arguments)

@@ -29,6 +29,8 @@ class Row:
     seed: bool = True
     not_finite: bool = False
     """No group's gradients of step 1 are finite, nor are replica_1's of step 3."""
+    lock_step: bool = False
+    """The optimizer's step may communicate, so it is not replayed in the background."""
     lacking: tuple[str, ...] = ()
     """Columns that have no such feature, or cannot run it without a GPU."""
     short: tuple[str, ...] = ()
@@ -192,6 +194,7 @@ ROWS = [
         ranks=2,
         function="matrix_user:averaging",
         shows="averaging at 0.25 FSDPCappedModel CooledLoss RescalingOptimizers",
+        lock_step=True,
         lacking=(OLD,),
         short=(NEW,),
     ),

@@ -146,6 +146,8 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
         if summary["steps_per_commit"] > 1:
             continue
         assert max(one.get("recorded_steps", 0) for one in victim) >= REPLAYED_STEPS
+        assert (folder / "lock_step").exists() == row.lock_step
+        assert "replay_rejected" not in {one["kind"] for one in victim}
         if row.model != "llama3":
             steps = [step for path in folder.glob(f"*.{rank}.steps") for step in lines(path)]
             (routed,) = {step["routed"] / step["shares"] for step in steps}
