@@ -19,6 +19,8 @@ OUT_OF_DATA = 78
 """Its share of the data has ended before the run."""
 FAILED_AUDIT = 79
 """Its group has computed another gradient than the majority. If that happens again, its hosts are to be left out."""
+NOT_REPRODUCIBLE = 80
+"""After a restart, its updates differ from those of the other groups. They go on; another restart would end the same way."""
 
 
 def end_now(sentence: str, status: int = TRY_AGAIN) -> NoReturn:

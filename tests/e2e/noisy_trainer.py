@@ -1,7 +1,8 @@
-"""Adds noise from the global generator to the averaged gradient. The groups stay equal only while none is restarted."""
+"""Adds noise to the averaged gradient, from torch's global generator or (TRAINER_NOISE=own) from an unregistered one."""
 
 from __future__ import annotations
 
+import os
 import time
 
 import torch
@@ -10,6 +11,7 @@ from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGro
 
 if __name__ == "__main__":
     torch.manual_seed(0)
+    generator = torch.Generator().manual_seed(0) if os.environ["TRAINER_NOISE"] == "own" else None
     model = torch.nn.Linear(4, 1)
     manager = Manager(ProcessGroupGloo(), min_replica_size=1, digest_every=1)
     manager.state.register_module("model", model)
@@ -17,8 +19,8 @@ if __name__ == "__main__":
     optimizer = Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
     while True:
         optimizer.zero_grad()
-        wrapped(torch.ones(2, 4)).square().mean().backward()
+        wrapped(torch.nn.functional.dropout(torch.ones(2, 4))).square().mean().backward()
         if manager.committed:
-            model.weight.grad.add_(torch.randn(1, 4))
+            model.weight.grad.add_(torch.randn(1, 4, generator=generator))
         optimizer.step()
         time.sleep(0.02)

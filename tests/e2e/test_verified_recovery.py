@@ -74,11 +74,20 @@ def test_muon_on_fsdp_with_an_evaluation_replays_in_lock_step_and_passes_its_che
     finish(cluster, GROUPS, [A], 2)
 
 
+def test_noise_from_the_global_generator_survives_a_recovery(make_cluster: MakeCluster) -> None:
+    cluster = started(make_cluster, GROUPS, noise="global", **around("noisy_trainer.py"))
+    assert bring_back(cluster, B)[-1] == 0
+    cluster.until_step(B, cluster.step(B) + 3)
+    cluster.assert_no_step_lost(A)
+    cluster.assert_digests_equal(GROUPS)
+    assert cluster.events(A, "commit")[-1]["contributors"] == 2
+
+
 def test_a_group_that_can_never_be_equal_ends_alone(make_cluster: MakeCluster) -> None:
-    cluster = started(make_cluster, GROUPS, script=HERE / "noisy_trainer.py")
+    cluster = started(make_cluster, GROUPS, noise="own", script=HERE / "noisy_trainer.py")
     cluster.kill(B)
     cluster.start(B)
-    assert cluster.wait(B) == 75
+    assert cluster.wait(B) == 80
     assert "'model/weight'" in cluster.events(B, "fatal")[0]["reason"]
     cluster.until_step(A, cluster.step(A) + 3)
     cluster.assert_no_step_lost(A)

@@ -23,6 +23,7 @@ from torchft_plus.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.manager.registration import describe, refuse_unregistered
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
+from torchft_plus.manager.training.generators import GlobalGenerators
 from torchft_plus.manager.training.outcome import Left, ManagerError, RegistrationError, StepOutcome, StepPlan
 from torchft_plus.manager.training.pace import Pace
 from torchft_plus.manager.training.readers import Reader
@@ -81,7 +82,8 @@ class Manager:
             one for part in self.attached for one in part.reduced_buffers()
         ]
         self._data = StepData(self.events)
-        self.state.register_values("torchft_plus", self._data.get_values, self._data.set_values)
+        self._generators = GlobalGenerators()
+        self.state.register_values("torchft_plus", self._get_values, self._set_values)
         process_end.end_with_process(self)
         if handle_sigterm and threading.current_thread() is threading.main_thread():
             process_end.handle_sigterm(self._on_sigterm)
@@ -246,6 +248,7 @@ class Manager:
         if not (self.in_step or self._loop.core.catching_up or in_backward):
             # Once a gradient arrives, a forward may have changed this group's buffers.
             self._runtime.sentinel.step_begins(self._loop.core.head, self._loop.core.digest_slices)
+            self._generators.step_begins(self._loop.core.head.step)
         if not self.windowed:
             self.state.movement.begin(catching_up=self._loop.core.catching_up, replayed=was_catching_up)
         self._unapplied = False
@@ -294,6 +297,8 @@ class Manager:
             self._healing.begin_recording()
             if outcome.skipped:
                 self._healing.record([])
+        elif outcome.applied and not self.windowed:
+            self._generators.update_begins()
         self._data.commit(outcome)
         self._runtime.readers.committed(outcome.reader_states)
         if outcome.replaced:
@@ -333,6 +338,7 @@ class Manager:
                 )
                 self._runtime.server.withdraw()
                 raise
+            self._generators.optimizer_stepped()
         self._unapplied = False
         if not self.windowed:
             movement.after_step()
@@ -492,6 +498,13 @@ class Manager:
 
     # --- inside ------------------------------------------------------------------------------------------------------
 
+    def _get_values(self) -> dict[str, Any]:
+        return self._data.get_values() | self._generators.get_values()
+
+    def _set_values(self, values: dict[str, Any]) -> None:
+        self._data.set_values(values)
+        self._generators.set_values(values)
+
     def _first_start(self) -> None:
         if self.windowed and self._data:
             raise ManagerError(
@@ -511,6 +524,7 @@ class Manager:
         """The fetch of ``report`` has brought this group in sync."""
         for reduction in self.attached:
             reduction.caught_up()
+        self._generators.caught_up(self._loop.core.head.step)
         steps, size_bytes = self._runtime.catch_up.peak
         self.events.emit(
             "caught_up", step=self._loop.core.head.step, recorded_steps=steps, size_bytes=size_bytes

@@ -89,7 +89,7 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -99,6 +99,7 @@ class PeerHello(_message.Message):
     LAYOUT_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     EXACT_RECOVERY_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_TRIAL_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     quorum_id: int
     replica_id: str
@@ -108,7 +109,8 @@ class PeerHello(_message.Message):
     layout_digest: str
     weight: float
     exact_recovery: bool
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ...) -> None: ...
+    awaits_trial: bool
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ...) -> None: ...
 
 class SliceDigest(_message.Message):
     __slots__ = ("step", "quorum_id", "slice", "slices", "layout", "digest", "filled")

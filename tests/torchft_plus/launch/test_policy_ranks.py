@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from policy_driver import GRACE_MS, STOP, A, B, Policy, exited, gone, start, terminated
+from policy_driver import GRACE_MS, STOP, A, B, Policy, exited, given_up, gone, start, terminated
 
 from torchft_plus.launch.policy.interface import Kill, Progressed, RankExited, ReplaceRank, Say, Unwound
 
@@ -21,9 +21,15 @@ def test_a_rank_that_dies_is_replaced_alone_again_and_again(status: int) -> None
         assert policy.at(now_ms, Unwound(A), Progressed(A)) == [] and policy.deadline_ms() is None
 
 
-@pytest.mark.parametrize("status", [2, 75, 76, 77, 78, 79])
+@pytest.mark.parametrize("status", [2, 75, 76, 77, 78, 79, 80])
 def test_a_status_that_speaks_of_the_group_ends_the_group(status: int) -> None:
     assert policy_of().at(1, exited(A, 1, status))[0] == Kill(A)
+
+
+def test_a_group_that_cannot_reproduce_the_updates_is_given_up_at_once_and_the_run_goes_on() -> None:
+    policy = Policy(trained="abc")
+    assert policy.die(A, 1, 80) == [Kill(A), given_up("a cannot reproduce the other groups' updates")]
+    assert policy.deadline_ms() is None and policy.is_calm()
 
 
 def test_only_a_life_that_trains_with_all_its_other_ranks_keeps_them() -> None:

@@ -65,6 +65,15 @@ def test_a_holder_reduces_again_unless_it_has_seen_equal_digests(ours, exact_fro
     assert a.core.exact_recovery == a.stop().of["fenced"].exact_recovery == exact_from_now_on
 
 
+def test_a_replay_that_could_not_be_compared_is_not_tried_again() -> None:
+    a = replayed()
+    a.reduce()
+    assert check(a, state([]), GOOD).of["retry"].rejected and "join" in a.step()
+    a.block(0)
+    assert a.boundary(epoch=2, visit=3) == [] and not a.core.exact_recovery
+    assert a.boundary(epoch=2, visit=3, fetched=True) == ["log in_sync", "boundary"]
+
+
 def test_a_later_joiner_learns_from_the_hellos_that_replay_fails() -> None:
     a = Driver("", has_state=False)
     a.adopt(7, "bA", BASE)
@@ -105,7 +114,31 @@ def test_after_an_exact_recovery_a_group_ends_alone_if_its_first_update_differs(
     if ours == GOOD:
         assert a.yes(0).of["commit"].contributed and a.reduce(**sentinel) == ["vote"]
     else:
-        assert "vote" not in did and not did.of["fenced"].ends and did.of["fatal"].status == 75
+        assert "vote" not in did and not did.of["fenced"].ends and did.of["fatal"].status == 80
+
+
+def test_the_trial_waits_for_a_step_that_has_an_update() -> None:
+    a, sentinel = Driver("bA"), {"digest_slices": 1}
+    a.boundary(fetched=True)
+    commit = a.step({"weight": 0}, weight=0, **sentinel).of["commit"]
+    assert commit.skip and not commit.trial
+    assert a.step(**sentinel).of["commit"].trial and a.reduce(**sentinel) == ["check"]
+
+
+@pytest.mark.parametrize(("unchecked", "donors"), [("b", ["c"]), ("bc", ["b", "c"])])
+def test_a_group_that_awaits_its_trial_donates_only_if_no_other_can(
+    unchecked: str, donors: list[str]
+) -> None:
+    a = Driver("", has_state=False)
+    a.adopt(7, "bcA", BASE)
+    hellos = [pb.PeerHello(state_addresses=[name], awaits_trial=name in unchecked) for name in "bca"]
+    assert a.mesh_ready(7, dict(enumerate(hellos)), "").of["each donors"][0].addresses == donors
+    assert not a.core.awaits_trial and a.boundary(fetched=True) and a.core.awaits_trial
+
+
+def test_a_group_that_has_just_returned_does_not_vouch_for_the_one_it_may_have_fetched_from() -> None:
+    said = [state(GOOD), {"on_trial": True} | state(BAD), {"returned": True} | state(BAD)]
+    assert verify([pb.ControlBlock(**one) for one in said]).rejected == {1}
 
 
 def test_a_holder_does_not_vote_for_the_gradient_of_a_group_that_fails_its_trial() -> None:

@@ -53,7 +53,13 @@ ENDS_THE_RUN = {
     exit_status.OUT_OF_DATA: "out of data",
 }
 """Exit statuses of a trainer after which no restart of any group can help."""
-OF_THE_GROUP = (exit_status.REFUSED, exit_status.TRY_AGAIN, exit_status.FAILED_AUDIT, *ENDS_THE_RUN)
+OF_THE_GROUP = (
+    exit_status.REFUSED,
+    exit_status.TRY_AGAIN,
+    exit_status.FAILED_AUDIT,
+    exit_status.NOT_REPRODUCIBLE,
+    *ENDS_THE_RUN,
+)
 """Exit statuses that speak of the whole group, so that a new process for one rank mends nothing."""
 KILL_DEADLINE_MS = 30_000
 """How long a killed process may take to disappear (freeing memory takes about 0.2 s per GB)."""
@@ -178,6 +184,7 @@ class RestartPolicy:
             if event.status == exit_status.REFUSED and (all_refused or not group.has_trained):
                 self._status = event.status
         group.suspect.failed_audits += event.status == exit_status.FAILED_AUDIT
+        group.life.not_reproducible = event.status == exit_status.NOT_REPRODUCIBLE
         if self._may_replace_rank(group, event):
             self._effects.append(ReplaceRank(group.replica_id, event.rank))
             group.life = Life(unwinding=True)
@@ -355,6 +362,7 @@ class RestartPolicy:
         """True if its failure calls for nothing but a new life, at once and in the same place."""
         escalates = (
             self._run_excess()
+            or group.life.not_reproducible
             or self._placement.hopeless(group)
             or self._placement.reason_to_move(group, self._now_ms)
         )
@@ -367,6 +375,8 @@ class RestartPolicy:
             self._enter(group, Phase.STOPPED)
         elif self._status:
             self._give_up(group, "found its configuration wrong")
+        elif group.life.not_reproducible:
+            self._give_up(group, "cannot reproduce the other groups' updates")
         elif group.life.drained:
             self._drain(group)
         else:

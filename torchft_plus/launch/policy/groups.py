@@ -34,6 +34,8 @@ class Life:
     unwinding: bool = False
     """It has taken over ranks of the last life, which have not all left that life yet."""
     drained: bool = False
+    not_reproducible: bool = False
+    """It contributes one step before it ends with status 80, so no budget would ever stop the restarts."""
     busy_until_ms: int = 0
     """The end of the run does not cut a save or a validation short before this time."""
     ended_ranks: dict[int, bool] = field(default_factory=dict[int, bool])

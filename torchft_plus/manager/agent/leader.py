@@ -500,6 +500,7 @@ class LeaderAgent(Agent):
             layout_digest=layout,
             weight=self.weight,
             exact_recovery=core.exact_recovery,
+            awaits_trial=core.awaits_trial,
         )
         try:
             hellos = await mesh.connect(self._service, hello, self._mesh_timeout_ms())

@@ -147,9 +147,9 @@ class Membership:
     def name_donors(self, base: Head) -> None:
         """Tell each rank where the same rank of the donors serves the state of ``base``."""
         members = self.quorum.members
-        donors = [
-            hello.state_addresses for rank, hello in sorted(self.hellos.items()) if members[rank].contributor
-        ]
+        holders = [hello for rank, hello in sorted(self.hellos.items()) if members[rank].contributor]
+        checked = [hello for hello in holders if not hello.awaits_trial]
+        donors = [hello.state_addresses for hello in checked or holders]
         each = (
             pb.DonorsCommand(head=from_head(base), addresses=[one[rank] for one in donors if rank < len(one)])
             for rank in range(self.group.group_world_size)

@@ -177,9 +177,8 @@ class RankCore:
             self.catching_up, self._reported_fetch = not command.boundary.replay, None
             self.unverified = command.boundary.unverified
             if self.unverified:
-                self.digest_slices = (
-                    0  # A logged digest of a state that is then rejected would pass for a divergence.
-                )
+                # A logged digest of a state that is then rejected would look like a divergence.
+                self.digest_slices = 0
             self._visits += 1
         elif body in ("left", "fatal"):
             self.ended = True

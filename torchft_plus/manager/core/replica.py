@@ -52,6 +52,8 @@ class Replica:
         """The step of an exact recovery, until the result of the group's first own update has been compared."""
         self._condemned = False
         """The sentinel has found it to differ, and deals with a relapse itself."""
+        self._rejected = False
+        """Its last replay was not accepted. The next one might not be either, even if no difference was found."""
         self._joins = 0
         self._answered_visits = 0
         self._out = out
@@ -116,7 +118,7 @@ class Replica:
         because each step would make it begin anew. So do all ranks once a replay has failed in this run.
         """
         return self.sync is not Sync.NEEDS_BASE and any(
-            self.exact_recovery or report.whole or (report.patient and not awaited)
+            self.exact_recovery or self._rejected or report.whole or (report.patient and not awaited)
             for report in self.at_boundary.values()
         )
 
@@ -139,11 +141,11 @@ class Replica:
 
     def accept(self) -> None:
         """The state is known to be that of the head."""
-        self.sync, self.suspect = Sync.IN_SYNC, None
+        self.sync, self.suspect, self._rejected = Sync.IN_SYNC, None, False
         self._out.note(f"in sync at step {self.head.step}")
         self._out.emit("in_sync", step=self.head.step)
 
     def reject(self) -> None:
-        """The replayed state has failed its check: fetch again at the next head."""
-        self.sync = Sync.NEEDS_BASE
+        """The replayed state has failed its check: fetch again at the next head, without a replay."""
+        self.sync, self._rejected = Sync.NEEDS_BASE, True
         self._out.note(f"its replay up to step {self.head.step} is rejected")

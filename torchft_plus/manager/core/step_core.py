@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M16 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+It follows rules M1-M17 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state lies in four parts, of which each uses only those below it:
 
     Voting        the attempt in flight, and its ``Phase``
@@ -95,6 +95,11 @@ class StepCore:
     def exact_recovery(self) -> bool:
         """True if a replay is known to have failed in this run. The shell puts it into the hellos to other leaders."""
         return self._replica.exact_recovery
+
+    @property
+    def awaits_trial(self) -> bool:
+        """True from an exact recovery until the group's first own update has been checked. For the hellos, too."""
+        return self._replica.returned_at is not None
 
     @property
     def voted(self) -> Vote | None:
@@ -460,7 +465,7 @@ class StepCore:
         return self._out.take()
 
     def _watch_replay(self, now_ms: int) -> None:
-        """End a group whose replay of one step hangs, and have its next life fetch without a replay (rule M16).
+        """End a group whose replay of one step hangs, and make later recoveries exact (rule M16).
 
         The limit is below the deadline of the other groups, so that they are still connected to hear of it.
         """

@@ -74,9 +74,9 @@ def explain_trial(items: Sequence[str], step: int) -> str:
     """Why a group that has failed its trial ends."""
     return (
         f"this group received the exact state of step {step - 1}, and one step later it differs from the others in"
-        f" {_listed(items)}. It ends, and the others go on. The update depends on something that a restarted process does"
-        " not have: take step numbers and random seeds from manager.current_step(), and register other counters with"
-        " manager.state.register_values"
+        f" {_listed(items)}. The update depends on something that a restarted process does not have, so this group ends"
+        " and should not be restarted; the others go on. Take step numbers and random seeds from manager.current_step(),"
+        " and register other counters and generators with manager.state.register_values"
     )
 
 
@@ -86,9 +86,9 @@ def _listed(items: Sequence[str]) -> str:
 
 
 def _holders(blocks: Sequence[pb.ControlBlock]) -> list[pb.ControlBlock]:
-    """The blocks to compare with. Members on trial serve only if there are no others."""
+    """The blocks to compare with. Members whose own updates are unchecked serve only if there are no others."""
     held = [block for block in blocks if not block.unverified and _is_complete(block)]
-    return [block for block in held if not block.on_trial] or held
+    return [block for block in held if not (block.on_trial or block.returned)] or held
 
 
 def _matches(block: pb.ControlBlock, holders: Sequence[pb.ControlBlock]) -> bool:

@@ -283,7 +283,9 @@ class Voting:
         if rejected:
             items = differing_items([attempt.posted[rank] for rank in sorted(attempt.posted)], blocks)
             if on_trial:
-                self._member.end_fatally(explain_trial(items, replica.head.step), exit_status.TRY_AGAIN)
+                self._member.end_fatally(
+                    explain_trial(items, replica.head.step), exit_status.NOT_REPRODUCIBLE
+                )
                 return False
             text = explain(items, replica.head.step)
             self._out.emit("replay_rejected", step=replica.head.step, items=items[:MAX_ITEMS], reason=text)
@@ -407,6 +409,8 @@ class Voting:
         leaving = self._attendance.leaving
         if leaving and (summary.contributors > contributed or shares.keys() - {self._member.rank}):
             self._attendance.change_wanted = True  # Another group holds the state now (F35).
+        if summary.skip and self._replica.returned_at == self._replica.head.step:
+            self._replica.returned_at = head.step  # There was no update to check.
         self._replica.head, self._replica.open_vote = head, None
         command = pb.CommitCommand(
             head=from_head(head),
@@ -420,7 +424,7 @@ class Voting:
             retries=retries,
             replaced=summary.replaced,
             digest_slices=summary.digest_slices if self._replica.returned_at is None else 0,
-            trial=summary.trial,
+            trial=summary.trial and not summary.skip,
             joiners=bool(summary.bases),
         )
         sharing: dict[str, object] = {}
