@@ -82,6 +82,7 @@ def main() -> None:
         load=noting_load,
         count=lambda all_: sum(map(len, all_)),
         backward=backward,
+        per_rank=True,
         **setting("options", {}),
     )
     try:

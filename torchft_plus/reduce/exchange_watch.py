@@ -81,6 +81,8 @@ def _is_exchange(name: str, arguments: tuple[Any, ...], ignored: tuple[str, ...]
             return False
         frame = frame.f_back
     tensors = [one for one in tree_leaves(arguments) if isinstance(one, torch.Tensor)]
+    if name.startswith("scatter") and not any(one.requires_grad for one in tensors):
+        return False  # One rank deals out the batch.
     return name.startswith(_MOVES_DATA) or any(map(_is_activation, tensors))
 
 

@@ -79,7 +79,7 @@ class _Member:
 
 
 class GroupRanks:
-    """What the ranks of one group do among themselves. In a group of one rank it does nothing.
+    """Copies, averages and compares parameters among the ranks of one group. It does nothing in a group of one rank.
 
     Args:
         manager: of this rank.
@@ -103,7 +103,7 @@ class GroupRanks:
         self._compares_plain = False
         self._watch: ExchangeWatch | None = None
         self._overwritten: list[tuple[torch.Tensor, torch.Tensor]] = []
-        """Tensors that got rank 0's values on a guess, each with its own values."""
+        """Tensors that got rank 0's values before the layout was certain, each with its original values."""
         self._forward_hooks: list[Any] = []
         self._computed = False
         self._beside_ddp = False
@@ -299,7 +299,7 @@ class GroupRanks:
         return list({id(one): one for one in found.values()}.values())
 
     def _sort(self, members: Sequence[_Member]) -> set[int]:
-        """Set aside what torch keeps equal, to be compared only. Return the ids of all that is rank-local."""
+        """Separate plain parameters from those that torch keeps equal. Return the ids of the rank-local tensors."""
         local: set[int] = set()
         for part in self._local or ():
             local.update(
@@ -330,7 +330,7 @@ class GroupRanks:
         return local
 
     def _collect_buffers(self, local: set[int]) -> dict[str, torch.Tensor]:
-        """A buffer is treated as the parameters of its module are or, if that has none, as those of the whole model."""
+        """Return the replicated buffers: those of modules with replicated parameters, or with none in a plain model."""
         replicated = {id(one.parameter) for one in self._plain}
         found: dict[str, torch.Tensor] = {}
         for number, (model, buffers) in enumerate(self._models):
@@ -463,7 +463,7 @@ class GroupRanks:
         return False
 
     def _reducer(self) -> GradientReducer | None:
-        """Any one, since all have the same weight. Windows have none, and their ranks' weights are equal."""
+        """Return any reducer, since all have the same weight. DiLoCo has none, and its ranks' weights are equal."""
         return next((one for one in self._manager.attached if isinstance(one, GradientReducer)), None)
 
     def _has_gradients(self) -> bool:
@@ -569,7 +569,7 @@ class GroupRanks:
 
 
 def _is_ordinary(tensor: torch.Tensor) -> bool:
-    """Its bytes are its value, unlike those of a sparse or a quantised tensor."""
+    """Return whether the tensor is dense and plain, so that its bytes can be digested and copied."""
     return type(tensor.data) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_meta
 
 

@@ -137,6 +137,16 @@ class Logging(SeedByRank):
         loss.backward()
 
 
+class ScatteredBatches(SeedByRank):
+    def backward(self, net, step, seat):
+        rows, each = (
+            torch.empty(6, 4, dtype=torch.float64),
+            [batch(step, seat.group, at) for at in range(RANKS)],
+        )
+        dist.scatter(rows, None if seat.rank else each)
+        losses(net, rows).mean().backward()
+
+
 class LoadedOnRankZero(Script):
     def model(self, rank):
         model = mlp()
@@ -564,6 +574,7 @@ RIGHT = {
     "same data in groups": SameInGroups(),
     "seed by rank with torch.distributed": SeedByRank(True),
     "logging": Logging(True),
+    "scattered batches": ScatteredBatches(True),
     "constant batch summed by hand": Constant(True, count="sum", per_rank=None, sums_by_hand=True),
     "constant batch under FSDP": Constant(True, count="mean", fsdp=True),
     "global tokens": GlobalTokens(True),

@@ -12,6 +12,7 @@ from torch import nn
 from torchft_plus import Optimizer
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.state.errors import UnsupportedStateError
+from torchft_plus.torchft_api import loop_checks
 from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
 
 
@@ -105,6 +106,18 @@ def test_a_reduction_after_the_backward_that_is_only_logged_does_not_stop_traini
     expected = plainly(by_groups, after_backward=lambda one: nn.utils.clip_grad_value_(one.parameters(), 0.1))
     assert reduce_after_the_backward(divides=False, clips=True) == [expected] * 2
     assert caplog.text.count("outside a step") == 2
+
+
+def test_a_logged_reduction_does_not_read_the_gradients_in_every_step(manager, monkeypatch):
+    model, reads = net(), []
+    wrapped, optimizer = wrap(manager, model), sgd(manager, model)
+    monkeypatch.setattr(loop_checks, "of_gradients", lambda _: reads.append(manager.current_step()) or (0, 0))
+    for step in range(8):
+        optimizer.zero_grad()
+        wrapped(rows(step, 0)).mean().backward()
+        manager.allreduce(torch.ones(1)).wait()
+        optimizer.step()
+    assert max(reads) == loop_checks.WATCHED_REDUCTIONS
 
 
 @pytest.mark.parametrize("when", ["before wrapping", "after wrapping", "wrapped optimizers"])
