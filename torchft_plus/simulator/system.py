@@ -13,6 +13,9 @@ from torchft_plus.simulator.event_loop import EventLoop
 from torchft_plus.simulator.network import LIGHTHOUSE_ADDRESS, End, Killed, Life, Network
 from torchft_plus.simulator.threads import Condition, Event, Thread
 
+UNWIND_MS = 10_000
+"""A rank that outlives its group and hangs is ended after this time, as by its launcher or by ``survivor.UNWIND_S``."""
+
 
 class System:
     """What one simulated process has of an operating system.
@@ -66,6 +69,7 @@ class System:
     def outlives_group(self, sentence: str) -> bool:
         if self._life.world.settings.survivors:
             self._life.world.hit("a rank outlives its group")
+            self._life.after(UNWIND_MS, self._on_exit, f"{sentence}, and this rank did not unwind", 75)
         return self._life.world.settings.survivors
 
     def dump_stacks(self) -> None: ...
