@@ -112,7 +112,7 @@ def _plateau(dice: random.Random, loop: Loop) -> Loop:
 
 
 def _ranks(dice: random.Random, loop: Loop) -> Loop:
-    layout = dice.choice(("", "", "seeds", "ddp", "ddp", "zero", "fsdp", "fsdp", "tp"))
+    layout = dice.choice(("", "", "seeds", "ddp", "ddp", "zero", "fsdp", "fsdp", "tp", "hsdp", "experts"))
     ranks = 3 if layout in ("", "fsdp") and dice.random() < 0.2 else 2
     return loop.having(groups=2, style="wrapper", ranks=ranks, layout=layout)
 
@@ -193,21 +193,25 @@ def _apart(these: str, those: str, why: str) -> tuple[Callable[[Loop], bool], st
 
 
 _UNUSUAL = " ".join(f"optimizer={name}" for name in UNUSUAL)
-_TORCH_LAYOUTS = "layout=ddp layout=zero layout=fsdp layout=tp"
+_FSDP = "layout=fsdp layout=hsdp"
+_TORCH_LAYOUTS = f"{_FSDP} layout=tp layout=ddp layout=zero"
 _CONFLICTS: tuple[tuple[Callable[[Loop], bool], str], ...] = (
     (lambda it: bool(it.layout) and it.ranks == 1, "a layout is of several ranks"),
     _apart("ranks", "metric scheduler=plateau", "Manager.allreduce does not average within a group"),
+    _apart("layout=experts", "clip=norm scaler tokens", "a norm, scale or count of one rank's own"),
     _apart("layout=seeds", "ema", "the copy is made before the ranks are made equal"),
     _apart(_TORCH_LAYOUTS, "buffers", "torch does not average buffers"),
     _apart(_TORCH_LAYOUTS, "grad_call replaced_at frozen=thaw frozen=freeze", "torch's hooks are set once"),
     _apart(
-        "layout=fsdp layout=tp",
+        f"{_FSDP} layout=tp",
         f"{_UNUSUAL} optimizer=adamw_fused compile penalty sam ema scaler huge",
         "written for plain tensors",
     ),
-    _apart("layout=fsdp", "output=object module=transposed module=weight_norm", "FSDP2 does not take it"),
+    _apart(_FSDP, "output=object module=transposed module=weight_norm", "FSDP2 does not take it"),
     (
-        lambda it: it.layout == "fsdp" and bool(it.evaluate) and _has(it, "zero=model", "added_group_at"),
+        lambda it: (
+            _has(it, *_FSDP.split()) and bool(it.evaluate) and _has(it, "zero=model", "added_group_at")
+        ),
         "after an evaluation the model's zero_grad sees the gathered parameters",
     ),
     _apart(

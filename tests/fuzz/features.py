@@ -106,7 +106,8 @@ class Loop:
     ranks: int = 1
     layout: str = ""
     """Of a group's ranks: "" (replicas without a process group), "seeds" (replicas that start from different seeds),
-    "ddp" (torch's inside our wrapper), "zero" (the same with ZeroRedundancyOptimizer), "fsdp" or "tp"."""
+    "ddp" (torch's inside our wrapper), "zero" (the same with ZeroRedundancyOptimizer), "fsdp", "hsdp" (replicated DTensors),
+    "tp" or "experts" (each rank has its own head)."""
     stream: str = ""
     """"" (the step number selects the batch), or a class of ``stream.py`` behind a CommittedStream."""
     faults: tuple[Fault, ...] = ()

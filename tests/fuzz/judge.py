@@ -68,8 +68,9 @@ def _agreement(
         if len(groups) < 2:
             continue
         compared += len(groups) > loop.ranks
-        first, *others = sorted(groups)
-        for other in others:
+        stride = loop.ranks if loop.layout == "experts" else 1  # Experts are equal only at equal ranks.
+        for other in sorted(groups):
+            first = min(member for member in groups if (other - member) % stride == 0)
             parts = [part for part in groups[first] if not _same(groups[first][part], groups[other][part])]
             if parts:
                 what = ", ".join(
@@ -188,10 +189,8 @@ def _beside_plain_torch(
     except PlainLoopFailed as error:
         return [f"THE FUZZER: plain torch cannot run this loop: {error}"]
     for (step, _), groups in sorted(held.items()):
-        expected = reference.pictures.get(step)
-        if expected is None:
-            continue
         for group, found in sorted(groups.items()):
+            expected = reference.pictures[group % loop.ranks].get(step, {})
             wrong = [
                 f"{part} {sentence}"
                 for part in expected

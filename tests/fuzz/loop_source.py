@@ -37,7 +37,7 @@ class _Script:
         self._names = ["model"] if loop.model.towers == 1 else ["left", "right"]
         self._calls = loop.style == "calls"
         self._layout = loop.layout if self._ours else ""
-        self._process_group = self._layout not in ("", "seeds")
+        self._process_group = self._layout not in ("", "seeds", "experts")
         self._index = "index" if self._ours and loop.stream else "step"
         """The variable that selects the batch."""
         self._committed = {"ours": "manager.committed", "plain": "seat.commits(step)", "ddp": "True"}[flavour]
@@ -122,11 +122,16 @@ class _Script:
 
     def _shard(self) -> None:
         out = self._out
-        if self._layout not in ("fsdp", "tp"):
+        if self._layout not in ("fsdp", "hsdp", "tp"):
             return
-        out.add(f'mesh = init_device_mesh("cpu", ({self._loop.ranks},))')
+        shape = (
+            '(2, 1), mesh_dim_names=("replicate", "shard")'
+            if self._layout == "hsdp"
+            else f"({self._loop.ranks},)"
+        )
+        out.add(f'mesh = init_device_mesh("cpu", {shape})')
         with out.block("for net in nets:"):
-            if self._layout == "fsdp":
+            if self._layout != "tp":
                 out.add("fully_shard(net.first, mesh=mesh)", "fully_shard(net, mesh=mesh)")
             else:
                 plan = '{"second": parallel.ColwiseParallel(), "third": parallel.RowwiseParallel()}'
@@ -164,6 +169,8 @@ class _Script:
             f"manager = Manager(ProcessGroupGloo(), {callables}min_replica_size=1, "
             f"timeout=timedelta(seconds={TIMEOUT_S}), digest_every=1)"
         )
+        if loop.layout == "experts":
+            out.add("manager.set_rank_local([net.head for net in nets])")
         if loop.weights:
             out.add(f"manager.set_weight({list(loop.weights)}[seat.group])")
         if loop.state == "callables":

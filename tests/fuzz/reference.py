@@ -138,8 +138,13 @@ class _Seat:
             return
         if not weights:
             return
+        heads = (
+            {one for net in nets for one in net.head.parameters()} if self.loop.layout == "experts" else ()
+        )
+        same_rank = {member: w for member, w in weights.items() if member % self.loop.ranks == self.rank}
         for index, parameter in enumerate(parameters):
-            parameter.grad = _mean([(w, gathered[g][0][index]) for g, w in weights.items()], parameter)
+            among = same_rank if parameter in heads else weights
+            parameter.grad = _mean([(w, gathered[g][0][index]) for g, w in among.items()], parameter)
         for name, buffer in shared.items():
             with torch.no_grad():
                 buffer.copy_(_merge([(w, gathered[g][1][name]) for g, w in weights.items()]))
@@ -156,8 +161,8 @@ class _Seat:
         self, step: int, *, nets: Any, optimizers: list[Any], average: Any = None, scaler: Any = None
     ) -> None:
         self._before = {name: buffer.detach().clone() for name, buffer in _buffers(nets).items()}
-        if (self.group, self.rank) == (self._reference.witness(step), 0):
-            self._reference.pictures[step] = picture(nets, optimizers, average, scaler)
+        if self.group == self._reference.witness(step):
+            self._reference.pictures[self.rank][step] = picture(nets, optimizers, average, scaler)
 
     def _exchange(self, value: Any) -> dict[int, Any]:
         board = self._reference.board
@@ -173,7 +178,7 @@ class Reference:
     """Runs the plain flavour of ``loop`` over ``steps`` (by number, from 1).
 
     Attributes:
-        pictures: what a contributor holds after each step.
+        pictures: by rank, what a contributor holds after each step.
     """
 
     def __init__(self, loop: Loop, steps: Mapping[int, Step]) -> None:
@@ -181,7 +186,7 @@ class Reference:
         self.steps = dict(steps)
         self.count = len(steps)
         self.board: dict[int, Any] = {}
-        self.pictures: dict[int, Picture] = {}
+        self.pictures: list[dict[int, Picture]] = [{} for _ in range(loop.ranks)]
         self.turns = _Turns(len(loop.members()))
 
     def run(self) -> None:

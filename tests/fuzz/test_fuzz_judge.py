@@ -31,7 +31,7 @@ def written(folder: Path, loop: Loop = LOOP, spoil: Any = None) -> Path:
     for group in range(2):
         records = [
             {"step": step, "quorum_id": 5, "used": step - 1, "parts": json.loads(json.dumps(parts))}
-            for step, parts in sorted(reference.pictures.items())
+            for step, parts in sorted(reference.pictures[0].items())
         ]
         if spoil is not None:
             spoil(group, records)

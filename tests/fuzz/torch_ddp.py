@@ -76,7 +76,7 @@ def compare(folder: Path) -> list[str]:
             recorded.setdefault(line["step"], []).append(line["parts"])
     for step in sorted(steps):
         for parts in recorded[step]:
-            for part, expected in reference.pictures[step].items():
+            for part, expected in reference.pictures[0][step].items():
                 if part == "buffers" or (part == "average" and loop.model.buffers):
                     continue  # torch's wrapper copies rank 0's, ours averages them
                 wrong = beside(expected, parts[part], *tolerance(loop, part))
