@@ -108,7 +108,7 @@ def tell_events_of(
 
 
 def fetch_report(address: str, job_id: str = "", *, security: Security | None = None) -> dict[str, Any]:
-    """The report (docs/report.md) of a job, or of the one that the Lighthouse has. Raises as ``report_exit``."""
+    """The report (docs/monitoring.md) of a job, or of the one that the Lighthouse has. Raises as ``report_exit``."""
     request = pb.StatusRequest(job_id=job_id).SerializeToString()
     reply = _call(address, REPORT, request, 10.0, security or Security(), wait=False)
     return json.loads(zlib.decompress(pb.ReportReply.FromString(reply).deflated_json))

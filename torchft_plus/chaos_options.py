@@ -1,4 +1,4 @@
-"""The ``[[chaos]]`` entries of a run file. docs/chaos.md explains them."""
+"""The ``[[chaos]]`` entries of a run file. docs/fault-injection.md explains them."""
 
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 

@@ -1,4 +1,4 @@
-"""A rank that was started beforehand, to take over when the present life of its group dies (docs/restarts.md).
+"""A rank that was started beforehand, to take over when the present life of its group dies (docs/operations.md).
 
 Its launcher sets ``TORCHFT_PLUS_STANDBY``, and makes its standard input a socket. There the rank says ``READY``, and waits for
 ``TAKE_OVER``. Nothing here imports torch.

@@ -1,4 +1,4 @@
-# Scrapes one Lighthouse (docs/page.md). Beside this file:
+# Scrapes one Lighthouse (docs/monitoring.md). Beside this file:
 #   torchft-plus page ADDRESS --token > page-token
 global:
   scrape_interval: 15s

@@ -1,4 +1,4 @@
-"""A worker so small that sixteen fit on two cores: the experiment of docs/experiment.md, and a target for ``chaos``.
+"""A worker so small that sixteen fit on two cores: the experiment of docs/fault-injection.md, and a target for ``chaos``.
 
     torchft-plus chaos configs/experiment.toml --launch.replicas 3
 

@@ -2,7 +2,7 @@
 
     torchft-plus run configs/train.toml          # again: goes on at the last checkpoint
 
-docs/plain-pytorch.md explains what each part needs: data with workers, autocast and a gradient scaler, accumulation,
+docs/pytorch.md explains what each part needs: data with workers, autocast and a gradient scaler, accumulation,
 clipping, a scheduler, evaluation, checkpoints, a progress bar, early stopping.
 """
 

@@ -1,4 +1,4 @@
-"""One JSON document about a run, from which the page, ``top``, ``report`` and the metrics are made (docs/report.md). Pure."""
+"""One JSON document about a run, from which the page, ``top``, ``report`` and the metrics are made (docs/monitoring.md). Pure."""
 
 from __future__ import annotations
 

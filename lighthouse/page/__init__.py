@@ -1,1 +1,1 @@
-"""The page of a Lighthouse, and its metrics (docs/page.md). Only ``server`` and ``metrics`` import a library."""
+"""The page of a Lighthouse, and its metrics (docs/monitoring.md). Only ``server`` and ``metrics`` import a library."""

@@ -1,4 +1,4 @@
-"""Reports as Prometheus's metrics (docs/page.md). No label names an incarnation, so a restart makes no new series."""
+"""Reports as Prometheus's metrics (docs/monitoring.md). No label names an incarnation, so a restart makes no new series."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store that several Lighthouses share, of which one serves and the others stand by (docs/clusters/lighthouse.md).
+"""A store that several Lighthouses share, of which one serves and the others stand by (docs/operations.md).
 
 The election only says who is to serve. It is rule L1 that keeps two apart: each write depends on the stored epoch.
 """

@@ -1,1 +1,1 @@
-"""Mutation testing: would a test notice if this line were wrong? See docs/mutation.md."""
+"""Mutation testing: would a test notice if this line were wrong? See docs/contributing.md."""

@@ -1,6 +1,6 @@
 """Mutates the files of a target and prints the mutants that its tests do not notice.
 
-Exits with 1 if a survivor is not listed with a reason, or if a listed one is gone. See docs/mutation.md.
+Exits with 1 if a survivor is not listed with a reason, or if a listed one is gone. See docs/contributing.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Defects of the shell that the simulator found, each as a scenario that depends on no seed (docs/simulator.md)."""
+"""Defects of the shell that the simulator found, each as a scenario that depends on no seed (docs/contributing.md)."""
 
 from __future__ import annotations
 

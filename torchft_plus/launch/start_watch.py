@@ -37,5 +37,5 @@ class StartWatch:
         return (
             f"WARNING: no Manager after {PATIENCE_S:.0f} s in {names}. If the program is still loading, ignore this."
             " If it is training, each group trains a separate copy with no fault tolerance:"
-            " make a torchft_plus.Manager (docs/plain-pytorch.md)."
+            " make a torchft_plus.Manager (docs/pytorch.md)."
         )

@@ -1,4 +1,4 @@
-"""Faults that a rank makes in itself when ``[[chaos]]`` says so (docs/chaos.md). None of them needs root.
+"""Faults that a rank makes in itself when ``[[chaos]]`` says so (docs/fault-injection.md). None of them needs root.
 
 The kernel does what it can: it drops and paces packets, and refuses memory and writes.
 """

@@ -1,6 +1,6 @@
 """A rank that outlives its group: it keeps its process, and runs its program again as part of the next life.
 
-With ``launch.restart = "rank"`` the launcher replaces only the rank that has died (docs/restarts.md). The others break their
+With ``launch.restart = "rank"`` the launcher replaces only the rank that has died (docs/operations.md). The others break their
 connections as a death would, unwind, and take the variables of the next incarnation from their standard input. What they keep is
 what belongs to the process (imports, device context, compiled code) and a copy of their shard (``state.joiner.kept``).
 """

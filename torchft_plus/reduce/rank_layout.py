@@ -1,7 +1,7 @@
 """Whether the plain tensors of a group's ranks are copies of one model or parts of it. Pure.
 
 A DTensor says how it is placed, and a plain tensor does not. The evidence is what the ranks hold at the start, and whether
-they exchange activations in the first step. docs/reduction.md has the table.
+they exchange activations in the first step. docs/architecture.md has the table.
 """
 
 from __future__ import annotations

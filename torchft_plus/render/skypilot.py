@@ -1,4 +1,4 @@
-"""``torchft-plus skypilot``: the task of a run (docs/clusters/skypilot.md)."""
+"""``torchft-plus skypilot``: the task of a run (docs/clusters/README.md)."""
 
 from __future__ import annotations
 

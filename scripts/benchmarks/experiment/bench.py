@@ -108,6 +108,6 @@ def draw(result: Result) -> Any:
 
 
 NOTES = [
-    "docs/experiment.md says what is trained, and how the rate of faults is scaled.",
+    "docs/fault-injection.md says what is trained, and how the rate of faults is scaled.",
     f"faults, in a seeded order: {', '.join(KINDS)}.",
 ]

@@ -122,4 +122,4 @@ def test_a_setting_arrives_by_variable_and_by_argument_and_is_documented(key: st
     assert value != getattr(resolve(LOCAL), key), "give it another value than its default in CHOSEN"
     assert value == getattr(resolve(LOCAL | CHOSEN.variables()), key)
     assert value == getattr(resolve(LOCAL | Options().variables(), **CHOSEN.options()), key)
-    assert f"`{variable_of(key)}`" in (Path(__file__).parents[3] / "docs/environment.md").read_text()
+    assert f"`{variable_of(key)}`" in (Path(__file__).parents[3] / "docs/configuration.md").read_text()

@@ -109,7 +109,7 @@ def test_a_killed_group_heals_to_the_same_bits_and_reads_on_where_it_was(runs: R
     assert 0 < tags["ft/goodput"][steps] < 1
     assert tags["ft/heal_seconds"][steps] > 0, "the writer tells of the other group's healing"
     assert "ft_groups/tokens_per_second/1" in tags
-    described = set(re.findall(r"^\| `(ft/\w+)`", (ROOT / "docs/metrics.md").read_text(), re.MULTILINE))
+    described = set(re.findall(r"^\| `(ft/\w+)`", (ROOT / "docs/monitoring.md").read_text(), re.MULTILINE))
     assert {tag for tag in tags if tag.startswith("ft/")} == described - {"ft/syncs"}
 
 

@@ -233,7 +233,7 @@ class OwnTokens(Script):
 
 
 class GlobalTokens(OwnTokens):
-    """The recipe of docs/plain-pytorch.md."""
+    """The recipe of docs/pytorch.md."""
 
     def backward(self, net, step, seat):
         rows = self.rows(step, seat.group, seat.rank)

@@ -1,4 +1,4 @@
-"""Monarch places the agents on its hosts and supervises their processes (docs/clusters/monarch.md). Extra ``monarch``."""
+"""Monarch places the agents on its hosts and supervises their processes (docs/clusters/README.md). Extra ``monarch``."""
 
 from __future__ import annotations
 

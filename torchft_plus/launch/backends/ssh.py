@@ -1,4 +1,4 @@
-"""Plain hosts, each reached by ssh (docs/clusters/ssh.md)."""
+"""Plain hosts, each reached by ssh (docs/clusters/README.md)."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The metrics of all replica groups as those of one run (docs/metrics.md). Nothing here imports torchtitan."""
+"""The metrics of all replica groups as those of one run (docs/monitoring.md). Nothing here imports torchtitan."""

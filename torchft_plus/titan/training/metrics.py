@@ -1,4 +1,4 @@
-"""Where torchtitan's metrics meet the steps of the protocol (docs/metrics.md)."""
+"""Where torchtitan's metrics meet the steps of the protocol (docs/monitoring.md)."""
 
 from __future__ import annotations
 
