@@ -27,6 +27,8 @@ def test_every_quoted_sentence_is_one_of_ours() -> None:
     table = PAGE.split("## What is refused")[1].split("\n## ")[0]
     quoted = re.findall(r'\| "(.+)" \|', table)
     assert len(quoted) >= 10
-    quoted += re.findall(r'\| "(.+)" \|', (ROOT / "docs" / "operations.md").read_text())
+    logged = re.findall(r'\| "(.+)" \|', (ROOT / "docs" / "troubleshooting.md").read_text())
+    assert len(logged) >= 20
+    quoted += logged
     known = sentences()
     assert [quote for quote in quoted if quote not in known] == []
