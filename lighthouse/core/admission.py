@@ -1,4 +1,4 @@
-"""Who gets in: one process for a name, one session for a process, and one protocol for a job (rules L7, L9)."""
+"""Admission control: one process per name, one session per process, one protocol per job (rules L7, L9)."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from lighthouse.core.roster import Roster
 
 
 class Admission:
-    """Turns hellos into peers of the roster, at once or when the older incarnation has turned out to be gone."""
+    """Adds connecting processes to the roster, immediately or once the previous incarnation is known to be gone."""
 
     def __init__(self, roster: Roster, detector: FailureDetector) -> None:
         self._roster = roster
         self._detector = detector
 
     def on_hello(self, new: Pending) -> Peer | None:
-        """A stream was opened. Returns the peer if it is accepted now."""
+        """Handle the hello of a new stream. Return the peer if it is accepted immediately."""
         roster, name = self._roster, new.process.replica_id
         sessions = (roster.peers.get(name), roster.pending.get(name), roster.standbys.get(new.process))
         if any(_is_stale(new, known) for known in sessions):
@@ -31,7 +31,10 @@ class Admission:
         return None
 
     def claim(self, new: Pending) -> Peer | None:
-        """A process wants its name: by its hello, or a standby by its first request. Returns the peer if it is accepted now."""
+        """Claim the process's name, on its hello or on a standby's first request.
+
+        Return the peer if it is accepted immediately.
+        """
         roster, name = self._roster, new.process.replica_id
         current, waiting = roster.peers.get(name), roster.pending.get(name)
         roster.standbys.pop(new.process, None)
@@ -54,10 +57,10 @@ class Admission:
         return None
 
     def version_conflict(self, process: Process, hello: Hello) -> str | None:
-        """Why ``process`` cannot be let in with its protocol, or None.
+        """Return why ``process`` is refused for its protocol version, or None.
 
-        Only connected processes count, so a run may follow one of another version that was killed. A member of the
-        running quorum takes precedence over newcomers that connected while it was away.
+        Only connected processes count, so a run may follow a killed run of another version. A member of the running
+        quorum takes precedence over newcomers that connected while it was disconnected.
         """
         if hello.protocol > PROTOCOL:
             return lighthouse_too_old(hello.protocol, PROTOCOL)
@@ -90,12 +93,12 @@ class Admission:
                 roster.retire(process, mixed_job(theirs, protocol), refused=True)
 
     def on_waiting_ended(self, process: Process) -> None:
-        """The current stream of a standby or of a waiting incarnation has ended."""
+        """Forget a standby or pending incarnation whose current stream has ended."""
         if self._roster.standbys.pop(process, None) is None:
             del self._roster.pending[process.replica_id]
 
     def on_pong(self, peer: Peer) -> None:
-        """The old incarnation lives, so the new one is a duplicate."""
+        """Reject the pending incarnation as a duplicate, because the old one has answered a ping."""
         pending = self._roster.pending.get(peer.replica_id)
         if pending is not None and pending.ping_ms is not None:
             del self._roster.pending[peer.replica_id]
@@ -106,7 +109,7 @@ class Admission:
             self._roster.turn_away(pending, reason)
 
     def resolve(self, pending: Pending) -> Peer | None:
-        """Find out whether the predecessor of ``pending`` lives. Returns the new peer if it does not."""
+        """Check whether the predecessor of ``pending`` is alive. If it is not, accept and return the new peer."""
         roster = self._roster
         current = roster.peers.get(pending.process.replica_id)
         if current is None or current.lost:
@@ -118,7 +121,7 @@ class Admission:
             if roster.timer.poll(pending.ping_ms + roster.config.timeouts.heartbeat_timeout_ms):
                 return self._accept(pending)
         elif current.liveness is Liveness.UNHEARD:
-            # The newcomer proves nothing about the old process, but it must not wait for ever.
+            # The newcomer proves nothing about the old process, but its wait needs a deadline.
             self._detector.excuse(current)
         return None
 
@@ -145,9 +148,9 @@ class Admission:
         return peer
 
     def _has_replaced(self, new: Pending, current: Peer) -> bool:
-        """True if ``new`` is in a later quorum than ``current``, so that an earlier Lighthouse has accepted it.
+        """Return True if ``new`` is in a later quorum than ``current``: an earlier Lighthouse has accepted it.
 
-        A Lighthouse that lost its store meets both in any order, if the replaced one was frozen and not dead.
+        If the replaced process was only frozen, both may connect, in any order, to a Lighthouse that lost its store.
         """
         quorum = new.hello.quorum
         if quorum is None or quorum.rank_of(new.process) is None:

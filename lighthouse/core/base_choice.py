@@ -1,4 +1,4 @@
-"""From which head a quorum goes on (rules L4, L5, R3). Pure functions of the evidence."""
+"""Pure functions that choose a quorum's base, the head from which it continues (rules L4, L5, R3)."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from lighthouse.common.messages import Head, Position, Quorum, Vote
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """The chosen head, and why in one clause."""
+    """The chosen head, and whether it is a step that was rolled forward."""
 
     head: Head
     rolled_forward: bool
 
 
 def choose_base(q_last: Quorum, evidence: Sequence[Position]) -> Base:
-    """The head that ``q_last`` may have committed last (rule L4).
+    """Return the latest head that ``q_last`` may have committed (rule L4).
+
+    A commit under ``q_last`` needed the yes vote of every member, so any fenced member bounds its commits. The result
+    is the greatest head among them, or the next step if all of them have voted for it.
 
     Args:
-        q_last: the last quorum formed.
-        evidence: positions of fenced members of ``q_last`` (fenced_id >= its id); at least one.
-
-    A commit under ``q_last`` needed the yes of every member, so its commits are bounded by any fenced member: the
-    greatest head among them, or one step more if none of them contradicts that step.
+        q_last: The last quorum formed.
+        evidence: Positions of fenced members of ``q_last`` (fenced_id >= its id); at least one.
     """
     assert evidence, "one fenced member of the last quorum is the evidence"
     committed = [p.head for p in evidence if p.head.quorum_id == q_last.id]
@@ -46,14 +46,14 @@ def holds(position: Position, base: Head) -> bool:
 
 
 def holds_after_reload(position: Position, base: Head) -> bool:
-    """The same when members load their disk head first (rules L5, R4)."""
+    """Like ``holds``, for a quorum whose members first load their checkpoint (rules L5, R4)."""
     return holds(position, base) or position.disk_head == base
 
 
 def choose_restart_base(positions: Iterable[Position]) -> Head | None:
-    """The newest head that anybody has in memory or on disk (rules L5, R3); None if there is none.
+    """Return the newest head that any process has in memory or on disk, or None (rules L5, R3).
 
-    Heads of step 0 differ in their digests: the one of the first position wins, so give them in stable order.
+    Heads at step 0 can differ in their digests. The first one wins, so pass the positions in a stable order.
     """
     heads: list[Head] = []
     for position in positions:

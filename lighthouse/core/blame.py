@@ -1,4 +1,4 @@
-"""Members that cannot work together (rule L8, F25)."""
+"""Chooses which member to evict when a quorum repeatedly fails to commit (rule L8, F25)."""
 
 from __future__ import annotations
 
@@ -9,32 +9,32 @@ from lighthouse.common.messages import Process, Quorum
 
 MAX_DELAY_MS = 600_000
 EVERYBODY = ""
-"""Left out in place of a replica_id when nobody can be spared: the next quorum waits."""
+"""Placeholder replica_id that is evicted when no member can be spared. It delays the next quorum."""
 
 
 class Blame:
-    """Counts quorums of the same members without a commit, and chooses who has to stay out, and for how long."""
+    """Counts quorums of the same members without a commit, and chooses whom to evict and for how long."""
 
     def __init__(self, first_delay_ms: int) -> None:
         self._first_delay_ms = first_delay_ms
         self._faults: dict[tuple[int, str, str], str] = {}
-        """The reason of each fault of the last quorums, by quorum id, reporter and the member that it names."""
+        """The reason for each fault in the recent quorums, keyed by quorum id, reporter and suspected member."""
         self._ended_id = 0
         self._fruitless: deque[frozenset[tuple[Process, bool]]] = deque(maxlen=2)
         """The members of the last quorums that committed nothing, and whether each held the state."""
         self._holders_failed: deque[frozenset[Process]] = deque(maxlen=2)
-        """The members of the last such quorums that had no joiner and a fault, whatever quorums came between them."""
+        """The members of the last failed quorums that had a fault and no joiner. These need not be consecutive."""
         self._delay_ms: dict[str, int] = {}
         self._out_until_ms: dict[str, int] = {}
         self._unprobed: dict[str, None] = {}
         """Evicted groups that have yet to reach every member."""
 
     def fault(self, quorum_id: int, reporter: str, peer: str, reason: str = "") -> None:
-        """``reporter`` names ``peer`` as the one it could not work with under ``quorum_id``."""
+        """Record that ``reporter`` could not work with ``peer`` under ``quorum_id``."""
         self._faults.setdefault((quorum_id, reporter, peer), reason)
 
     def quorum_ended(self, quorum: Quorum, committed: bool) -> None:
-        """Take note of what became of a quorum, once, when the next one is formed."""
+        """Record whether ``quorum`` committed anything. Call once, when the next quorum is formed."""
         self._faults = {key: reason for key, reason in self._faults.items() if key[0] >= self._ended_id}
         self._ended_id = quorum.id
         if committed:
@@ -62,11 +62,12 @@ class Blame:
         return self._fruitless.count(seats) if self._fruitless and self._fruitless[-1] == seats else 0
 
     def candidates(self, members: Sequence[Process], holders: Collection[Process]) -> list[Process]:
-        """The members of whom one must be evicted, in their order; empty if they may try again.
+        """Return the candidates for eviction, in member order; empty if the members may try again.
 
-        Joiners go first, because they have no step to lose, and the faults cannot tell a holder that waits for two slow
-        joiners from a joiner that reaches nobody (F49). A joiner that has not committed since its last eviction goes
-        after one failure. But if the holders have failed twice by themselves, evicting a joiner again cannot help.
+        Joiners are evicted first, because they have no step to lose, and faults cannot distinguish a holder that
+        waits for two slow joiners from a joiner that reaches no peer (F49). A joiner that has not committed since its
+        last eviction is evicted after one failure. But if the holders have failed twice without a joiner, evicting a
+        joiner again cannot help.
         """
         if self._fail_alone(holders):
             return [member for member in members if member in holders]
@@ -79,11 +80,12 @@ class Blame:
         return len(holders) > 1 and self._holders_failed.count(frozenset(holders)) == 2
 
     def most_blamed(self, members: Sequence[Process], candidates: Sequence[Process]) -> Process:
-        """The candidate that explains most of the faults between ``members``.
+        """Return the candidate that explains most of the faults between ``members``.
 
-        A fault says that a link has failed, and not at which end: a group that reaches nobody names everybody. So it is
-        the one at most of the failed links. Among equals it is one that several name, then the one named most often,
-        then one that names who names it, and then the last (the order is oldest membership first).
+        A fault shows that a link failed, but not at which end: an isolated group blames every peer. So choose the
+        candidate that is on the most failed links. Ties go to a candidate that several members blame, then to the one
+        blamed most often, then to one that blames its accusers in turn, and then to the last (candidates are ordered
+        by oldest membership first).
         """
         names = {m.replica_id for m in members}
         faults = Counter((one, other) for _, one, other in self._faults if one in names and other in names)
@@ -99,7 +101,7 @@ class Blame:
         return max(reversed(candidates), key=suspicion)
 
     def leave_out(self, replica_id: str, now_ms: int) -> int:
-        """Keep ``replica_id`` out for a time that doubles with every repetition; returns it in milliseconds."""
+        """Evict ``replica_id`` for a delay that doubles with each repetition. Return the delay in milliseconds."""
         delay_ms = min(2 * self._delay_ms.get(replica_id, self._first_delay_ms // 2), MAX_DELAY_MS)
         self._delay_ms[replica_id] = delay_ms
         self._out_until_ms[replica_id] = now_ms + delay_ms

@@ -1,4 +1,4 @@
-"""The time base of the Lighthouse: time in which it ran itself (F22)."""
+"""The Lighthouse's clock, which counts only the time during which the process was running (F22)."""
 
 from __future__ import annotations
 
@@ -8,20 +8,21 @@ NEVER_MS = sys.maxsize
 
 
 def tick_and_gap_ms(heartbeat_timeout_ms: int, most_ms: int) -> tuple[int, int]:
-    """How often to look at the clock (at most every ``most_ms``), and from which gap on it was a pause.
+    """Return the tick interval (at most ``most_ms``) and the gap between ticks above which there was a pause.
 
-    A pause that is as long as the heartbeat limit must be seen as one, however short that limit is; a late tick must not.
+    A pause as long as the heartbeat timeout must be detected, however short that timeout is. A late tick must not
+    count as a pause.
     """
     tick_ms = max(1, min(most_ms, heartbeat_timeout_ms // 4))
     return tick_ms, max(2 * tick_ms, min(1_000, heartbeat_timeout_ms // 2))
 
 
 class RunningClock:
-    """Milliseconds during which this process ran and read its inbox.
+    """Counts the milliseconds during which this process was running and reading its messages.
 
-    It must be read at least every ``max_gap_ms``; a longer gap was a pause of our own (stopped, swapped out, a
-    suspended machine) and counts as ``max_gap_ms`` only. So after a pause nobody looks silent before its messages were
-    read.
+    Read it at least every ``max_gap_ms``. A longer gap means that the process was paused (stopped, swapped out, or on
+    a suspended machine), and counts as only ``max_gap_ms``. So after a pause, no peer appears silent before its
+    queued messages have been read.
     """
 
     def __init__(self, max_gap_ms: int) -> None:
@@ -38,14 +39,14 @@ class RunningClock:
 
 
 class Timer:
-    """The time of a core, and the earliest moment for which one of its rules waits."""
+    """A core's current time, and the earliest deadline that any of its rules is waiting for."""
 
     def __init__(self, now_ms: int) -> None:
         self.now_ms = now_ms
         self.next_ms = NEVER_MS
 
     def poll(self, at_ms: int) -> bool:
-        """Returns True if ``at_ms`` has come, and otherwise asks for a tick at that time."""
+        """Return True if ``at_ms`` has been reached. Otherwise request a tick at that time."""
         if self.now_ms >= at_ms:
             return True
         self.next_ms = min(self.next_ms, at_ms)

@@ -1,4 +1,4 @@
-"""What people are told: the log, the story, announcements, and for whom a round waits."""
+"""Human-readable output of the core: log lines, recent decisions, announcements and what a round waits for."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ STORY_LINES = 200
 
 
 class DecisionLog:
-    """Writes into the roster's list of effects."""
+    """Records decisions, and appends the resulting messages to the roster's effects."""
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
         self._story: deque[str] = deque(maxlen=STORY_LINES)
         self._announce_at_ms = NEVER_MS
         self.waiting = ""
-        """For whom or what the round waits; empty: for nobody."""
+        """What the round is waiting for; empty if it is not waiting."""
 
     def story(self) -> list[str]:
-        """The last decisions, one sentence each."""
+        """Return the most recent decisions, one line each."""
         return list(self._story)
 
     def tell(self, text: str, kind: str = "", fields: Mapping[str, Any] | None = None) -> None:
-        """One sentence into story and log, with ``kind`` into the event log too."""
+        """Add ``text`` to the recent decisions and the log, and to the event log if ``kind`` is given."""
         self._story.append(f"{self._roster.timer.now_ms} ms: {text}")
         self._roster.effects.append(Emit(text, kind, dict(fields or {})))
 
@@ -42,7 +42,7 @@ class DecisionLog:
         self.tell(text, "announce", {"text": text, **fields})
 
     def wait(self, text: str) -> None:
-        """Note for whom or what the round waits."""
+        """Record what the round is waiting for."""
         if text != self.waiting:
             self.waiting, self._announce_at_ms = text, NEVER_MS
             if text:
@@ -52,7 +52,7 @@ class DecisionLog:
                 self._story.append(f"{self._roster.timer.now_ms} ms: waiting {text}")
 
     def announce_wait(self) -> None:
-        """Whoever has waited for as long as a silent member takes to be lost is told for whom."""
+        """After one heartbeat timeout, announce what the round is waiting for."""
         if not self._is_idle() and self._roster.timer.poll(self._announce_at_ms):
             self._announce_at_ms = NEVER_MS
             self.announce(f"no new quorum yet: waiting {self.waiting}")

@@ -1,4 +1,4 @@
-"""Who is lost and who is overdue (rule L6): the transitions of ``Liveness`` after a hello."""
+"""Detects lost and overdue processes (rule L6). Holds the transitions of ``Liveness`` after a hello."""
 
 from __future__ import annotations
 
@@ -12,22 +12,24 @@ from lighthouse.core.roster import Roster
 
 
 class FailureDetector:
-    """Judges the peers of a roster by their streams, their silence and their progress."""
+    """Tracks the liveness of a roster's peers from their streams, heartbeats and training progress."""
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
         self._config = roster.config
         self._timer = roster.timer
         self._lenient_until_ms = roster.timer.now_ms
-        """Until then a process may be missing only because the Lighthouse was paused."""
+        """Until this time, a process may be missing only because the Lighthouse was paused."""
         limit_ms = self._config.timeouts.heartbeat_timeout_ms
         self._long_silence_ms = max(limit_ms - 2 * self._config.timeouts.heartbeat_interval_ms, limit_ms // 2)
-        """Shorter than the limit, because the last heartbeats before a cut do not come at the same time."""
+        """Shorter than the heartbeat timeout, because the last heartbeats before a partition arrive at different
+        times.
+        """
 
-    # --- what is heard --------------------------------------------------------------------------------------
+    # --- inputs ---------------------------------------------------------------------------------------------
 
     def on_message(self, peer: Peer) -> None:
-        """Something came from ``peer``. The first message after a silence of all excuses the members once."""
+        """Record a message from ``peer``. If all members were silent, give each one grace period to reconnect."""
         if self._roster.is_member(peer):
             if self._hears_no_member():
                 for member in self._roster.members():
@@ -39,24 +41,24 @@ class FailureDetector:
             peer.back_by_ms = None
 
     def on_handshake(self, peer: Peer) -> None:
-        """``peer`` has shown that it reads its current stream."""
+        """Record that ``peer`` has shown that it reads its current stream."""
         if peer.liveness is Liveness.OPENING:
             peer.liveness, peer.suspected = Liveness.PRESENT, False
 
     def on_position(self, peer: Peer, position: Position) -> None:
-        """A hello or a quorum request came. Its progress may be older than that of the last heartbeat."""
+        """Record the position in a hello or quorum request. Its progress may be older than the last heartbeat's."""
         newest = max(position.progress, peer.position.progress, key=lambda progress: progress.counter)
         self._move(peer, replace(position, progress=newest))
 
     def on_heartbeat(self, peer: Peer, progress: Progress) -> bool:
-        """A heartbeat came. Returns True if it changes who may be in a quorum."""
+        """Record a heartbeat. Return True if it changes whether the peer may be in a quorum."""
         self.on_handshake(peer)
         old, before = peer.position, (peer.overdue, peer.phase == AWAY)
         # This runs for every heartbeat, and dataclasses.replace is slow.
         self._move(peer, Position(old.fenced_id, old.head, old.voted, old.in_sync, old.disk_head, progress))
         self._timer.poll(
             self._timer.now_ms + self._config.timeouts.timeout_ms
-        )  # Somebody may be overdue then.
+        )  # A peer may become overdue by then.
         return before != (peer.overdue, peer.phase == AWAY)
 
     def _move(self, peer: Peer, position: Position) -> None:
@@ -73,19 +75,19 @@ class FailureDetector:
             peer.waiting_since_ms = self._timer.now_ms
 
     def on_disconnect(self, peer: Peer) -> None:
-        """The current stream of ``peer`` has ended."""
+        """Handle the end of the current stream of ``peer``."""
         before, peer.liveness, peer.request = peer.liveness, Liveness.BROKEN, None
         if self._roster.is_member(peer) and self._hears_no_member():
             peer.liveness = (
                 Liveness.UNHEARD
-            )  # A healthy process also ends a stream on which it hears nothing.
+            )  # A healthy process also closes a stream on which it receives nothing.
         elif before is Liveness.OPENING:
-            self.excuse(peer)  # It may have stopped waiting for this connection before it came about.
+            self.excuse(peer)  # The peer may have timed out before the connection was established.
         else:
             peer.heard_ms = self._timer.now_ms
 
     def on_resume(self) -> None:
-        """This Lighthouse was paused, and has yet to read what its peers sent meanwhile (F22)."""
+        """Reset the timers after a pause of the Lighthouse, whose peers' messages are still unread (F22)."""
         now_ms = self._timer.now_ms
         self._lenient_until_ms = now_ms + self._config.restart_grace_ms
         self._roster.member_heard_ms = now_ms
@@ -97,15 +99,15 @@ class FailureDetector:
                 pending.ping_ms = now_ms
 
     def excuse(self, peer: Peer) -> None:
-        """Give ``peer`` the time to come back, unless it has had that since its last handshake."""
+        """Give ``peer`` a grace period to reconnect, unless it has had one since its last handshake."""
         if peer.back_by_ms is None:
             peer.back_by_ms = self._timer.now_ms + self._config.restart_grace_ms
         self._timer.poll(peer.back_by_ms)
 
-    # --- what follows from it -------------------------------------------------------------------------------
+    # --- detection ------------------------------------------------------------------------------------------
 
     def find_lost(self) -> None:
-        """Mark those that have become silent, and those whose stream did not come back."""
+        """Mark peers as lost if they have been silent for too long, or have not reconnected in time."""
         limit_ms, cut_off = self._config.timeouts.heartbeat_timeout_ms, self._may_be_cut_off()
         for peer in self._roster.peers.values():
             if peer.connected and self._timer.poll(peer.heard_ms + limit_ms + 1):
@@ -128,7 +130,7 @@ class FailureDetector:
             self._lose(peer, reason)
 
     def _grace(self, peer: Peer) -> tuple[int, str]:
-        """When a peer without a stream is lost, and why."""
+        """Return when a disconnected peer will count as lost, and the reason."""
         config, now_ms = self._config, self._timer.now_ms
         silent_ms = now_ms - peer.heard_ms
         if peer.suspected:
@@ -155,7 +157,7 @@ class FailureDetector:
         self._roster.emit_lost(peer.process, reason)
 
     def find_overdue(self) -> None:
-        """Mark those for whom others wait while their training stands still (F26)."""
+        """Mark peers as overdue if their training is stalled while other peers wait for them (F26)."""
         roster = self._roster
         there = [p for p in roster.peers.values() if p.connected and (roster.is_member(p) or p.request)]
         since_ms = min(
@@ -177,12 +179,12 @@ class FailureDetector:
         return self._is_long_ago(self._roster.member_heard_ms)
 
     def _hears_newcomers(self) -> bool:
-        """True if a newcomer that asks shows that this Lighthouse is not cut off, and the job goes by that."""
+        """Return True if ``never_wait_for_lost`` is set and a newcomer's request rules out a partition."""
         asking = (p for p in self._roster.peers.values() if p.request and not self._roster.is_member(p))
         return self._config.never_wait_for_lost and any(not self._is_long_ago(p.heard_ms) for p in asking)
 
     def _may_be_cut_off(self) -> bool:
-        """True if the whole quorum has fallen silent at once."""
+        """Return True if the whole quorum went silent at once, so the Lighthouse itself may be partitioned."""
         members = map(self._roster.peer, self._roster.ranks)
         return (
             self._hears_no_member() and all(p and not p.lost for p in members) and not self._hears_newcomers()

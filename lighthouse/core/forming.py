@@ -1,4 +1,4 @@
-"""Whether and how the next quorum forms (rules L3-L5, L9, R3). Reads the roster, changes nothing."""
+"""Decides whether and how the next quorum forms (rules L3-L5, L9, R3). Does not modify the roster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lighthouse.core.roster import LEFT, MAX_REMEMBERED, Roster
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The next quorum, but for its id."""
+    """The next quorum, before it is given an id."""
 
     members: tuple[Peer, ...]
     holders: frozenset[Process]
@@ -34,21 +34,21 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Nothing forms yet; ``text`` says for whom or what."""
+    """The decision that no quorum forms yet. ``text`` describes what the round is waiting for."""
 
     text: str
     until_ms: int = NEVER_MS
-    """When time alone may change the decision."""
+    """The time at which the decision may change without any event."""
     awaited: Sequence[Peer] = ()
-    """Nothing can form before these have asked (or time has passed)."""
+    """Members whose quorum requests are needed. No quorum forms before they arrive or time out."""
     could_form: bool = False
-    """A quorum could form now, and only waits a moment for a standby."""
+    """A quorum could form now, but waits briefly for a standby."""
     release_leavers: bool = False
-    """Nobody needs those who want to leave, although nothing forms."""
+    """The processes that want to leave are not needed and may go, although no quorum forms."""
     total_loss: bool = False
-    """Nobody holds the state, and nobody can come back with it (rule L5): ``restart_timeout`` runs."""
+    """No process holds the state or can return with it (rule L5), so ``restart_timeout`` is running."""
     start_over: bool = False
-    """Nobody who is there has any state, not even an initial one: they have to restart."""
+    """No connected process has any state, not even an initial one, so all must restart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,17 +66,17 @@ class View:
 
     @property
     def join_by_ms(self) -> int:
-        """When the round stops waiting for those that have not asked."""
+        """The time at which the round stops waiting for missing quorum requests."""
         return self.first_request_ms + self.config.join_timeout_ms
 
 
 def admissible(peer: Peer, blame: Blame, roster: Roster) -> bool:
-    """May this process be in a quorum now? Not while it is overdue (F26), away (M9) or left out (L8)."""
+    """Return whether ``peer`` may be in a quorum now: it is not overdue (F26), away (M9) or evicted (L8)."""
     return not peer.overdue and peer.phase != AWAY and not blame.is_out(peer.replica_id, roster.timer.now_ms)
 
 
 def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
-    """The next quorum, or why there is none yet."""
+    """Return the plan for the next quorum, or the reason to wait."""
     asking = sorted((p for p in roster.peers.values() if roster.counts(p)), key=lambda p: _order(p, roster))
     if roster.q_last is None:
         return _first(view, roster, [p for p in asking if admissible(p, blame, roster)])
@@ -84,7 +84,7 @@ def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
     awaited = [p for p in roster.members() if not (p.lost or p.overdue or roster.counts(p))]
     if awaited and roster.timer.now_ms < view.join_by_ms:
         return Wait(awaited_text(roster, awaited), view.join_by_ms, awaited)
-    # Whoever is only preempted stays for a group that is away (F35); when the work is done nobody needs to.
+    # A preempted member stays for a group that is away (F35). Once training has finished, no member needs to stay.
     done = any(p.phase == FINISHED for p in asking)
     if asking and all(p.leaving or (done and p.phase == AWAY and not roster.is_member(p)) for p in asking):
         return Wait("for anybody: all have left", release_leavers=True)
@@ -101,7 +101,7 @@ def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
 
 
 def _taking_over(roster: Roster) -> list[str]:
-    """Rule L9: the members that have died, and whose standby has not asked yet."""
+    """Return the dead members whose standby has not yet sent a quorum request (rule L9)."""
     names = {process.replica_id for process in roster.standbys}
     return [
         process.replica_id
@@ -113,7 +113,7 @@ def _taking_over(roster: Roster) -> list[str]:
 
 
 def _first(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
-    """Rule R3: nothing is stored and nobody reports a quorum."""
+    """Plan the first quorum, when none is stored or reported (rule R3)."""
     config = view.config
     if len(stayers) < config.min_replicas:
         return Wait(f"for {config.min_replicas} replicas (min_replicas), {len(stayers)} have asked")
@@ -146,7 +146,7 @@ def _next(view: View, q_last: Quorum, roster: Roster, blame: Blame, asking: list
     base = choose_base(q_last, [p.position for p in evidence])
     holders = [p for p in stayers if holds(p.position, base.head)]
     if not holders:
-        # The only ones who hold the state want to leave: they stay until another one is in sync (F35).
+        # All holders of the state want to leave. They stay until another member is in sync (F35).
         holders = [p for p in admitted if holds(p.position, base.head)]
         stayers = [p for p in admitted if not p.leaving or holds(p.position, base.head)]
     if not holders:
@@ -171,7 +171,7 @@ def _next(view: View, q_last: Quorum, roster: Roster, blame: Blame, asking: list
 def _total_loss(
     view: View, q_last: Quorum, roster: Roster, stayers: list[Peer], base: Head | None
 ) -> Plan | Wait:
-    """Rule L5: nobody who is there holds the state."""
+    """Plan a restart, or wait, when no admissible process holds the state (rule L5)."""
     missing = {peer: why for peer in roster.members() if (why := _why_it_may_hold(peer, roster, base))}
     if missing:
         names = ", ".join(f"{peer.process} ({why})" for peer, why in missing.items())
@@ -183,7 +183,8 @@ def _total_loss(
     absent = sorted(known - {p.replica_id for p in stayers})
     until_ms = view.total_loss_since_ms + view.config.restart_timeout_ms
     if absent and roster.timer.now_ms < until_ms:
-        # Who wants to leave holds nothing that is missed here, and its next life may be one of those.
+        # Release leaving processes: they hold no needed state, and the round may be waiting for their next
+        # incarnations.
         text = f"for {', '.join(absent)} to restart, at most restart_timeout_ms"
         text = f"{text} ({view.config.restart_timeout_ms})"
         return Wait(text, until_ms, total_loss=True, release_leavers=True)
@@ -192,7 +193,7 @@ def _total_loss(
         return Wait(text, total_loss=True, release_leavers=True)
     plan = _restart(stayers, "total loss")
     base_here = plan.base if plan is not None else None
-    # One that is between two streams is not lost yet, and counts like one that is connected.
+    # A process that is reconnecting is not lost yet, so it counts as connected.
     others = [p for p in roster.peers.values() if not (p.lost or p.leaving)]
     later = [p.process for p in others if _brings_more(p.position, base_here)]
     later += [
@@ -202,7 +203,7 @@ def _total_loss(
         names = ", ".join(str(process) for process in later)
         return Wait(f"for {names} to take part: what it holds is newer", total_loss=True)
     if plan is None:
-        # A new process that waits for the place of its predecessor brings an initial state.
+        # A pending incarnation will bring an initial state once it replaces its predecessor.
         text = "for replicas that restart with an initial state"
         return Wait(text, total_loss=True, start_over=not roster.pending)
     text = f"total loss: nobody holds the state of quorum {q_last.id} any more; {_loss(view, plan)}"
@@ -210,7 +211,7 @@ def _total_loss(
 
 
 def _after_the_end(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
-    """The last run has ended in good order: begin as at the very first, and say if something is missing."""
+    """Plan a first quorum after the previous run ended gracefully, and announce any lost steps."""
     plan = _first(view, roster, stayers)
     if isinstance(plan, Wait):
         return plan
@@ -228,8 +229,11 @@ def _loss(view: View, plan: Plan) -> str:
 
 
 def _brings_more(position: Position, base: Head | None, *, disk: bool = False) -> bool:
-    """True if somebody who is here brings a later state than ``base``: its request is on the way, it stands still, is left
-    out for a time, or waits for the place of its predecessor (which an initial state is no reason to wait for: ``disk``).
+    """Return True if ``position`` has a later state than ``base``.
+
+    This finds processes that are worth waiting for: their request is in flight, or they are stalled, temporarily
+    evicted, or waiting to replace a predecessor. For the last kind pass ``disk``, which ignores an in-memory state at
+    step 0: an initial state is no reason to wait.
     """
     heads = [position.head] if position.in_sync and not (disk and position.head.step == 0) else []
     heads += [position.disk_head] if position.disk_head is not None else []
@@ -252,7 +256,7 @@ def _why_it_may_hold(peer: Peer, roster: Roster, base: Head | None) -> str | Non
 
 
 def _restart(stayers: list[Peer], reason: str) -> Plan | None:
-    """From the newest head that anybody has, in memory or on disk; None if nobody has any state."""
+    """Plan a quorum from the newest head in any process's memory or checkpoint; None if there is no state."""
     positions = [p.position for p in stayers]
     base = choose_restart_base(positions)
     if base is None:
@@ -264,7 +268,7 @@ def _restart(stayers: list[Peer], reason: str) -> Plan | None:
 
 
 def awaited_text(roster: Roster, awaited: Iterable[Peer]) -> str:
-    """For whom a round waits, in order of rank, for people."""
+    """Return a message that lists the members a round is waiting for, in rank order."""
     peers = sorted(awaited, key=lambda peer: _order(peer, roster))
     names = [
         f"{p.replica_id} (no member is heard)" if p.liveness is Liveness.UNHEARD else p.replica_id

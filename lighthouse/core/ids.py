@@ -11,16 +11,17 @@ _SLOWER_FROM = 1_900_000_000 * EPOCHS_PER_S
 
 
 def epoch_of(clock_seconds: float) -> int:
-    """The epoch of a Unix time. From 2030 on a second has 64 of them, so that they do not run out in 2038.
+    """Return the epoch of a Unix time.
 
-    A clock that is more than a century ahead still leaves epochs to count on with.
+    From 2030 on there are only 64 epochs per second, so that they do not run out in 2038. The result is capped, so
+    spare epochs remain even if the clock is more than a century ahead.
     """
     epoch = int(clock_seconds * EPOCHS_PER_S)
     return min(epoch, _SLOWER_FROM + (epoch - _SLOWER_FROM) // 16, MAX_EPOCH - 2**32)
 
 
 class QuorumIds:
-    """Hands out ids above all that it has seen, in an epoch above the stored one and that of the clock."""
+    """Issues ids above every id seen so far, in an epoch above both the stored epoch and the clock's."""
 
     def __init__(self, stored_epoch: int | None, clock_seconds: float) -> None:
         self.epoch = max(stored_epoch or 0, epoch_of(clock_seconds)) + 1
@@ -28,12 +29,12 @@ class QuorumIds:
         self._last = self.epoch << COUNTER_BITS
 
     def see(self, quorum_id: int) -> None:
-        """Take note of an id that exists, unless it is so large that none could follow it."""
+        """Record an existing id, unless it is so large that no id could follow it."""
         if quorum_id >> COUNTER_BITS < MAX_EPOCH:
             self.highest = max(self.highest, quorum_id)
 
     def take(self) -> int:
-        """Returns the next id. It begins a new epoch if another Lighthouse was ahead of this one."""
+        """Return the next id. Start a new epoch if another Lighthouse has issued a higher id."""
         if self._last < self.highest:
             self.epoch = (self.highest >> COUNTER_BITS) + 1
             self._last = self.epoch << COUNTER_BITS

@@ -22,32 +22,32 @@ from lighthouse.common.timeouts import Timeouts
 
 @dataclass(frozen=True, slots=True)
 class CoreConfig:
-    """What an operator may set. All times in milliseconds.
+    """Operator settings of the quorum core. All times are in milliseconds.
 
     Raises:
-        ValueError: with one sentence, if a value makes no sense.
+        ValueError: If a value is out of range.
     """
 
     min_replicas: int = 1
-    """No quorum has fewer members."""
+    """The minimum number of members in a quorum."""
     expected_replicas: int | None = None
-    """The first quorum forms at once when so many have asked. Unset: ``min_replicas``, if that is 2 or more."""
+    """The first quorum forms as soon as this many replicas have asked. Default: ``min_replicas``, if 2 or more."""
     join_timeout_ms: int = 60_000
-    """How long a round waits for those who are there and have not asked, counted from the first quorum request."""
+    """How long a round waits for the requests of connected processes, counted from the first quorum request."""
     restart_timeout_ms: int = 60_000
-    """After a total loss: how long to wait for all known replicas before going on without some."""
+    """How long to wait for all known replicas after a total loss, before continuing without the missing ones."""
     reconnect_grace_ms: int = 100
-    """A broken stream that is back so soon was no loss."""
+    """A process that reconnects within this time after its stream broke is not lost."""
     restart_grace_ms: int = 3_000
-    """The same after a start or a pause of the Lighthouse: longer than the largest backoff of a client."""
+    """The reconnect grace after the Lighthouse starts or was paused. Must exceed a client's longest backoff."""
     boundary_grace_ms: int = 200
-    """From the first quorum request of a member at a step boundary to the revocation of those who missed the boundary."""
+    """Time from the first quorum request at a step boundary until the remaining members are revoked immediately."""
     alone_at_once: bool = False
-    """With ``min_replicas`` 1, too, the first quorum forms when all who are there have asked."""
+    """Form the first quorum as soon as all connected processes have asked, even if ``min_replicas`` is 1."""
     never_wait_for_lost: bool = False
     """Never wait for a lost or overdue member, even if it alone holds the state or the whole quorum is silent.
 
-    This is for torchft's managers, which look after their states themselves. P1 and P2 are not promised to them.
+    This is for torchft's managers, which recover their state themselves. P1 and P2 do not apply to them.
     """
     timeouts: Timeouts = field(default_factory=Timeouts)
 
@@ -65,19 +65,19 @@ class CoreConfig:
 
     @property
     def certainly_gone_ms(self) -> int:
-        """Silence after which a member has stopped by its own clock, one percent of drift included (rule L5)."""
-        # Each side counts whole milliseconds, and the member goes on through the last one of its limit.
+        """Silence after which a member must have stopped by its own clock, allowing for 1% drift (rule L5)."""
+        # Both sides count whole milliseconds, and the member still runs during the last millisecond of its limit.
         return math.ceil(1.01 * (self.timeouts.outage_limit_ms + 1)) + 1
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """What survives a restart of the Lighthouse (rule L1)."""
+    """The state that is stored across restarts of the Lighthouse (rule L1)."""
 
     epoch: int
     q_last: Quorum | None
     ended: bool = False
-    """All members of ``q_last`` have left in good order: the next run of this job need not wait for them."""
+    """All members of ``q_last`` have left gracefully, so the job's next run need not wait for them."""
     gone: tuple[tuple[Process, str], ...] = ()
     """Members of ``q_last`` that will never act again, and why."""
 
@@ -87,7 +87,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """A stream was opened and said hello. ``session`` grows with every connection of a process."""
+    """A process opened a stream and sent its hello. ``session`` increases with each connection of a process."""
 
     process: Process
     session: int
@@ -96,7 +96,7 @@ class Connected:
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """A message came on a stream."""
+    """A message arrived on a stream."""
 
     process: Process
     session: int
@@ -121,14 +121,14 @@ class Disconnected:
 
 @dataclass(frozen=True, slots=True)
 class ExitSeen:
-    """A launcher saw this process exit, or an operator vouches for it (empty incarnation: the current one)."""
+    """A launcher or an operator reported that this process exited. An empty incarnation means the current one."""
 
     process: Process
 
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """The Lighthouse itself was paused: streams may have broken meanwhile through no fault of theirs."""
+    """The Lighthouse itself was paused, so streams may have broken although their processes are healthy."""
 
 
 Event = Connected | Received | Ponged | Disconnected | ExitSeen | Resumed
@@ -139,9 +139,9 @@ Event = Connected | Received | Ponged | Disconnected | ExitSeen | Resumed
 
 @dataclass(frozen=True, slots=True)
 class Store:
-    """Write the record if the stored epoch is ``expected_epoch`` (None: nothing is stored), else stop for good.
+    """Write the record if the stored epoch is ``expected_epoch`` (None: nothing is stored), else stop permanently.
 
-    No later effect may be carried out before the write is safe on disk.
+    No later effect may be carried out before the write is durable.
     """
 
     expected_epoch: int | None
@@ -159,7 +159,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class SendPing:
-    """Ask whether the process is alive; a pong answers."""
+    """Ping the process to check that it is alive. A ``Ponged`` event is the answer."""
 
     process: Process
     session: int
@@ -167,7 +167,7 @@ class SendPing:
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """End this session after what was sent before."""
+    """Close this session after the messages already sent on it."""
 
     process: Process
     session: int
@@ -176,7 +176,7 @@ class Close:
 
 @dataclass(frozen=True, slots=True)
 class Emit:
-    """For the log (``text``) and, if ``kind`` is not empty, for the event log."""
+    """Log ``text``. If ``kind`` is not empty, also write an event to the event log."""
 
     text: str
     kind: str = ""

@@ -1,4 +1,4 @@
-"""What the Lighthouse knows of one process. docs/protocol.md has the diagram of its states."""
+"""The Lighthouse's state for one process. docs/protocol.md has the state diagram."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from lighthouse.common.messages import (
 )
 
 NOWHERE = Position(0, Head(), progress=Progress(counter=-1))
-"""The position of a process that has not said hello. Whatever it says first counts as a movement."""
+"""The position of a process before its hello. The first position that it reports counts as progress."""
 
 
 class Liveness(Enum):
-    """Whether a process can be reached, and if not, how long it is waited for (rule L6)."""
+    """Whether a process is reachable and, if not, how long the Lighthouse waits for it (rule L6)."""
 
     EXPECTED = auto()
-    """A stored or reported quorum names it, and it has not connected to this Lighthouse yet."""
+    """The process is in a stored or reported quorum, but has not connected to this Lighthouse yet."""
     OPENING = auto()
-    """Its stream is open, but it has not completed the handshake. If the stream ends now, it has not failed."""
+    """The stream is open, but the handshake is incomplete. A disconnect now is not a failure of the process."""
     PRESENT = auto()
-    """It has completed the handshake on its stream."""
+    """The process has completed the handshake on its stream."""
     BROKEN = auto()
-    """Its stream has ended, and it has a short time to open another."""
+    """The stream has ended, and the process has a short time to reconnect."""
     UNHEARD = auto()
-    """It is silent while every member is. The Lighthouse may be cut off itself, so it does not judge yet."""
+    """The process is silent, like all members. The Lighthouse itself may be partitioned, so it defers judgement."""
     LOST = auto()
-    """No round waits for it, but it may come back."""
+    """Rounds no longer wait for the process, but it may reconnect."""
 
 
 _CONNECTED = (Liveness.OPENING, Liveness.PRESENT)
@@ -48,72 +48,76 @@ class Peer:
     process: Process
     address: str
     heard_ms: int
-    """When its last message came, or when its stream broke."""
+    """When the peer's last message arrived, or when its stream broke."""
     moved_ms: int
-    """When its training thread was last seen to move."""
+    """When the peer's training thread last made progress."""
     liveness: Liveness = Liveness.EXPECTED
     lost_because: str | None = None
     back_by_ms: int | None = None
-    """Its deadline to reconnect after a silence of all or an unfinished handshake. Each handshake earns one."""
+    """The deadline to reconnect after all members were silent or a handshake was incomplete. Granted once per
+    handshake.
+    """
     suspected: bool = False
-    """A fault of the quorum in force names it, so it is lost as soon as its stream is broken."""
+    """A fault in the current quorum blames this peer, so it is lost as soon as its stream breaks."""
     position: Position = NOWHERE
     waiting_since_ms: int | None = None
-    """Since when its training thread has been waiting for others."""
+    """When the training thread began to wait for other groups; None if it is not waiting."""
     overdue: bool = False
-    """Others have waited too long for its training thread. That says nothing about its stream, and outlasts it."""
+    """Other groups have waited too long for the training thread. Independent of the stream, and kept across
+    reconnects.
+    """
     had_quorum: bool = False
-    """It was in a quorum, so its requests count only if it has fenced the last one (rule L3)."""
+    """The peer has been in a quorum, so its requests count only if it has fenced the last one (rule L3)."""
     protocol: int | None = None
-    """The protocol that it speaks; None until it has said hello."""
+    """The peer's protocol version; None until its hello arrives."""
     timeout_ms: int = 0
-    """Its own setting; see ``Timeouts.for_trainer``."""
+    """The peer's own ``timeout_ms`` setting; see ``Timeouts.for_trainer``."""
     reached: frozenset[Process] = frozenset()
     """While it is evicted: the members that its last probe reached (rule L8)."""
     unreached: tuple[Member, ...] = ()
 
-    # The rest belongs to its newest session.
+    # The remaining fields belong to the newest session.
     session: int = -1
     adopted: Quorum | None = None
-    """The quorum that it had adopted when it said hello."""
+    """The adopted quorum that the peer reported in its hello."""
     offered: Quorum | None = None
-    """The last quorum that was sent to it."""
+    """The last quorum sent to the peer."""
     revoked: Revoke | None = None
-    """The last revocation that was sent to it."""
+    """The last revocation sent to the peer."""
     request: QuorumRequest | None = None
     requested_ms: int = 0
     probe_ms: int = 0
-    """When it is next asked to probe, if it is evicted."""
+    """When to request the next probe from the peer, if it is evicted."""
 
     @property
     def replica_id(self) -> str:
-        """The name that outlives the process."""
+        """The group's name, which is stable across incarnations."""
         return self.process.replica_id
 
     @property
     def connected(self) -> bool:
-        """True while it has an open stream."""
+        """True while the peer has an open stream."""
         return self.liveness in _CONNECTED
 
     @property
     def lost(self) -> bool:
-        """True while it counts as lost."""
+        """True while the peer counts as lost."""
         return self.liveness is Liveness.LOST
 
     @property
     def leaving(self) -> bool:
-        """True if it has asked to leave."""
+        """True if the peer has asked to leave."""
         return self.request is not None and self.request.leaving
 
     @property
     def phase(self) -> str:
-        """What its training thread did last."""
+        """The last reported phase of the peer's training thread."""
         return self.position.progress.phase
 
 
 @dataclass(slots=True)
 class Pending:
-    """A new incarnation that has to wait until it is known whether the old one lives (rule L7), or a standby (L9)."""
+    """A new incarnation that waits until the old one is known to be alive or lost (rule L7), or a standby (L9)."""
 
     process: Process
     session: int

@@ -1,6 +1,7 @@
-"""The quorum core of one job: events in, effects out, time is an argument. Rules L1-L9 and R1-R4.
+"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L9, R1-R4).
 
-``now_ms`` is the running time of the Lighthouse (``RunningClock``): silence counts only while it ran itself.
+``now_ms`` is the Lighthouse's running time (``RunningClock``), so a pause of the Lighthouse does not count as silence
+of its peers.
 """
 
 from __future__ import annotations
@@ -49,20 +50,20 @@ from lighthouse.core.views import peer_views
 
 
 class QuorumCore:
-    """Decides for one job.
+    """Makes the quorum decisions for one job.
 
     Args:
-        config: settings.
-        record: what is stored, or None.
-        clock_seconds: Unix time at the start of the Lighthouse; keeps ids growing if the store was lost (F18), however
-            often it was started before.
-        now_ms: running time.
+        config: The job's settings.
+        record: The stored record, or None.
+        clock_seconds: Unix time when the Lighthouse started. Keeps ids increasing if the store was lost (F18),
+            regardless of the number of earlier restarts.
+        now_ms: The current running time.
     """
 
     def __init__(self, config: CoreConfig, record: Record | None, clock_seconds: float, now_ms: int) -> None:
         self.config = config
         self.stored_epoch = record.epoch if record is not None else None
-        """The epoch under which this core has stored. Another one in the store means that it was superseded (F19)."""
+        """The epoch of this core's last write. A different epoch in the store means that it was superseded (F19)."""
         self._ids = QuorumIds(self.stored_epoch, clock_seconds)
         self._timer = Timer(now_ms)
         self._roster = Roster(config, self._timer)
@@ -74,14 +75,14 @@ class QuorumCore:
         self._fault: str | None = None
         self._highest_step = 0
         self._forgotten_id: int | None = None
-        """The last quorum of which it was announced that nobody reports it."""
+        """The id of the last quorum that was announced as forgotten, because no process reports it."""
         self._reported: Quorum | None = None
         """A quorum that a member reports, and that is newer than the last one (rule R2)."""
         self._reported_ms = now_ms
         self._previous: dict[int, set[str]] = {}
-        """The names in the quorum before the last one, under its id."""
+        """The replica ids of the quorum before the last one, keyed by that quorum's id."""
         self._seniority: dict[Process, int] = {}
-        """Since which quorum each member has been in without a break."""
+        """For each member, the id of the quorum since which it has been a member continuously."""
         if record is not None and record.q_last is not None:
             self._set_last(record.q_last)
             self._roster.gone.update(record.gone)
@@ -91,7 +92,7 @@ class QuorumCore:
             self._ids.highest = record.q_last.id
             self._decisions.tell(f"quorum {record.q_last.id} was stored and is in force again (rule R1)")
 
-    # --- what the shell asks --------------------------------------------------------------------------------
+    # --- interface for the shell ----------------------------------------------------------------------------
 
     @property
     def q_last(self) -> Quorum | None:
@@ -109,42 +110,42 @@ class QuorumCore:
         return self._ids.epoch
 
     def start(self) -> list[Effect]:
-        """Claim the epoch; the first effects of this core."""
+        """Claim the epoch, and return the core's first effects."""
         self._store()
         self._advance()
         return self._take()
 
     def handle(self, event: Event, now_ms: int) -> list[Effect]:
-        """Take an event; returns what to do, in order."""
+        """Process an event, and return the effects to carry out, in order."""
         if self.note(event, now_ms):
             self._advance()
         return self._take()
 
     def note(self, event: Event, now_ms: int) -> bool:
-        """Take an event, and leave the decisions to the next ``tick``; False if there is nothing to decide.
+        """Record an event and defer the decisions to the next ``tick``. Return False if there is nothing to decide.
 
-        The rules look at the state only, so that many events may share one look: each costs as much as there are
-        members.
+        The rules depend only on the state, so one evaluation can cover many events. Each evaluation is linear in the
+        number of members.
         """
         self._timer.now_ms = now_ms
         return self._apply(event)
 
     def tick(self, now_ms: int) -> list[Effect]:
-        """Time has passed."""
+        """Advance the time, apply the rules, and return the effects."""
         self._timer.now_ms = now_ms
         self._advance()
         return self._take()
 
     def deadline_ms(self) -> int | None:
-        """When ``tick`` has something to do at the latest; None: only after an event."""
+        """Return the latest time at which to call ``tick``, or None if nothing is due before the next event."""
         return self._timer.next_ms if self._timer.next_ms < NEVER_MS else None
 
     def story(self) -> list[str]:
-        """The last decisions, one sentence each."""
+        """Return the most recent decisions, one line each."""
         return self._decisions.story()
 
     def view(self, now_ms: int) -> JobView:
-        """The state, for people and tools."""
+        """Return a snapshot of the job for status displays and tools."""
         reason, awaited = (self._round.reason, self._round.awaited) if self._round else ("", ())
         waiting = forming.awaited_text(self._roster, awaited) if awaited else self._decisions.waiting
         peers, story = peer_views(self._roster, self._blame, now_ms), tuple(self.story())
@@ -175,7 +176,7 @@ class QuorumCore:
     # --- events ---------------------------------------------------------------------------------------------
 
     def _apply(self, event: Event) -> bool:
-        """Note the event; True if it may change a decision."""
+        """Record the event. Return True if it may change a decision."""
         match event:
             case Connected(process, session, hello):
                 if peer := self._admission.on_hello(Pending(process, session, hello)):
@@ -227,9 +228,12 @@ class QuorumCore:
         return False
 
     def _on_request(self, peer: Peer, request: QuorumRequest) -> bool:
-        """Returns False if the round only has one member less to wait for, as it mostly does in a large quorum."""
+        """Record a quorum request.
+
+        Return False if the round merely has one member fewer to wait for, the common case in a large quorum.
+        """
         if not self._roster.counts(peer):
-            peer.requested_ms = self._timer.now_ms  # A repetition does not start the clock anew.
+            peer.requested_ms = self._timer.now_ms  # A repeated request does not restart the timer.
         peer.request = request
         self._detector.on_position(peer, request.position)
         self._learn(peer, None)
@@ -258,14 +262,14 @@ class QuorumCore:
         if exited is not None and exited not in self._roster.gone:
             self._roster.retire(exited, "its exit was reported")
             if exited in self._roster.ranks:
-                self._store()  # The launcher says it only once, and this Lighthouse may be restarted soon.
+                self._store()  # The launcher reports an exit only once, and this Lighthouse may restart soon.
 
     def gone_because(self, process: Process) -> str | None:
-        """Why ``process`` is counted out for good; None if it is not."""
+        """Return why ``process`` was permanently removed, or None if it was not."""
         return self._roster.gone.get(process)
 
     def knows(self, process: Process) -> bool:
-        """True if this process (empty incarnation: any of that replica) was met or is in a quorum."""
+        """Return True if the process has connected or is in a quorum. An empty incarnation matches any."""
         return self._find(process) is not None
 
     def _find(self, wanted: Process) -> Process | None:
@@ -276,17 +280,20 @@ class QuorumCore:
         return wanted if any(wanted == pending.process for pending in self._roster.pending.values()) else None
 
     def _count_steps(self, peer: Peer, step: int) -> None:
-        """Note how far the run has come, to say what a total loss costs: not what an earlier one has given up."""
+        """Track the highest step, to report how many steps a total loss costs.
+
+        Steps that an earlier total loss already discarded do not count.
+        """
         if self.q_last is not None and not self._roster.is_member(peer):
             return
         head = peer.position.head
-        # A joiner's training still stands where it was left behind, perhaps on a chain that was given up.
+        # A joiner still reports the step at which it fell behind, which may be on a discarded lineage.
         moved_on = peer.position.in_sync and step > head.step
         if self.q_last is None or head.quorum_id == self.q_last.id or moved_on:
             self._highest_step = max(self._highest_step, step)
 
     def _learn(self, peer: Peer, quorum: Quorum | None) -> None:
-        """Take note of ids, steps and quorums that a member reports."""
+        """Record the ids, steps and quorum that a peer reports."""
         position = peer.position
         self._ids.see(position.fenced_id)
         for head in filter(None, (position.head, position.disk_head)):
@@ -306,7 +313,7 @@ class QuorumCore:
     # --- decisions ------------------------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        """Apply all rules to the present state; doing it twice changes nothing."""
+        """Apply all rules to the current state. Idempotent."""
         self._timer.next_ms = NEVER_MS
         self._apply_rules()
         while self._roster.pending.keys() - self._roster.peers.keys():  # A predecessor has just gone.
@@ -340,9 +347,10 @@ class QuorumCore:
             self._timer.poll(until_ms)
 
     def _adopt_reported(self) -> None:
-        """Rule R2: a reported record becomes the last quorum when each member is here or certainly gone.
+        """Adopt a reported quorum as the last one once each member is connected or certainly gone (rule R2).
 
-        Not before all had the time to connect: the first who reports need not be in the newest quorum.
+        Wait until all processes have had time to connect, because the first to report may not be in the newest
+        quorum.
         """
         reported = self._reported
         if reported is None:
@@ -367,9 +375,10 @@ class QuorumCore:
         self._announce_forgotten(reported, self._ids.highest)
 
     def _announce_forgotten(self, quorum: Quorum, known_id: int) -> None:
-        """Say so if training goes on from ``quorum`` although a position names a later one.
+        """Announce a total loss if training continues from ``quorum`` although a position refers to a later one.
 
-        Its members are all away, and the store that knew it was lost; what it committed may still lie on a disk.
+        All members of the later quorum are absent, and the store that recorded it was lost. Its commits may still
+        exist in a checkpoint.
         """
         if known_id > quorum.id and known_id != self._forgotten_id:
             self._forgotten_id = known_id
@@ -380,11 +389,11 @@ class QuorumCore:
             )
 
     def _open_round(self) -> None:
-        """Rule L2."""
+        """Open a round, or make the open one urgent, if the membership has to change (rule L2)."""
         roster = self._roster
         urgent = rounds.missing_member(roster) or self._fault
         if self._round is None:
-            # Within a round a fence is no news, because the members were told to fence at the boundary.
+            # A fence is urgent only outside a round. Within one, members were asked to fence at the step boundary.
             urgent = urgent or rounds.fenced_member(roster)
             reason = urgent or rounds.wanted_change(roster, self._blame)
             if reason is None:
@@ -398,7 +407,7 @@ class QuorumCore:
         self._round.now |= self._timer.poll(self._round.first_request_ms + self.config.boundary_grace_ms)
 
     def _form(self, round_: Round) -> None:
-        """Rules L4, L5, L8, R3."""
+        """Form the next quorum, or record what it waits for (rules L4, L5, L8, R3)."""
         if self._blame.is_out(EVERYBODY, self._timer.now_ms):
             self._decisions.wait("before the next try: these members have failed to work together (rule L8)")
             return
@@ -407,7 +416,7 @@ class QuorumCore:
         plan = forming.decide(view, self._roster, self._blame)
         stuck = isinstance(plan, Wait) and not (plan.awaited or plan.could_form)
         if stuck and (evicted := self._blame.awaiting_probe(self._timer.now_ms)):
-            # No group is training that they could stall, and they may hold the only state.
+            # Skip the probe: the evicted groups cannot stall any training, and they may hold the only state.
             for replica_id in evicted:
                 self._blame.readmit(replica_id)
             plan = forming.decide(view, self._roster, self._blame)
@@ -425,7 +434,7 @@ class QuorumCore:
             self._install(thinned, round_)
 
     def _apply_blame(self, plan: Plan) -> Plan | None:
-        """Rule L8. Returns None if nobody can be spared, so that the next quorum has to wait."""
+        """Evict a member from the plan if rule L8 requires it. Return None to wait if no member can be spared."""
         if self.q_last is not None:
             self._blame.quorum_ended(self.q_last, plan.committed)
         members = [peer.process for peer in plan.members]
@@ -458,7 +467,7 @@ class QuorumCore:
         self._decisions.wait("")
 
     def _install(self, plan: Plan, round_: Round) -> None:
-        """Store first, then tell (rule L1)."""
+        """Store the new quorum, and only then send it to the members (rule L1)."""
         members = tuple(Member(p.process, p.address, p.process in plan.holders) for p in plan.members)
         before, known_id, reason = self.q_last, self._ids.highest, plan.reason
         if before is not None:
@@ -494,7 +503,7 @@ class QuorumCore:
                 self._roster.retire(peer.process, LEFT, left=True)
 
     def _end_if_all_left(self) -> None:
-        """A run that ended in good order leaves nothing for which the next run of this job should wait."""
+        """Store that the run ended gracefully, so that the job's next run does not wait for its members."""
         if self._roster.run_has_ended():
             assert self.q_last is not None
             self._decisions.tell(f"all members of quorum {self.q_last.id} have left: the run has ended")
@@ -503,7 +512,7 @@ class QuorumCore:
                 self._roster.retire(peer.process, "the run has ended while it was busy", left=True)
 
     def _start_over(self) -> None:
-        """The worst total loss: joiners are left alone, without even an initial state."""
+        """Restart all requesting processes after a total loss that left only joiners, without even an initial state."""
         self._decisions.announce(
             f"total loss: nobody holds any state, {self._highest_step} steps are lost; all have to restart",
             cause="total_loss",

@@ -32,7 +32,7 @@ def probe_links(roster: Roster, blame: Blame) -> None:
 
 
 def on_probed(roster: Roster, peer: Peer, probed: Probed) -> str | None:
-    """Record the result of a probe. Return a message if the peer has failed to reach other members than last time."""
+    """Record a probe's result. Return a message if there are unreachable members and they differ from last time."""
     peer.reached = frozenset(probed.reached)
     peer.probe_ms = roster.timer.now_ms + roster.config.timeouts.heartbeat_timeout_ms
     before = peer.unreached

@@ -1,4 +1,4 @@
-"""The processes of one job. ``admission`` decides who gets in, and ``failure_detector`` who is lost."""
+"""The processes of one job. ``admission`` adds them, and ``failure_detector`` marks them as lost."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from lighthouse.core.peer import Peer, Pending
 
 MAX_REMEMBERED = 4096
 LEFT = "it left in good order"
-"""Why a process is gone that had asked to leave."""
+"""The reason recorded for a process that left gracefully."""
 
 
 class Roster:
-    """The state that all rules of the core share, with the ``effects`` that the core has yet to hand out."""
+    """The state shared by all rules of the core, including the ``effects`` that it has not yet returned."""
 
     def __init__(self, config: CoreConfig, timer: Timer) -> None:
         self.config = config
@@ -30,7 +30,7 @@ class Roster:
         self.ranks: dict[Process, int] = {}
         """The replica rank of each member of ``q_last``."""
         self.member_heard_ms = timer.now_ms
-        """When the last message of any member of ``q_last`` came."""
+        """When the last message from any member of ``q_last`` arrived."""
 
     def peer(self, process: Process) -> Peer | None:
         """The peer of exactly this incarnation."""
@@ -56,11 +56,14 @@ class Roster:
         return peer.process in self.ranks
 
     def run_has_ended(self) -> bool:
-        """True if every member of the last quorum has left in good order."""
+        """Return True if every member of the last quorum has left gracefully."""
         return self.q_last is not None and all(self.gone.get(process) == LEFT for process in self.ranks)
 
     def counts(self, peer: Peer) -> bool:
-        """Rule L3: True if its quorum request stands on the current session and gives up the last quorum."""
+        """Return True if the peer has a valid quorum request on its current session (rule L3).
+
+        The peer must have fenced the last quorum, unless it was never in a quorum.
+        """
         if peer.request is None:
             return False
         if self.q_last is None or peer.position.fenced_id >= self.q_last.id:
@@ -74,7 +77,7 @@ class Roster:
         self.member_heard_ms = max((peer.heard_ms for peer in self.members()), default=self.timer.now_ms)
 
     def expect(self, quorum: Quorum) -> None:
-        """Give the members of ``quorum`` that were not met yet the time to connect."""
+        """Add the members of ``quorum`` that have not connected yet, and give them time to do so."""
         now_ms = self.timer.now_ms
         for member in quorum.members:
             if member.process not in self.gone:
@@ -82,7 +85,7 @@ class Roster:
                 self.peers.setdefault(peer.replica_id, peer)
 
     def retire(self, process: Process, reason: str, *, left: bool = False, refused: bool = False) -> None:
-        """Count ``process`` out for good, and tell it so if it is there."""
+        """Remove ``process`` permanently, and notify it if it is connected."""
         self.gone[process] = reason
         if len(self.gone) > MAX_REMEMBERED:
             del self.gone[next(iter(self.gone))]
@@ -116,12 +119,12 @@ class Roster:
         self.effects.append(Close(of.process, of.session, reason))
 
     def turn_away(self, pending: Pending, reason: str, *, refused: bool = False) -> None:
-        """Tell a process that it does not get in."""
+        """Send a rejection to a process, and close its session."""
         self.send(pending, Retired(reason, refused=refused))
         self.close(pending, reason)
         self.effects.append(Emit(f"{pending.process} was turned away: {reason}"))
 
     def emit_lost(self, process: Process, reason: str, left: bool = False) -> None:
-        """Log that no round waits for ``process`` any more; ``left``: it asked to leave."""
+        """Log that rounds no longer wait for ``process``. ``left`` means that it asked to leave."""
         fields = {"replica_id": process.replica_id, "incarnation": process.incarnation, "reason": reason}
         self.effects.append(Emit(f"{process} is out: {reason}", "lost", {**fields, "left": left}))

@@ -1,4 +1,4 @@
-"""When a round opens, how urgent it is, and what the members are told of it (rule L2)."""
+"""Decides when a round opens, how urgent it is, and what to send to the members (rule L2)."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from lighthouse.core.roster import LEFT, Roster
 
 @dataclass(slots=True)
 class Round:
-    """A new quorum is being formed."""
+    """The state of the round that is forming a new quorum."""
 
     reason: str
     now: bool
-    """False if the members may go on to the next step boundary."""
+    """False if the members may continue to the next step boundary."""
     first_request_ms: int = NEVER_MS
     total_loss_since_ms: int = NEVER_MS
     awaited: set[Peer] = field(default_factory=set[Peer])
@@ -26,7 +26,7 @@ class Round:
 
 
 def missing_member(roster: Roster) -> str | None:
-    """Which member the last quorum has lost, and how; None if it has them all."""
+    """Describe the first member of the last quorum that is gone, overdue or lost; None if there is none."""
     for process in roster.ranks:
         peer, name = roster.peer(process), process.replica_id
         if peer is None:
@@ -40,7 +40,7 @@ def missing_member(roster: Roster) -> str | None:
 
 
 def fenced_member(roster: Roster) -> str | None:
-    """Which member has given the last quorum up and wants another; None if none has."""
+    """Describe the first member that has fenced the last quorum and wants a new one; None if there is none."""
     for peer in roster.members():
         if roster.counts(peer) and not peer.leaving:
             return f"{peer.replica_id} {'is busy' if peer.phase == AWAY else 'gave the quorum up'}"
@@ -48,7 +48,7 @@ def fenced_member(roster: Roster) -> str | None:
 
 
 def wanted_change(roster: Roster, blame: Blame) -> str | None:
-    """Who wants to join or to leave, given that no member has fenced for another reason; None if nobody does."""
+    """Describe a request to join or leave, or return None. Assumes that no member has fenced for another reason."""
     for peer in filter(roster.counts, roster.peers.values()):
         if peer.leaving:
             return f"{peer.replica_id} wants to leave"
@@ -58,18 +58,21 @@ def wanted_change(roster: Roster, blame: Blame) -> str | None:
 
 
 def _speaks_like_the_members(peer: Peer, roster: Roster) -> bool:
-    """False until a member has said hello: the newcomer may yet be refused, and must not end their quorum (rule L7)."""
+    """Return True if there is no last quorum, or one of its members uses the same protocol as ``peer``.
+
+    Until a member has sent its hello, the newcomer may still be refused, so it must not end their quorum (rule L7).
+    """
     return roster.q_last is None or any(member.protocol == peer.protocol for member in roster.members())
 
 
 def first_request_ms(roster: Roster) -> int:
-    """When the first quorum request came that counts. While a run goes on, only those of its members do."""
+    """Return when the first valid quorum request arrived. During a run, only requests from members count."""
     peers = roster.peers.values() if roster.q_last is None or roster.run_has_ended() else roster.members()
     return min((peer.requested_ms for peer in peers if roster.counts(peer)), default=NEVER_MS)
 
 
 def inform(roster: Roster, round_: Round | None) -> None:
-    """Send the last quorum or its revocation to each process that lacks it, once a session."""
+    """Send the last quorum or its revocation to each process that lacks it, once per session."""
     quorum = roster.q_last
     if quorum is None:
         return

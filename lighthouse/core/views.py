@@ -1,4 +1,4 @@
-"""The roster as people and tools see it."""
+"""Snapshots of the roster for status displays and tools."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lighthouse.core.roster import Roster
 
 
 def peer_views(roster: Roster, blame: Blame, now_ms: int) -> tuple[PeerView, ...]:
-    """All processes that are known, new incarnations that wait for their place and standbys included."""
+    """Return a view of every known process, including pending incarnations and standbys."""
     peers = [_peer_view(peer, roster, blame, now_ms) for peer in roster.peers.values()]
     waiting = [
         PeerView(p.process, True, p.request is not None, state, p.hello.position, p.hello.address, 0)
