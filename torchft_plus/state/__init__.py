@@ -1,5 +1,4 @@
-"""State of a replica: what it consists of, how peers give it, how a joiner gets in sync without anybody
-waiting."""
+"""Replica state: the registry, the donor that serves state, and the joiner that catches up without blocking its peers."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ _HOMES = {
     "describe_mismatch": "torchft_plus.state.model.registry",
     "StateServer": "torchft_plus.state.donor.server",
 }
-"""Imported at first use: whoever needs a pure part only (``donor_choice``) does not wait for torch."""
+"""Imported on first use, so that importing a pure module such as ``donor_choice`` does not import torch."""
 
 __all__ = [
     "CatchUp",

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 
 class StateError(RuntimeError):
-    """State could not be registered, read, sent, fetched or replayed; the message is one sentence for
-    people."""
+    """State could not be registered, read, sent, fetched or replayed. The message is written for users."""
 
 
 class UnsupportedStateError(StateError):
@@ -13,4 +12,4 @@ class UnsupportedStateError(StateError):
 
 
 class DisplacedError(StateError):
-    """A tensor was changed within the step, so that it is not what it was at the boundary."""
+    """A tensor was modified during the step, so its value at the step boundary is no longer available."""

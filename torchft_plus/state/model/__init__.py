@@ -1,1 +1,1 @@
-"""What the state of a replica consists of, and how its tensors become bytes."""
+"""The registered state of a replica, and its serialization."""

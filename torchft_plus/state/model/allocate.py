@@ -1,4 +1,4 @@
-"""Memory for tensors that only the donor has, laid out as its manifest describes."""
+"""Allocation of tensors that only the donor has, with the layout that its manifest describes."""
 
 from __future__ import annotations
 

@@ -92,7 +92,7 @@ def member_of(kind: type[enum.Enum], value: object) -> enum.Enum:
 
 def is_trusted(kind: type, packages: Collection[str]) -> bool:
     """Return whether instances may be rebuilt: those of the script's classes, of ``packages``, and of plain dataclasses."""
-    # A copy of a module, an optimizer or a scheduler would not be the one that the script goes on using.
+    # A copy of a module, an optimizer or a scheduler would not be the instance that the script keeps using.
     if hasattr(kind, "__del__") or issubclass(kind, nn.Module | Optimizer | LRScheduler):
         return False
     return (

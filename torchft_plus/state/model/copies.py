@@ -1,4 +1,4 @@
-"""How tensors are copied for versions: many small ones in one call, or on their accelerator."""
+"""Helpers that copy tensors for versions, in batches on the host or on the tensors' accelerator."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from torchft_plus.device.threads import record_event
 
 _BATCH_BYTES = 4 << 20
 _BATCH_TENSORS = 256
-"""At most so many in one call: what is done for each of them in Python stays below a millisecond."""
+"""Maximum number of tensors per call, which keeps the Python overhead of a batch below a millisecond."""
 
 
 def batches(sizes_bytes: Iterable[tuple[int, int]]) -> Iterator[tuple[int, ...]]:
-    """Cut (index, size) pairs into runs that are copied in one call each, so that other threads get their turn.
+    """Group (index, size) pairs into batches that are copied in one call each, so that other threads can run in between.
 
     Yields:
-        Indices, in order.
+        The indices of each batch, in order.
     """
     batch: list[int] = []
     batch_bytes = 0
@@ -32,25 +32,26 @@ def batches(sizes_bytes: Iterable[tuple[int, int]]) -> Iterator[tuple[int, ...]]
 
 
 def copy_on_host(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
-    """Copy host memory to host memory in one call, so that Python's lock is given away once and not per tensor.
+    """Copy host tensors in one call, so that the GIL is released once rather than once per tensor.
 
     Raises:
-        RuntimeError: there is nothing to copy.
+        RuntimeError: The lists are empty.
     """
     torch._foreach_copy_(list(targets), list(sources))  # pyright: ignore[reportPrivateUsage]
 
 
 def written(memory: Iterable[torch.Tensor]) -> tuple[torch.Event, ...]:
-    """When what the current streams have been given so far is done, on each accelerator that ``memory`` lies on."""
+    """Record an event on the current stream of each accelerator that holds a tensor of ``memory``."""
     devices = {tensor.device for tensor in memory if tensor.device.type != "cpu"}
     return tuple(map(record_event, devices))
 
 
 def has_headroom(device: torch.device, size_bytes: int) -> bool:
-    """True if a copy of that size can stay on the GPU while training goes on.
+    """Return whether a copy of ``size_bytes`` can stay on the GPU while training continues.
 
-    Only memory counts that torch's allocator has never held: what it caches, the next forward needs. Three times the size
-    must be free, because a first optimizer step makes twice the parameters of state, and a tenth of the GPU besides.
+    Only memory that torch's allocator has never reserved counts, because the next forward needs the cached memory.
+    Three times the size must be free, because the first optimizer step allocates state twice as large as the
+    parameters, plus a tenth of the GPU's memory.
     """
     free_bytes, total_bytes = torch.cuda.mem_get_info(device)
     given_back_bytes = torch.cuda.max_memory_reserved(device) - torch.cuda.memory_reserved(device)
@@ -58,7 +59,7 @@ def has_headroom(device: torch.device, size_bytes: int) -> bool:
 
 
 def copy_on_device(memory: torch.Tensor) -> torch.Tensor:
-    """A copy on the same accelerator; on the host if that has no memory."""
+    """Return a copy on the same accelerator, or on the host if the accelerator is out of memory."""
     try:
         return memory.clone()
     except torch.OutOfMemoryError:

@@ -1,10 +1,12 @@
-"""Digests of tensors: order-independent integer arithmetic on the bits, where the tensor lies.
+"""Tensor digests, computed from the raw bits on the tensor's own device.
 
-On an accelerator: the bits as int32 words ``w``, times a table ``m`` of random odd 64-bit numbers, summed modulo 2^64 for
-each chunk; then each chunk's sum is mixed with its number and all are added. A change within one word is caught always (the
-factors are odd and ``mix`` is a bijection), others are missed with a chance of about 2^-32. Sums modulo 2^64 do not depend
-on the order in which a device adds. On the host: xxh3, which is five to fifteen times as fast there. Groups compare like
-with like: the device's type is part of the layout.
+On an accelerator, the bits are read as int32 words, multiplied by a table of random odd 64-bit numbers, and summed
+modulo 2^64 per chunk. Each chunk's sum is then mixed with the chunk's index, and the results are added. A change
+within one word is always detected (the factors are odd and ``mix`` is a bijection); other changes are missed with a
+probability of about 2^-32. Sums modulo 2^64 do not depend on the order in which a device adds.
+
+On the host, the digest is xxh3, which is five to fifteen times as fast there. Groups never compare one kind with
+the other, because the device type is part of the layout.
 """
 
 from __future__ import annotations
@@ -21,9 +23,9 @@ from torchft_plus.state.model.memory import bytes_of, is_plain_memory
 MASK = (1 << 64) - 1
 WORD_BYTES = 4
 TABLE_WORDS = 256 << 10
-"""Words of a chunk: with 2 MB the table stays in the second cache of a processor, and in that of an accelerator."""
+"""Words per chunk. The resulting 2 MB table fits in the L2 cache of a CPU or an accelerator."""
 _ROWS = 16
-"""Chunks that an accelerator takes in one call: 32 MB of products."""
+"""Chunks per call on an accelerator, which produce 32 MB of intermediate products."""
 _HOST_RANGE_BYTES, _DEVICE_RANGE_BYTES = 4 << 20, 64 << 20
 _GAMMA = 0x9E3779B97F4A7C15
 _FIRST = 0xBF58476D1CE4E5B9
@@ -32,7 +34,7 @@ _SEED = 0x7463_6865_636B_6572
 
 
 def mix(value: int) -> int:
-    """splitmix64's finisher: a bijection of 64-bit numbers in which each bit of the input changes half of the output."""
+    """Apply splitmix64's finalizer, a 64-bit bijection in which each input bit flips about half of the output bits."""
     value &= MASK
     value = ((value ^ (value >> 30)) * _FIRST) & MASK
     value = ((value ^ (value >> 27)) * _SECOND) & MASK
@@ -40,23 +42,23 @@ def mix(value: int) -> int:
 
 
 def combine(digests: Sequence[int]) -> int:
-    """One digest of several, each with its place."""
+    """Combine several digests into one that also depends on their positions."""
     return sum(mix(digest ^ mix(place)) for place, digest in enumerate(digests)) & MASK
 
 
 def unsigned(value: int) -> int:
-    """A signed 64-bit number as the unsigned one with the same bits."""
+    """Reinterpret a signed 64-bit integer as unsigned."""
     return value & MASK
 
 
 def plain(local: torch.Tensor) -> torch.Tensor:
-    """The bytes of a tensor in row-major order.
+    """Return the bytes of a tensor in row-major order.
 
     Args:
-        local: any strided tensor that is no DTensor: transposed, conjugated, without dimensions.
+        local: Any strided tensor other than a DTensor. It may be transposed, conjugated or zero-dimensional.
 
     Returns:
-        1-D uint8; the tensor's own memory where that is in order, else a copy.
+        A 1-D uint8 tensor: a view if the memory is already in that order, otherwise a copy.
     """
     if not is_plain_memory(local):
         local = local.resolve_conj().resolve_neg().contiguous()
@@ -64,7 +66,7 @@ def plain(local: torch.Tensor) -> torch.Tensor:
 
 
 def host_digest(data: Sequence[torch.Tensor]) -> int:
-    """Digest of bytes on the host, one after the other; gives Python's lock away while it computes."""
+    """Return the digest of the concatenation of host byte tensors. Releases the GIL while hashing."""
     state = xxhash.xxh3_64()
     for one in data:
         state.update(one.numpy().data)
@@ -72,18 +74,18 @@ def host_digest(data: Sequence[torch.Tensor]) -> int:
 
 
 def device_digest(data: torch.Tensor) -> torch.Tensor:
-    """Digest of bytes by torch operations alone, on their device and in the order of its current stream.
+    """Compute a digest using only torch operations, on the current stream of the data's device.
 
     Args:
-        data: 1-D uint8.
+        data: A 1-D uint8 tensor.
 
     Returns:
-        int64 without dimensions, on the same device; ``unsigned`` of its value is the digest.
+        A scalar int64 tensor on the same device. The digest is ``unsigned`` of its value.
     """
     words_count, tail_bytes = divmod(len(data), WORD_BYTES)
     body = data[: words_count * WORD_BYTES]
     if body.storage_offset() % WORD_BYTES:
-        body = body.clone()  # memory that does not begin at a word cannot be looked at as words
+        body = body.clone()  # unaligned memory cannot be viewed as int32
     sums = _chunk_sums(body.view(torch.int32), _table(data.device))
     if tail_bytes:
         sums = _add_tail(sums, data[-tail_bytes:], words_count)
@@ -92,11 +94,12 @@ def device_digest(data: torch.Tensor) -> torch.Tensor:
 
 
 def state_digest(specs: Iterable[TensorSpec], digest_range: Callable[[int, int, int], int]) -> str:
-    """Digest of the bytes of all shared tensors of a version, for its manifest.
+    """Return the digest of all shared tensors of a version, for its manifest.
 
     Args:
-        specs: as the manifest lists them.
-        digest_range: gives ``range_digest`` of bytes of a tensor, by its number, the first one and the one after the last.
+        specs: The tensors, in manifest order.
+        digest_range: Called with a tensor's index and a byte range ``[first, last)``; returns the ``range_digest``
+            of those bytes.
     """
     digests: list[int] = []
     for number, spec in enumerate(specs):
@@ -110,23 +113,21 @@ def state_digest(specs: Iterable[TensorSpec], digest_range: Callable[[int, int, 
 
 
 def range_digest(data: Sequence[torch.Tensor], device: str) -> int:
-    """Digest of a range, at once.
+    """Return the digest of a byte range, blocking until it is computed.
 
     Args:
-        data: 1-D uint8 tensors, one after the other.
-        device: type of the device on which the tensor lives, which decides on the form; this copy of it may lie on the host.
+        data: 1-D uint8 tensors that make up the range, in order.
+        device: Device type of the original tensor, which selects the algorithm. ``data`` may be a copy on the host.
     """
     if device == "cpu":
         return host_digest([one.cpu() for one in data])
-    if (
-        device == "cuda" and torch.cuda.is_initialized()
-    ):  # A processor takes many times as long for this form.
+    if device == "cuda" and torch.cuda.is_initialized():  # This algorithm is many times slower on a CPU.
         data = [one if one.is_cuda else one.cuda(non_blocking=True) for one in data]
     return unsigned(int(device_digest(data[0] if len(data) == 1 else torch.cat(list(data))).item()))
 
 
 def _chunk_sums(words: torch.Tensor, table: torch.Tensor) -> torch.Tensor:
-    """Sum of words times table for each chunk, int64."""
+    """Return the int64 dot product of each chunk of ``words`` with ``table``."""
     whole = len(words) // TABLE_WORDS
     rows = 1 if words.device.type == "cpu" else _ROWS
     sums: list[torch.Tensor] = []
@@ -141,7 +142,7 @@ def _chunk_sums(words: torch.Tensor, table: torch.Tensor) -> torch.Tensor:
 
 
 def _add_tail(sums: torch.Tensor, tail: torch.Tensor, words_count: int) -> torch.Tensor:
-    """The last one to three bytes are one more word."""
+    """Add the last one to three bytes as one more word."""
     shifts = 8 * torch.arange(len(tail), dtype=torch.int64, device=tail.device)
     word = (tail.to(torch.int64) << shifts).sum() * _table(tail.device)[words_count % TABLE_WORDS]
     if words_count % TABLE_WORDS == 0:
@@ -158,7 +159,7 @@ def _mix(values: torch.Tensor) -> torch.Tensor:
 
 
 def _shifted(values: torch.Tensor, bits: int) -> torch.Tensor:
-    """Logical shift to the right: torch's is arithmetic for int64."""
+    """Shift right logically; torch's shift is arithmetic for int64."""
     return (values >> bits) & ((1 << (64 - bits)) - 1)
 
 

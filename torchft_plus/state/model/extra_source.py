@@ -18,16 +18,16 @@ from torchft_plus.state.model.values import DecodeTensor, Json, decode
 
 
 class ExtraStateSource(StateDictSource):
-    """Extra state, and entries that overrides and hooks add.
+    """A module's extra state, and the entries that ``state_dict`` overrides and hooks add.
 
-    Any code may change these at any time, and a version may be asked for after the forward. So they are copied when a step
-    begins, and that copy is what ``capture`` gives until the optimizer steps.
+    Any code may change these at any time, and a joiner may request a version after the forward. They are therefore
+    copied when a step begins, and ``capture`` returns that copy until the optimizer steps.
 
     Args:
-        name: first part of the names of its tensors.
-        holders: by the prefix of their keys.
-        wanted: whether the entry with a key belongs to this source.
-        shared: it is the same on all replicas.
+        name: Prefix of the tensor names.
+        holders: The modules' extra state, by key prefix.
+        wanted: Returns whether the entry with the given key belongs to this source.
+        shared: Whether the state must be identical on all replicas.
     """
 
     def __init__(
@@ -42,13 +42,13 @@ class ExtraStateSource(StateDictSource):
         )
         self._holders, self._wanted = holders, wanted
         self._active: set[str] = set()
-        """Holders that have given an entry. The others only rename keys, and are not asked in every step."""
+        """Holders that have returned an entry. The others only rename keys, and are not queried in every step."""
         self._kept: Captured | None = None
         self._frozen = self._fresh = self._changes = False
         self.look_for_entries()
 
     def look_for_entries(self) -> None:
-        """Ask the holders that had no entry so far. All replicas must do so after the same steps."""
+        """Query the holders that have had no entry so far. All replicas must call this after the same steps."""
         self._active.update(
             prefix for prefix in self._holders if prefix not in self._active and self._entries_of(prefix)
         )
@@ -71,14 +71,14 @@ class ExtraStateSource(StateDictSource):
         self._frozen, self._fresh = True, False
 
     def step_ends(self) -> None:
-        """From now on ``capture`` asks the modules again."""
+        """Make ``capture`` read from the modules again instead of from the copy."""
         self._frozen = False
 
     def has_changed(self) -> bool:
-        """At a boundary: return whether shared entries have ever changed between two boundaries.
+        """Return whether shared entries have ever changed between two step boundaries. Call at a boundary.
 
         Raises:
-            StateError: they change, and nothing could load them.
+            StateError: An entry changes, and its module has no code to load it.
         """
         before, now = self._kept, self._keep()
         self._frozen, self._fresh = False, True
@@ -125,4 +125,4 @@ class ExtraStateSource(StateDictSource):
         self._kept, self._frozen, self._fresh = None, False, False
 
     def obstacle_to_catch_up(self) -> str | None:
-        """None: once the entries change, ``Movement`` reports that."""
+        """Return None: ``Movement`` reports the obstacle once the entries change."""

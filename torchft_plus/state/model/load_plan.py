@@ -1,4 +1,4 @@
-"""Where the bytes of a version go at the joiner."""
+"""The joiner's destination memory for the bytes of a version."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from torchft_plus.state.model.staging import Bytes, ReceiveStaging, Span
 
 
 class LoadPlan:
-    """Memory for every tensor of a manifest: the target's own where it is plain memory, else a bounce buffer beside it.
+    """Receive memory for each tensor of a manifest: the target itself if it is contiguous, otherwise a bounce buffer.
 
-    Bytes are written by raw writes that autograd does not see; whoever owns the tensors must not compute with
-    them until the version is applied.
+    The bytes are written directly, without autograd's knowledge. The tensors must not be used in any computation
+    until the version is applied.
 
     Args:
-        manifest: the version.
-        targets: the tensor for each of ``manifest.tensors``, in order.
+        manifest: The version to receive.
+        targets: The destination for each of ``manifest.tensors``, in order.
 
     Raises:
-        StateError: a target cannot be written.
+        StateError: A target cannot be written to.
     """
 
     def __init__(self, manifest: Manifest, targets: Sequence[torch.Tensor]) -> None:
@@ -47,21 +47,24 @@ class LoadPlan:
             if not is_plain_memory(local):
                 local = torch.empty(spec.shape, dtype=local.dtype, device=local.device)
                 self._bounces[index] = local
-            # ``data`` has a version counter of its own: our copies to a GPU must not pass for writes of the script.
+            # ``data`` has its own version counter, so our copies to a GPU are not mistaken for writes by the script.
             self._memory.append(Bytes(bytes_of(local).data))
         self._ready = written(memory.tensor for memory in self._memory)
-        """What is queued up to now may still write where an accelerator's new memory was before."""
+        """Events to wait for before writing: work queued earlier may still use newly allocated accelerator memory."""
         self._written_to = [_touched(target) for target in self._targets]
         self._complete = False
 
     def overwritten(self) -> list[str]:
-        """Names of the tensors that somebody has written to since, or hung on other memory: what has come is not there any
-        more. Raw writes, ours too, and those to ``tensor.data`` leave no such trace."""
+        """Return the names of targets that were modified or given other memory since the plan was made.
+
+        The bytes received for these tensors are lost. Raw writes (including ours) and writes to ``tensor.data`` are
+        not detected.
+        """
         pairs = zip(self.manifest.tensors, self._targets, self._written_to, strict=True)
         return [spec.name for spec, target, before in pairs if _touched(target) != before]
 
     def receive_staging(self) -> ReceiveStaging:
-        """Where one connection receives."""
+        """Return the receive buffers for one connection."""
         return ReceiveStaging(self._spans, self._ready)
 
     def _spans(self, start: int, end: int) -> list[Span]:
@@ -69,16 +72,16 @@ class LoadPlan:
         return [(self._memory[index], first, last) for index, first, last in parts]
 
     def copy_from(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Take the bytes of each of the manifest's tensors from a 1-D uint8 tensor, in place of receiving them."""
+        """Fill each of the manifest's tensors from a 1-D uint8 tensor instead of receiving it."""
         for memory, data in zip(self._memory, tensors, strict=True):
             memory.tensor.copy_(data)
 
     def finish(self) -> None:
-        """All bytes are there, verified and landed."""
+        """Record that all bytes have been received, verified and copied to their destination."""
         self._complete = True
 
     def state_digest(self) -> str:
-        """Digest of what has arrived, to be compared with the manifest's. After ``finish``."""
+        """Return the digest of the received state, to compare with the manifest's. Call after ``finish``."""
         return state_digest(self.manifest.tensors, self._digest_range)
 
     def present_pieces(self) -> set[int]:
@@ -101,10 +104,10 @@ class LoadPlan:
         return range_digest([plain(local_tensor(arrived, spec.name))[first:last]], spec.device)
 
     def complete_tensors(self) -> dict[str, torch.Tensor]:
-        """Targets by name; moves bounced tensors to their place. Training thread.
+        """Copy the bounce buffers into their targets, and return the targets by name. Training thread only.
 
         Raises:
-            StateError: ``finish`` was not reached.
+            StateError: ``finish`` has not been called.
         """
         if not self._complete:
             raise StateError("the state was not received completely and cannot be applied")
@@ -132,11 +135,10 @@ def _touched(target: torch.Tensor) -> tuple[int, int]:
 def parts_between(
     lengths: Sequence[int], starts: Sequence[int], start: int, end: int
 ) -> Iterator[tuple[int, int, int]]:
-    """Which parts make up ``[start, end)``, where part i has ``lengths[i]`` bytes and begins at
-    ``starts[i]``.
+    """Find the parts that overlap ``[start, end)``, where part i has ``lengths[i]`` bytes and begins at ``starts[i]``.
 
     Yields:
-        Index of the part, first byte in it, and the byte after the last; parts without bytes are left out.
+        The index of a part and the byte range ``[first, last)`` within it. Empty parts are skipped.
     """
     index = max(0, bisect_right(starts, start) - 1)
     while index < len(starts) and starts[index] < end:

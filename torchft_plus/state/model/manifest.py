@@ -1,9 +1,9 @@
-"""What a version consists of, and the safetensors file that its bytes make. Pure.
+"""The manifest of a version, and the safetensors file that its bytes form. No I/O.
 
-The tensors lie one after the other without gaps: first those that take whole cache lines, so that their bytes lie in the lines
-of the data as they lie in memory, then the others; both sorted by name. ``offset`` counts from the start of the data. The
-*file* is the data after a safetensors header of ``header_bytes`` bytes. Data is cut into *pieces* of ``PIECE_BYTES``, each of
-which has a checksum.
+Tensors are laid out back to back. Those whose size is a multiple of the cache line come first, so that they keep
+their cache-line alignment in the data; the others follow. Each of the two runs is sorted by name. ``offset`` counts
+from the start of the data. The *file* is a safetensors header of ``header_bytes`` bytes followed by the data. The
+data is split into *pieces* of ``PIECE_BYTES``, each with its own checksum.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from torchft_plus.state.model.values import Json, parse_json
 FORMAT = 5
 PIECE_BYTES = 4 << 20
 CHECKSUM_BYTES = 16
-"""Of a piece's xxh3_128."""
+"""Size of a piece's xxh3_128 checksum."""
 TRAILER_BYTES = CACHE_LINE_BYTES
-"""What follows a piece on the wire: its checksum, and zeros."""
+"""Size of the trailer that follows a piece on the wire: its checksum, padded with zeros."""
 TORN = bytes(CHECKSUM_BYTES)
-"""Instead of a checksum: the piece changed while it was sent."""
+"""Sent instead of a checksum if the piece changed while it was being sent."""
 MAX_TENSORS = 250_000
-"""More would not fit into the JSON that is read at most."""
+"""More tensors would exceed the size limit of the manifest's JSON."""
 MAX_DIMENSIONS = 64
 MAX_NAME_CHARACTERS = 1024
 MAX_DIGEST_CHARACTERS = 64
@@ -44,20 +44,19 @@ class TensorSpec:
     dtype: str
     shape: tuple[int, ...]
     device: str
-    """Device type ("cpu", "cuda"): where an optimizer wants a state tensor that is not shaped like its
-    parameter."""
+    """Device type ("cpu", "cuda"). Decides where to allocate optimizer state that is not shaped like its parameter."""
     offset: int
     size_bytes: int
     global_shape: tuple[int, ...] | None = None
-    """For a DTensor: its whole shape, else None."""
+    """Global shape of a DTensor; None for other tensors."""
     placements: tuple[str, ...] | None = None
     """For a DTensor: "R" or "S(dim)" per mesh dimension, else None."""
     shared: bool = True
     """All replicas must hold the same bytes."""
     strides: tuple[int, ...] | None = None
-    """None for the usual row-major ones. The bytes travel in row-major order in any case."""
+    """Strides, or None if they are the default row-major ones. The bytes are always sent in row-major order."""
     view_of: tuple[str, int] | None = None
-    """If its memory is part of another tensor's: that tensor's name, and the offset in it in bytes."""
+    """For a view of another tensor, the name of that tensor and the byte offset into it."""
     requires_grad: bool = False
     is_parameter: bool = False
 
@@ -67,11 +66,11 @@ class TensorSpec:
         return self.offset + self.size_bytes
 
     def describe(self) -> str:
-        """Dtype and shape for sentences."""
+        """Return the dtype and shape, for error messages."""
         return f"{self.dtype}{list(self.shape)}"
 
     def to_json(self) -> dict[str, Json]:
-        """The entry of the manifest."""
+        """Return this tensor's entry in the manifest."""
         entry: dict[str, Json] = {
             "name": self.name,
             "dtype": self.dtype,
@@ -99,25 +98,23 @@ class TensorSpec:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """Everything about a version but the bytes of its tensors."""
+    """The description of a version: everything except the bytes of its tensors."""
 
     head: Head
     signature: dict[str, str]
     tensors: tuple[TensorSpec, ...]
     header_bytes: int
     values: dict[str, Json]
-    """Plain values that follow the step (schedules, positions, optimizer options), by registered name,
-    encoded."""
+    """Encoded plain values that advance with the step (schedules, positions, optimizer options), by registered name."""
     trees: dict[str, Json]
-    """Plain values that belong to the tensors (optimizer state, nested dicts), by registered name,
-    encoded."""
+    """Encoded plain values that are applied with the tensors (optimizer state, nested dicts), by registered name."""
     state_digest: str = ""
-    """Of the bytes of all shared tensors: donors of one version must have the same (P11)."""
+    """Digest of all shared tensors. All donors of a version must agree on it (P11)."""
     moves: dict[str, str] = field(default_factory=dict[str, str], compare=False)
-    """Tensors that this donor has seen move outside the steps of its optimizers, and where: recorded steps do not bring
-    them up to date. Donors that have come later may not have seen it yet."""
+    """Tensors that this donor has seen change outside optimizer steps, and where in the step. Replaying recorded
+    steps does not update them. A donor that joined later may not have detected them yet."""
     tensor_digests: tuple[str, ...] = ()
-    """Of each of ``tensors``, so that a joiner can skip those that it has; empty if the donor gives none."""
+    """Digest of each of ``tensors``, so that a joiner can skip those that it has. Empty if the donor provides none."""
 
     @property
     def size_bytes(self) -> int:
@@ -143,25 +140,25 @@ class Manifest:
 
 
 def trailer(checksum: bytes) -> bytes:
-    """What follows the piece with ``checksum``."""
+    """Return the trailer that follows a piece with ``checksum`` on the wire."""
     return checksum.ljust(TRAILER_BYTES, b"\0")
 
 
 def head_name(head: Head) -> str:
-    """The name of a version in addresses: ``{step}-{quorum_id}``, at step 0 followed by ``-{digest}``."""
+    """Return a version's name in URLs: ``{step}-{quorum_id}``, followed at step 0 by ``-{digest}``."""
     return f"{head.step}-{head.quorum_id}" + (f"-{head.digest}" if head.digest else "")
 
 
 def parse_head(text: str) -> Head | None:
-    """Inverse of ``head_name``; None if ``text`` is no name of a version."""
+    """Inverse of ``head_name``. Returns None if ``text`` is not a version name."""
     match = re.fullmatch(r"([0-9]{1,20})-([0-9]{1,20})(?:-([0-9A-Za-z]{1,64}))?", text)
     return Head(int(match[1]), int(match[2]), match[3] or "") if match else None
 
 
 def safetensors_header(head: Head, tensors: Sequence[TensorSpec]) -> bytes:
-    """Length and JSON header of the safetensors file, padded to 8 bytes.
+    """Return the length prefix and JSON header of the safetensors file, padded to 8 bytes.
 
-    A dtype that the format lacks is given as its bytes (U8); the manifest tells the truth about it.
+    A dtype that safetensors lacks is declared as bytes (U8); the manifest has the real dtype.
     """
     document: dict[str, Any] = {
         "__metadata__": {"format": "pt", "head": head_name(head)},
@@ -179,15 +176,15 @@ def safetensors_header(head: Head, tensors: Sequence[TensorSpec]) -> bytes:
 
 
 def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
-    """Read a manifest that came from outside and check all of it.
+    """Parse and fully validate an untrusted manifest.
 
     Args:
         data: JSON text.
-        head: the version that was asked for.
+        head: The version that was requested.
 
     Raises:
-        StateError: it is not well formed, is of another version, or its tensors overlap, leave gaps or pass a
-            bound.
+        StateError: The manifest is malformed or describes another version, or its tensors overlap, leave gaps or
+            exceed a limit.
     """
     document: Any = parse_json(data, "the manifest")
     match document:

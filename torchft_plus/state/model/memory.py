@@ -11,11 +11,11 @@ from torch.distributed.tensor import DTensor
 from torchft_plus.state.errors import StateError, UnsupportedStateError
 
 CACHE_LINE_BYTES = 64
-"""Some processors copy at half the speed if source and target lie differently in their cache lines. The kernel lays end to
-end what a thread sends, so tensors keep their place in the lines if all that is sent before them is a multiple of this."""
+"""Some CPUs copy at half speed if source and destination have different offsets within a cache line. The kernel
+packs the bytes that a thread sends back to back, so a tensor keeps its alignment if everything sent before it is a
+multiple of this size."""
 
-# Names of safetensors where the format has the dtype; others travel as bytes and only our manifest tells
-# their dtype.
+# The safetensors names of dtypes. Other dtypes are sent as bytes, and only our manifest records their real dtype.
 SAFETENSORS_DTYPES: dict[torch.dtype, str] = {
     torch.float64: "F64",
     torch.float32: "F32",
@@ -59,7 +59,7 @@ def dtype_by_name(name: str) -> torch.dtype:
     """Inverse of ``dtype_name``.
 
     Raises:
-        StateError: the name is not one of the dtypes that may travel.
+        StateError: ``name`` is not a dtype that can be sent.
     """
     try:
         return _DTYPES[name]
@@ -68,11 +68,11 @@ def dtype_by_name(name: str) -> torch.dtype:
 
 
 def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
-    """The plain tensor that this rank holds of ``tensor``: the local shard of a DTensor, else itself,
-    detached.
+    """Return the local shard of a DTensor, or the tensor itself, as a detached plain tensor.
 
     Raises:
-        StateError: it has no memory of its own that can be sent. ``composite`` takes some such tensors apart.
+        StateError: The tensor has no memory of its own that can be sent. ``composite`` decomposes some such
+            tensors.
     """
     local = tensor.detach()
     if type(local) is not torch.Tensor:
@@ -98,22 +98,22 @@ def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
 
 
 def lies_on_host(tensor: torch.Tensor) -> bool:
-    """True if the processor can read and write the memory of ``tensor``."""
+    """Return whether ``tensor`` is in host memory."""
     return tensor.device.type == "cpu"
 
 
 def is_plain_memory(local: torch.Tensor) -> bool:
-    """True if the bytes of ``local`` in row-major order are one block of memory as they are."""
+    """Return whether the memory of ``local`` holds exactly its values, contiguously and in row-major order."""
     return local.is_contiguous() and not local.is_conj() and not local.is_neg()
 
 
 def is_expanded(local: torch.Tensor) -> bool:
-    """True if several elements of ``local`` are one in memory."""
+    """Return whether several elements of ``local`` share one memory location."""
     return any(stride == 0 and size > 1 for stride, size in zip(local.stride(), local.shape, strict=True))
 
 
 def contiguous_local(tensor: torch.Tensor, name: str) -> torch.Tensor:
-    """``local_tensor`` with plain memory, copied where it must be."""
+    """Return ``local_tensor(tensor)`` in contiguous memory, copying it if necessary."""
     local = local_tensor(tensor, name)
     if is_plain_memory(local):
         return local
@@ -121,12 +121,11 @@ def contiguous_local(tensor: torch.Tensor, name: str) -> torch.Tensor:
 
 
 def bytes_of(local: torch.Tensor) -> torch.Tensor:
-    """The memory of a tensor with plain memory as a 1-D uint8 tensor, no copy."""
+    """Return a 1-D uint8 view of a tensor that satisfies ``is_plain_memory``."""
     # reshape would keep the stride of a single element, which view refuses.
     return local.as_strided((local.numel(),), (1,)).view(torch.uint8)
 
 
 def memory_of(local: torch.Tensor) -> memoryview:
-    """The memory of a CPU tensor with plain memory, no copy. Writes go to the tensor and autograd does not
-    see them."""
+    """Return a memoryview of a CPU tensor that satisfies ``is_plain_memory``. Autograd does not see writes to it."""
     return bytes_of(local).numpy().data

@@ -1,9 +1,10 @@
-"""Finds registered tensors that move where the replay of recorded steps does not see it. Training thread only.
+"""Detection of registered tensors that change ("move") where replay cannot reproduce it. Training thread only.
 
-A step has three marks: its *start* (the boundary), *before* a wrapped optimizer's step, and *after* it (hooks included). Between
-the last two the replay sees everything. What moves elsewhere is found by the version counters of the tensors at every mark, and
-by their addresses and contents at some, for ``tensor.data`` has no counter. A script shows its habits in its first steps, so
-those are looked at closely, and later ones ever more rarely.
+A step has three marks: its *start* (the step boundary), *before* a wrapped optimizer's step, and *after* that step,
+hooks included. Replay reproduces everything between the last two. Changes elsewhere are detected by comparing
+version counters at every mark. Writes to ``tensor.data`` bypass the counter, so some steps also compare addresses
+and contents (a *close check*). A script usually shows its behaviour early, so the first steps get a close check,
+and later ones get it ever more rarely.
 """
 
 from __future__ import annotations
@@ -20,31 +21,31 @@ from torchft_plus.state.model.composite import leaves
 from torchft_plus.state.model.memory import bytes_of, is_plain_memory, lies_on_host, memory_of
 
 CLOSE_STEPS = 4
-"""The first steps of a process are looked at closely, then those whose number is a power of two."""
+"""A process runs a close check in this many initial steps, and then in steps whose number is a power of two."""
 CONTENT_BYTES = 256 << 10
-"""Of each tensor, from its beginning: so much a close look reads."""
+"""Number of bytes that a close check reads from the start of each tensor."""
 EXTRA_STATE_CHANGES = "as extra state"
 
 
 class Kind(Enum):
-    """Where a registered tensor may move without an obstacle to the replay."""
+    """Where a registered tensor may change without preventing replay."""
 
     STEPPED = "a wrapped optimizer steps it"
-    """It may also be elsewhere within a step, if it is back before the optimizer's step (SAM)."""
+    """The tensor may also change temporarily within a step, if it is restored before the optimizer's step (SAM)."""
     ADVANCED = "declared as advanced by an optimizer's hook"
     REDUCED = "a buffer that is reduced or put back with the step"
     CONSTANT = "nothing is known to move it"
 
 
 class Watchlist(Protocol):
-    """The registered tensors that are watched, of DTensors what this rank holds; always in the same order."""
+    """The watched tensors (local shards for DTensors), always in the same order."""
 
     def names(self) -> Sequence[tuple[str, Kind]]:
-        """Their names, and what may move them; the same object until that changes. Asked at the start of a step."""
+        """Return each tensor's name and kind. Called at the start of a step; returns the same object until they change."""
         ...
 
     def tensors(self) -> list[torch.Tensor]:
-        """The tensors as their owners hold them at this moment. Asked at every mark."""
+        """Return the tensors that their owners currently hold. Called at every mark."""
         ...
 
 
@@ -58,28 +59,28 @@ class Copied(Protocol):
         ...
 
     def step_ends(self) -> None:
-        """The copy is no longer the state of the last commit."""
+        """Note that the copy is no longer the last committed state."""
         ...
 
     def has_changed(self) -> bool:
-        """Return whether it has ever differed from its copy."""
+        """Return whether the state has ever differed from its copy."""
         ...
 
 
 @dataclass(slots=True)
 class _Mark:
-    """How the tensors were at one moment."""
+    """The condition of the watched tensors at one point in a step."""
 
     versions: list[int]
     looks: list[tuple[int, int]] | None
-    """Address and content, if this is a close look."""
+    """Address and content hash of each tensor; None unless this is a close check."""
     tensors: list[torch.Tensor]
-    """Held, so that no address is used again until the mark is forgotten."""
+    """References that keep the addresses from being reused while the mark exists."""
 
     def differs(self, other: _Mark, among: Sequence[int] | None = None) -> list[int]:
-        """Indices of tensors that have moved between two marks; ``among``: of these only."""
+        """Return the indices of the tensors that changed between two marks, restricted to ``among`` if given."""
         if len(self.versions) != len(other.versions):
-            return []  # another optimizer has come: the next step begins with marks of its own
+            return []  # an optimizer was added; the next step starts with new marks
         looked = self.looks is not None and other.looks is not None
         if self.versions == other.versions and not (looked and self.looks != other.looks):
             return []
@@ -92,7 +93,7 @@ class _Mark:
         ]
 
     def only_touched(self, other: _Mark, index: int) -> bool | None:
-        """True if the content is the same in spite of a new version; None if nobody looked."""
+        """Return whether a tensor's content is unchanged despite a new version, or None without a close check."""
         if self.looks is None or other.looks is None:
             return None
         return self.looks[index][1] == other.looks[index][1]
@@ -136,10 +137,10 @@ def _looks(tensors: Sequence[torch.Tensor]) -> list[tuple[int, int]]:
 
 
 def describe_moves(outside: Mapping[str, str]) -> tuple[str, ...]:
-    """One sentence for each registered name some of whose tensors move where the replay does not see it.
+    """Return one message for each registered name that has tensors whose changes replay cannot reproduce.
 
     Args:
-        outside: names of the tensors, and where they move.
+        outside: Maps tensor names to where in the step they change.
     """
     first: dict[str, list[tuple[str, str]]] = {}
     for name, where in outside.items():
@@ -179,14 +180,14 @@ class Movement:
         self._start: _Mark | None = None
         self._after: _Mark | None = None
         self._settled: _Mark | None = None
-        """Made by ``boundary`` just now."""
+        """The mark that ``boundary`` has just taken, for ``begin`` to reuse."""
         self._stepped_once = False
         self._suspects = False
-        """Some tensor moved within a step, and nobody knows whether it was back: the next one is looked at closely."""
+        """A tensor changed within a step and may or may not have been restored, so the next step gets a close check."""
         self.within_step: set[str] = set()
-        """Were found elsewhere in the middle of a step: a donor must copy them at the boundary."""
+        """Tensors that were seen modified in the middle of a step. A donor must copy them at the boundary."""
         self.outside: dict[str, str] = {}
-        """Names of tensors that move where the replay does not see it, and where that is."""
+        """Maps the names of tensors whose changes replay cannot reproduce to where in the step they change."""
 
     @property
     def began(self) -> bool:
@@ -194,13 +195,13 @@ class Movement:
         return self._start is not None
 
     def boundary(self, *, applied: bool) -> dict[str, str]:
-        """Before the next step begins, and before recorded steps are replayed.
+        """Check for changes at a step boundary. Call before the next step begins and before recorded steps are replayed.
 
         Args:
-            applied: the last step was committed, and not as an empty one.
+            applied: Whether the last step was committed and was not an empty step.
 
         Returns:
-            Those that were not known to move elsewhere: names, and where they moved.
+            The entries that this call added to ``outside``.
         """
         found = {one.name: EXTRA_STATE_CHANGES for one in self.copied if one.has_changed()}
         if self._start is not None:
@@ -215,11 +216,11 @@ class Movement:
         return self._note(found)
 
     def begin(self, *, catching_up: bool, replayed: bool) -> None:
-        """A step begins; what came before is settled.
+        """Take the start mark of a step. Earlier changes are no longer considered.
 
         Args:
-            catching_up: bytes may arrive in the tensors without a trace at any time, so there is no close look.
-            replayed: tensors have moved since ``boundary``.
+            catching_up: Whether a fetch may write to the tensors at any time, which rules out a close check.
+            replayed: Whether replay has changed tensors since ``boundary``.
         """
         self._steps += 0 if catching_up else 1
         count = self._steps
@@ -237,7 +238,7 @@ class Movement:
             one.step_begins()
 
     def before_step(self) -> dict[str, str]:
-        """A wrapped optimizer is about to step, or to be recorded; gives what ``boundary`` gives."""
+        """Check for changes before a wrapped optimizer steps or is recorded. Returns new findings, like ``boundary``."""
         for one in self.copied:
             one.step_ends()
         found: dict[str, str] = {}
@@ -252,13 +253,13 @@ class Movement:
         return self._note(found)
 
     def after_step(self) -> None:
-        """The wrapped optimizer's step has ended, hooks included, or was recorded."""
+        """Take a mark after a wrapped optimizer's step has finished, hooks included, or has been recorded."""
         if self._start is not None:
             self._stepped_once = True
             self._after = self._mark()
 
     def moved_within_step(self) -> set[str]:
-        """Names of tensors that are not as they were when the step began, at this moment."""
+        """Return the names of the tensors that have changed since the step began."""
         if self._start is None:
             return set()
         moved = {self._names[index] for index in self._start.differs(self._mark())}
@@ -266,7 +267,7 @@ class Movement:
         return {name for name, _ in moved}
 
     def _find_displaced(self, start: _Mark, now: _Mark, found: dict[str, str]) -> None:
-        """Stepped tensors may have moved within the step, if they are back: only a close look can tell."""
+        """Find stepped tensors that changed within the step and were not restored. Only a close check can decide that."""
         self._suspects = False
         for index in start.differs(now):
             name, kind = self._names[index]

@@ -8,7 +8,7 @@ from typing import cast
 
 
 def refers_to(call: Callable[..., object], owner: object) -> bool:
-    """True for a method of ``owner`` or of what has it among its attributes, or a function that names it."""
+    """Return whether ``call`` is a method of ``owner`` or of an object that holds it, or a function that refers to it."""
     holder = getattr(call, "__self__", None)
     if holder is not None:
         return _has(holder, owner)

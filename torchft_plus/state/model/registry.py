@@ -1,4 +1,4 @@
-"""The state registry: everything that a replica must hold to be in sync, by name."""
+"""The state registry: everything that a replica needs to be in sync with its peers, by name."""
 
 from __future__ import annotations
 
@@ -42,26 +42,39 @@ from torchft_plus.state.model.sources import (
 from torchft_plus.state.model.values import Json, canonical
 from torchft_plus.state.model.watchlist import RegisteredTensors
 
-# A manifest may make the joiner allocate (optimizer state): at most this often what it holds itself, plus a
-# floor.
+# A manifest can make the joiner allocate memory (for optimizer state). The donor's state may be at most this multiple
+# of the joiner's own, plus the floor.
 _MAX_GROWTH = 32
 _MAX_GROWTH_FLOOR_BYTES = 64 << 20
 
 
 class StateRegistry:
-    """Named tensors and plain values of one rank.
+    """Track the state of one rank that a recovering replica must receive from its peers.
 
-    References are taken once, at registration; they are looked at on the training thread at step boundaries,
-    and, while this replica is catching up and computes nothing, on the thread that fetches. The ``state_dict()`` of
-    a module or an optimizer is called only if it is overridden or has hooks, and must not run a collective then.
+    Use the Manager's registry, ``manager.state``. A replica that joins or restarts (a *joiner*) fetches everything
+    registered here from an up-to-date replica (a *donor*). State that must be identical on all replicas (*shared*
+    state) is also covered by ``digest``. Each registration needs a unique name of 1 to 200 printable characters
+    without ``/``.
 
-    Register modules after they were sharded, moved and materialised, and before the first forward.
+    Register modules after they are sharded, moved to their device and materialized, and before the first forward.
+
+    The registry takes its references once, at registration. It reads them on the training thread at step
+    boundaries, and on the fetch thread while this replica is catching up and not computing. The ``state_dict()`` of
+    a module or an optimizer is called only if it is overridden or has hooks, and must then not run a collective.
 
     Args:
-        shard: which part of the model this rank holds, for example "rank 1 of 4"; ranks of different replicas
-            exchange state only if it is equal.
-        growth_floor_bytes: state of a donor that is larger by more than this, and more than 32 times as large as what
-            is registered here, is refused; None: no bound.
+        shard: The part of the model that this rank holds, for example ``"rank 1 of 4"``. Ranks of different
+            replicas exchange state only if their values are equal.
+        growth_floor_bytes: A donor's state is rejected if it is larger than 32 times the state registered here plus
+            this many bytes. None disables the limit.
+
+    Example::
+
+        manager.state.register_module("model", model)
+        manager.state.register_optimizer("optimizer", optimizer)
+
+        progress = {"tokens": 0}
+        manager.state.register_values("progress", progress.copy, progress.update)
     """
 
     def __init__(self, shard: str = "", growth_floor_bytes: int | None = _MAX_GROWTH_FLOOR_BYTES) -> None:
@@ -73,22 +86,22 @@ class StateRegistry:
         self._loading: Manifest | None = None
         self._plan: LoadPlan | None = None
         self._beside: set[str] = set()
-        """Tensors that the training loop writes to while a fetch is under way: received beside the own ones."""
+        """Tensors that the training loop writes to during a fetch. They are received into separate memory."""
         self._allocated: set[str] = set()
-        """Tensors of the last plan that are not received into the own ones."""
+        """Tensors of the last load plan that are received into newly allocated memory rather than in place."""
         self._checks = 0
         self._at_start: dict[str, str] = {}
-        """Dtype and shape, at the first check, of the tensors that a joiner must have by itself."""
+        """Dtype and shape, at the first check, of the tensors that a joiner must create itself."""
         self._torn: str | None = None
         self.steps_are_collective = False
-        """Set it if a step of the optimizers talks to other ranks of the group: those of a joiner then replay together."""
+        """Set to True if an optimizer step communicates within the group. A joiner's ranks then replay in lockstep."""
         self.watchlist = RegisteredTensors(self._sources)
         self.movement = Movement(self.watchlist)
-        """What is found about tensors that move elsewhere than in the steps of wrapped optimizers."""
+        """Tracks tensors that change outside the steps of wrapped optimizers."""
         self.kept_at_boundary: Callable[[], Iterable[tuple[torch.Tensor, torch.Tensor]]] = tuple
-        """Gives buffers that a forward changes, each with a copy of what it was before the step."""
+        """Returns the buffers that a forward changes, each paired with a copy taken before the step."""
         self.on_manifest: Callable[[], object] = lambda: None
-        """Called when a fetch has received a manifest that fits (its thread)."""
+        """Called on the fetch thread when a fetch has received a compatible manifest."""
 
     # --- registration ---
 
@@ -100,21 +113,27 @@ class StateRegistry:
         *,
         advanced_by_optimizer: bool = False,
     ) -> None:
-        """Register what ``module.state_dict()`` holds: parameters, persistent buffers, extra state and what hooks add.
+        """Register the contents of ``module.state_dict()``: parameters, persistent buffers, extra state and hook entries.
 
-        Of DTensors the local shards are registered.
+        For DTensors, the local shards are registered.
 
         Args:
-            name: first part of the tensors' names.
-            module: not lazy, not on the meta device.
-            local_buffers: names of persistent buffers and keys of extra state that may differ between replicas
-                (BatchNorm statistics that are not reduced, fp8 scales): a joiner receives them, the digest leaves them out.
-            advanced_by_optimizer: True for a module that no optimizer steps and that a hook of a wrapped optimizer changes
-                (an average of the weights): the replay of recorded steps runs the hook.
+            name: Unique name, used as the prefix of the tensor names.
+            module: The module. It must not be lazy or on the meta device.
+            local_buffers: Names of persistent buffers and keys of extra state that may differ between replicas,
+                such as unreduced BatchNorm statistics or fp8 scales. A joiner receives them, but the digest
+                excludes them.
+            advanced_by_optimizer: Set to True if no optimizer steps the module and a hook of a wrapped optimizer
+                updates it, as with an average of the weights. A joiner runs the hook when it replays recorded
+                steps.
 
         Raises:
-            StateError: the name is taken, a name of ``local_buffers`` is unknown, or a tensor's memory cannot
-                be sent.
+            StateError: The name is invalid or in use, ``local_buffers`` has an unknown name, or a tensor cannot be
+                sent.
+
+        Example::
+
+            manager.state.register_module("ema", ema_model, advanced_by_optimizer=True)
         """
         holders = dict(find_extra_state(module))
         local: set[str] = set()
@@ -137,41 +156,59 @@ class StateRegistry:
         self._add(*sources)
 
     def register_extra_state(self, name: str, module: nn.Module, *, shared: bool = True) -> None:
-        """Register only what ``module.state_dict()`` holds besides parameters and buffers, if it may hold anything.
+        """Register only the entries of ``module.state_dict()`` that are neither parameters nor buffers.
+
+        Does nothing if no submodule defines extra state, overrides ``state_dict`` or has hooks for it.
+
+        Args:
+            name: Unique name for this state.
+            module: The module.
+            shared: Whether the state is identical on all replicas. False excludes it from the digest.
 
         Raises:
-            StateError: the name is taken, or an entry cannot be carried.
+            StateError: The name is invalid or in use, or an entry cannot be sent.
         """
         holders: dict[str, ExtraState] = dict(find_extra_state(module))
         if holders:
             self._add(ExtraStateSource(name, holders, lambda _: True, shared=shared))
 
     def register_optimizer(self, name: str, optimizer: Optimizer) -> None:
-        """Register the state and the options of any ``torch.optim`` optimizer; parameters are known by their
-        index. Optimizers that it wraps are included, and so is its ``state_dict()`` if that is overridden or has hooks.
+        """Register the state and the parameter group options of an optimizer.
+
+        Parameters are identified by their index. Optimizers that ``optimizer`` wraps are included, and so is its
+        ``state_dict()`` if that is overridden or has hooks.
+
+        Args:
+            name: Unique name, used as the prefix of the tensor names.
+            optimizer: Any ``torch.optim.Optimizer``.
 
         Raises:
-            StateError: the name is taken or it keeps something that is neither a tensor nor a plain value.
+            StateError: The name is invalid or in use, or the optimizer holds something that is neither a tensor nor
+                a plain value.
         """
         self._add(OptimizerSource(name, optimizer))
 
     def register_values(
         self, name: str, get: Callable[[], object], set: Callable[[Any], object], *, shared: bool = True
     ) -> None:
-        """Register plain values: a scheduler's ``state_dict`` and ``load_state_dict``, data positions,
-        counters.
+        """Register plain values, such as a scheduler's state, data positions or counters.
 
-        A joiner gets them first and then keeps them up to date itself, as the same code of the training loop
-        runs in every step also while it is catching up (``CatchUp``).
+        A joiner receives these values before the tensors. From then on it updates them itself, because its training
+        loop keeps running every step while it catches up (see ``CatchUp``).
 
         Args:
-            name: its name.
-            get: gives plain values (docs/state.md lists them) and small tensors, as of the last step boundary.
-            set: takes what ``get`` gave at the donor.
-            shared: False leaves them out of the digest.
+            name: Unique name for this state.
+            get: Returns the values as of the last step boundary: plain values (docs/state.md lists the types) and
+                tensors of at most 16 KiB.
+            set: Called on a joiner with what ``get`` returned on the donor.
+            shared: Whether the values are identical on all replicas. False excludes them from the digest.
 
         Raises:
-            StateError: the name is taken or ``get`` gives something that is not plain.
+            StateError: The name is invalid or in use, or ``get`` returns an unsupported value.
+
+        Example::
+
+            manager.state.register_values("scheduler", scheduler.state_dict, scheduler.load_state_dict)
         """
         self._add(ValuesSource(name, get, set, shared=shared))
 
@@ -184,19 +221,23 @@ class StateRegistry:
         changes_in_forward: bool = False,
         advanced_by_optimizer: bool = False,
     ) -> None:
-        """Register named tensors of an algorithm.
+        """Register named tensors that belong to neither a module nor an optimizer.
 
         Args:
-            name: first part of the tensors' names.
-            get: gives the tensors; always the same names, shapes and dtypes.
-            shared: False leaves them out of the digest.
-            changes_in_forward: True if they change between ``StateServer.publish`` and ``before_update``: a
-                version then copies them at once.
-            advanced_by_optimizer: True if they change in nothing but the steps of wrapped optimizers and the hooks of
-                these, so that the replay of recorded steps brings them up to date.
+            name: Unique name, used as the prefix of the tensor names.
+            get: Returns the tensors by name. Names, shapes and dtypes must not change between calls.
+            shared: Whether the tensors are identical on all replicas. False excludes them from the digest.
+            changes_in_forward: Set to True if the tensors change between the step boundary and the optimizer's step
+                (between ``StateServer.publish`` and ``before_update``). A donor then copies them immediately.
+            advanced_by_optimizer: Set to True if the tensors change only in the steps and hooks of wrapped
+                optimizers, so that replaying recorded steps brings them up to date.
 
         Raises:
-            StateError: the name is taken or a tensor's memory cannot be sent.
+            StateError: The name is invalid or in use, or a tensor cannot be sent.
+
+        Example::
+
+            manager.state.register_tensors("codebook", lambda: {"centroids": centroids})
         """
         self._add(
             TensorsSource(
@@ -218,20 +259,25 @@ class StateRegistry:
         shared: bool = True,
         local: Callable[[], Iterable[torch.Tensor]] = tuple,
     ) -> None:
-        """Register a nested dict of tensors and plain values behind torchft's pair of callables.
+        """Register a nested dict of tensors and plain values through save and load functions, as in torchft.
 
         Args:
-            name: first part of the tensors' names.
-            save: gives the nested dict; must not run collectives.
-            load: takes the nested dict of the donor, on the training thread, when all of it has arrived.
-                Tensors that ``save`` gives at the joiner in the same shape and dtype have been received in
+            name: Unique name, used as the prefix of the tensor names.
+            save: Returns the nested dict. Must not run collectives.
+            load: Called on the training thread with the donor's dict, once all of it has arrived. Tensors that
+                ``save`` returns on the joiner with the same shape, dtype and layout may have been received in
                 place.
-            changes_in_forward: as in ``register_tensors``.
-            shared: False leaves it out of the digest.
-            local: gives the tensors in it that are left out all the same.
+            changes_in_forward: See ``register_tensors``.
+            shared: Whether the state is identical on all replicas. False excludes it from the digest.
+            local: Returns tensors of the dict to exclude from the digest even if ``shared`` is True.
 
         Raises:
-            StateError: the name is taken or something in it is neither a tensor nor a plain value.
+            StateError: The name is invalid or in use, or the dict holds something that is neither a tensor nor a
+                plain value.
+
+        Example::
+
+            manager.state.register_state_dict("averager", averager.state_dict, averager.load_state_dict)
         """
         self._add(
             StateDictSource(
@@ -254,7 +300,7 @@ class StateRegistry:
             if source.name in self._sources:
                 raise StateError(f"state named {source.name!r} is registered already: choose another name")
             source.scope.tensors, source.scope.registering = self._parameters, True
-            source.capture()  # raises for what could not be sent later
+            source.capture()  # fail now if the state could not be sent later
             source.scope.registering = False
         self._checks = 0
         self._sources.update((source.name, source) for source in sources)
@@ -268,15 +314,15 @@ class StateRegistry:
                 yield from (parameter for _, parameter in source.parameters())
 
     def check(self, step: int) -> None:
-        """At a boundary of an in-sync group: make sure that state which was created lazily can be carried.
+        """Verify that lazily created state can be sent. Call at the step boundaries of a group that is in sync.
 
-        It looks at the first boundaries of this process, and after steps whose number is a power of two.
+        The check runs at the first few boundaries of this process, and after steps whose number is a power of two.
 
         Args:
-            step: the number of committed steps.
+            step: The number of committed steps.
 
         Raises:
-            UnsupportedStateError: a group that comes back could not receive it.
+            UnsupportedStateError: A restarted group could not receive the state.
         """
         self._checks += 1
         due = step <= CLOSE_STEPS or step & (step - 1) == 0
@@ -310,44 +356,43 @@ class StateRegistry:
     # --- reading ---
 
     def holds(self, owner: object) -> bool:
-        """True if ``owner`` (a scheduler, say) is registered by plain values or callables of its own, as far as can be seen."""
+        """Return whether registered save or load functions refer to ``owner`` (a scheduler, say). This is a heuristic."""
         return any(refers_to(call, owner) for source in self._sources.values() for call in source.callables)
 
     @property
     def sources(self) -> Mapping[str, Source]:
-        """What is registered, by name."""
+        """The registered sources, by name."""
         return self._sources
 
     @property
     def holds_state(self) -> bool:
-        """False while the memory is a mixture: from the first byte of a fetch until its result is applied, and after
-        ``tear``."""
+        """Whether the state is consistent. False from the start of a fetch until it is applied, and after ``tear``."""
         return self._holds_state and self._torn is None
 
     def tear(self, why: str) -> None:
-        """The state was left half changed: there is no digest of it any more, and nobody is given it.
+        """Mark the state as partially updated. It then has no digest and is not served to joiners.
 
         Args:
-            why: one sentence.
+            why: The reason, for error messages.
         """
         self._torn = why
 
     def expanded(self) -> str | None:
-        """The name of a tensor that a fetch would have to write into, and cannot; None if there is none."""
+        """Return the name of an expanded tensor, which a fetch cannot write to in place, or None if there is none."""
         in_place = (source for source in self._sources.values() if not source.has_tree)
         entries = (pair for source in in_place for pair in source.capture().entries.items())
         return next((name for name, entry in entries if is_expanded(entry.local)), None)
 
     def snapshot(self) -> Snapshot:
-        """References to all tensors and copies of all plain values, at this moment.
+        """Return references to all tensors and copies of all plain values.
 
         Raises:
-            StateError: something registered has become what could not have been registered.
+            StateError: The registered state now holds something that cannot be sent.
         """
         return self._snapshot(self._sources)
 
     def _own(self) -> Snapshot:
-        """Return what a fetch may write into. Extra state is left out: asking for it is safe only between two steps."""
+        """Return the state that a fetch may write to, without extra state, which is safe to read only between steps."""
         sources = self._sources.items()
         return self._snapshot({name: one for name, one in sources if not isinstance(one, ExtraStateSource)})
 
@@ -366,14 +411,15 @@ class StateRegistry:
         return Snapshot(tuple(sorted(entries.items(), key=manifest_order)), values, trees)
 
     def snapshot_of_boundary(self) -> Snapshot:
-        """As ``snapshot``, but of the moment when the running step began.
+        """Return a snapshot of the state as it was when the current step began.
 
-        Buffers always come from the copies that are kept to put them back: BatchNorm moves no version counter. Tensors
-        that were ever found elsewhere within a step are marked, so that they are copied at once.
+        Buffers always come from the copies kept for rollback, because BatchNorm updates them without advancing
+        their version counter. Tensors that were ever seen modified within a step are marked to be copied
+        immediately.
 
         Raises:
-            DisplacedError: a tensor has moved since, and nobody kept what it was.
-            StateError: as ``snapshot``.
+            DisplacedError: A tensor has changed since the boundary, and there is no copy of its earlier value.
+            StateError: See ``snapshot``.
         """
         snapshot = self.snapshot()
         moved = self.movement.moved_within_step()
@@ -393,7 +439,7 @@ class StateRegistry:
         if not self.watchlist.has_callables:
             displaced &= {name for name, _ in entries}
         elif not all(torch.equal(*pair) for pair in unseen.values()):
-            displaced.add("a buffer")  # A callable may have given a copy of it.
+            displaced.add("a buffer")  # A save function may have returned a copy of the buffer.
         if displaced:
             raise DisplacedError(
                 f"tensor {min(displaced)!r} was changed within the step, after the boundary of which this version is"
@@ -401,11 +447,10 @@ class StateRegistry:
         return replace(snapshot, entries=tuple(entries))
 
     def digest(self) -> str:
-        """xxh3_128 (hex) over names, dtypes, shapes and bytes of all that replicas must share, plain values
-        included.
+        """Return the hex xxh3_128 of all shared state: tensor names, dtypes, shapes and bytes, and plain values.
 
         Raises:
-            StateError: a fetch has begun and not been applied.
+            StateError: A fetch has begun and has not been applied, or ``tear`` was called.
         """
         if self._torn is not None:
             raise StateError(f"there is no digest: {self._torn}")
@@ -423,28 +468,27 @@ class StateRegistry:
         return state.hexdigest()
 
     def signature(self) -> dict[str, str]:
-        """Fields that replicas must have in common beside the state itself, for example each optimizer's
-        ``fused``."""
+        """Return the settings that must match across replicas, such as each optimizer's ``fused`` flag."""
         fields = {"shard": self._shard, "torch": torch.__version__.partition("+")[0]}
         for source in self._sources.values():
             fields |= source.signature()
         return fields
 
     def size_bytes(self) -> int:
-        """Bytes of all registered tensors."""
+        """Return the total size of this rank's registered tensors, in bytes."""
         return sum(entry.local.numel() * entry.local.element_size() for _, entry in self.snapshot().entries)
 
     def gradient_bytes(self) -> int:
-        """Bytes of the gradients of one step of all registered optimizers: what catch-up keeps of each step."""
+        """Return the size in bytes of one step's gradients for all registered optimizers, which catch-up stores per step."""
         sources = self._sources.values()
         return sum(source.gradient_bytes() for source in sources if isinstance(source, OptimizerSource))
 
     def optimizers(self) -> list[Optimizer]:
-        """The registered optimizers."""
+        """Return the registered optimizers."""
         return [source.optimizer for source in self._sources.values() if isinstance(source, OptimizerSource)]
 
     def missing(self, tensors: Iterable[tuple[str, torch.Tensor]]) -> list[str]:
-        """Names of those among ``tensors`` that no registered tensor shares memory with: a joiner would not get them."""
+        """Return the names of the ``tensors`` that share no storage with a registered tensor, so a joiner would lack them."""
         held = {entry.local.untyped_storage().data_ptr() for _, entry in self.snapshot().entries}
         locals_ = [(name, leaf) for name, tensor in tensors for leaf in leaves(tensor)[:1]]
         return [
@@ -454,8 +498,7 @@ class StateRegistry:
         ]
 
     def obstacles_to_catch_up(self) -> tuple[str, ...]:
-        """Sentences that say what recorded optimizer steps would not bring up to date; empty if catch-up is
-        sound."""
+        """Return a message for each part of the state that replay would not update. Empty if catch-up is safe."""
         obstacles = [source.obstacle_to_catch_up() for source in self._sources.values()]
         named = tuple(obstacle for obstacle in obstacles if obstacle is not None)
         return named + describe_moves(self.movement.outside)
@@ -463,13 +506,12 @@ class StateRegistry:
     # --- loading ---
 
     def plan_load(self, manifest: Manifest) -> LoadPlan:
-        """Check a donor's manifest against what is registered here, and find or allocate the memory for its
-        tensors.
+        """Validate a donor's manifest against the registered state, and find or allocate memory for its tensors.
 
-        Changes nothing. For the thread that fetches, while nothing is computed here.
+        The registered state is not modified. Call on the fetch thread, while this rank is not computing.
 
         Raises:
-            StateError: names, shapes, dtypes or implementation differ, or it would take too much memory.
+            StateError: Names, shapes, dtypes or signatures differ, or the donor's state exceeds the size limit.
         """
         mismatch = describe_mismatch(self.signature(), manifest.signature)
         if mismatch is not None:
@@ -504,9 +546,9 @@ class StateRegistry:
         return plan
 
     def overwritten(self) -> list[str]:
-        """Names of tensors that were written to since the bytes of the running or finished fetch come to them.
+        """Return the names of tensors that were modified since the current or finished fetch began to write to them.
 
-        A fetch that begins after this call receives them beside the own ones.
+        Fetches that start after this call receive those tensors into separate memory.
         """
         names = [] if self._plan is None else self._plan.overwritten()
         self._beside.update(names)
@@ -526,8 +568,7 @@ class StateRegistry:
                 raise StateError(f"the donor has state named {name[:80]!r}, which is not registered here")
 
     def begin_load(self, manifest: Manifest) -> None:
-        """From now on the memory is a mixture, until ``apply_tensors``; called by ``fetch_state`` before the
-        first byte."""
+        """Mark the state as inconsistent until ``apply_tensors``. ``fetch_state`` calls this before it writes any byte."""
         with self._changed:
             self._holds_state = False
             self._loading = manifest
@@ -535,8 +576,11 @@ class StateRegistry:
         self.on_manifest()
 
     def wait_for_manifest(self, head: Head, timeout_ms: int) -> Manifest | None:
-        """The manifest of ``head``, as soon as a fetch has received and checked it; None if it has not in
-        time. Any thread."""
+        """Wait until a fetch has received and validated the manifest of ``head``. Safe to call from any thread.
+
+        Returns:
+            The manifest, or None if ``timeout_ms`` expires first.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self._loading_head() == head, timeout_ms / 1000)
             return self._loading if self._loading_head() == head else None
@@ -545,20 +589,21 @@ class StateRegistry:
         return None if self._loading is None else self._loading.head
 
     def apply_values(self, values: Mapping[str, Json]) -> None:
-        """Take over the plain values that follow the step. Training thread, with this replica at the
-        version's head.
+        """Load the donor's plain values that advance with the step.
+
+        Call on the training thread, when this replica is at the version's head.
 
         Raises:
-            StateError: they are not what ``snapshot`` makes.
+            StateError: ``values`` is not in the format that ``snapshot`` produces.
         """
         for name, value in values.items():
             self._sources[name].apply_values(value)
 
     def apply_tensors(self, plan: LoadPlan) -> None:
-        """Take over a complete and verified version's tensors and what belongs to them. Training thread.
+        """Load the tensors and trees of a complete, verified version. Call on the training thread.
 
         Raises:
-            StateError: the plan is not complete, or a tree is not what ``snapshot`` makes.
+            StateError: The plan is incomplete, or a tree is not in the format that ``snapshot`` produces.
         """
         tensors = plan.complete_tensors()
         specs = {spec.name: spec for spec in plan.manifest.tensors}
@@ -597,7 +642,7 @@ class StateRegistry:
 
 
 def _reusable(own: Snapshot, manifest: Manifest) -> set[str]:
-    """Return the names of the tensors that lie in memory here as they do at the donor, together with their bases."""
+    """Return the names of the tensors that, like their bases, have the same memory layout here as on the donor."""
     if not any(name.partition("/")[0] in own.trees for name, _ in own.entries):
         return set()  # This is the usual case: a new process has no optimizer state.
     theirs = {spec.name: spec for spec in manifest.tensors}
@@ -615,7 +660,7 @@ def _memory(spec: TensorSpec) -> tuple[object, ...]:
 
 
 def describe_mismatch(own: Mapping[str, str], other: Mapping[str, str], who: str = "the donor") -> str | None:
-    """One sentence that names the first field in which two signatures differ, or None."""
+    """Return a message that names the first field in which two signatures differ, or None if they are equal."""
     for field in sorted(own.keys() | other.keys()):
         if own.get(field) != other.get(field):
             return (

@@ -1,9 +1,10 @@
-"""Learning-rate schedulers of registered optimizers are state without being asked for.
+"""Automatic registration of the learning-rate schedulers of registered optimizers.
 
-They are looked for among all objects of the interpreter, once, before the first step. So it does not matter when, from which
-optimizer object or by whose factory a scheduler was made, nor whether its class calls ``LRScheduler.__init__`` (torch's
-own ``SequentialLR``, ``ChainedScheduler`` and ``ReduceLROnPlateau`` do not); and no class of torch is changed, which a hook on
-that method would need, and only schedulers made after it would pass by. It costs a fraction of a second at the start.
+Schedulers are found by scanning all objects of the interpreter once, before the first step, which takes a fraction
+of a second. It therefore does not matter when a scheduler was created, from which optimizer object or by which
+factory, nor whether its class calls ``LRScheduler.__init__`` (torch's own ``SequentialLR``, ``ChainedScheduler``
+and ``ReduceLROnPlateau`` do not). A hook on that method would have to patch a torch class, and would miss
+schedulers created before it was installed.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ def _with_groups(optimizer: object) -> list[object]:
 
 
 def _identity(scheduler: LRScheduler) -> tuple[str, str, str]:
-    """Tells schedulers of one optimizer apart by their class, their settings and the code of their functions."""
+    """Return a key that distinguishes an optimizer's schedulers by class, settings and the code of their functions."""
     plain = (int, float, str, list, tuple)
     settings = {key: repr(value) for key, value in vars(scheduler).items() if isinstance(value, plain)}
     codes = [getattr(function, "__code__", None) for function in vars(scheduler).get("lr_lambdas", ())]
@@ -63,14 +64,14 @@ def _identity(scheduler: LRScheduler) -> tuple[str, str, str]:
 
 
 def register_schedulers(registry: StateRegistry, optimizers: Collection[Optimizer]) -> None:
-    """Register the schedulers of ``optimizers`` that the script has not registered by itself.
+    """Register the schedulers of ``optimizers`` that the script has not registered itself.
 
     Args:
-        registry: where.
-        optimizers: registered ones and their wrappers.
+        registry: The registry to add them to.
+        optimizers: The registered optimizers and their wrappers.
 
     Raises:
-        StateError: a scheduler keeps something that is no plain value.
+        StateError: A scheduler holds something that is not a plain value.
     """
     for index, scheduler in enumerate(schedulers_of(optimizers)):
         if registry.holds(scheduler):
@@ -81,7 +82,7 @@ def register_schedulers(registry: StateRegistry, optimizers: Collection[Optimize
 
 
 def children_of(scheduler: LRScheduler) -> list[LRScheduler]:
-    """Schedulers among its attributes (``SequentialLR`` and its like): their state is part of its own."""
+    """Return the schedulers nested in ``scheduler`` (as in ``SequentialLR``), whose state is part of its own."""
     parts: list[Any] = []
     for value in vars(scheduler).values():
         parts += value if isinstance(value, list | tuple) else [value]

@@ -1,4 +1,4 @@
-"""The registered state at one moment, in the order in which it travels."""
+"""A snapshot of the registered state, in the order in which it is sent."""
 
 from __future__ import annotations
 
@@ -59,12 +59,12 @@ class Snapshot:
         return tuple(specs)
 
     def _rank_as_base(self, name: str) -> int:
-        """A joiner surely has a module's tensors, probably those behind callables, and seldom an optimizer's."""
+        """Rank candidate bases by how likely a joiner has them: module tensors, then state dicts, then optimizer state."""
         source = name.partition("/")[0]
         return (source in self.trees) + (source in self.values)
 
 
 def manifest_order(entry: tuple[str, CapturedTensor]) -> tuple[bool, str]:
-    """Where a named tensor comes in the manifest."""
+    """Return the sort key that orders a named tensor in the manifest."""
     name, local = entry[0], entry[1].local
     return local.nbytes % CACHE_LINE_BYTES != 0, name

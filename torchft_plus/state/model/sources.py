@@ -23,8 +23,8 @@ from torchft_plus.state.model.memory import dtype_name, local_tensor
 from torchft_plus.state.model.module_hooks import is_custom
 from torchft_plus.state.model.values import DecodeTensor, Json, Scope, decode, encode, reference
 
-# Options that choose an implementation: two of them may round differently, so they must be the same on all
-# replicas.
+# Optimizer options that select an implementation. Implementations may round differently, so all replicas must use the
+# same.
 IMPLEMENTATION_FLAGS = ("foreach", "fused", "capturable", "differentiable")
 _STATE_DICT, _OTHERS, _OPTIONS = "state_dict", "others", "options"
 """Keys of an optimizer's tree, besides the indices of its parameters."""
@@ -32,21 +32,21 @@ _STATE_DICT, _OTHERS, _OPTIONS = "state_dict", "others", "options"
 
 @dataclass(frozen=True, slots=True)
 class CapturedTensor:
-    """A named tensor at this moment."""
+    """A tensor as captured from a source."""
 
     tensor: torch.Tensor
-    """As the owner holds it, maybe a DTensor."""
+    """The tensor as its owner holds it, possibly a DTensor."""
     local: torch.Tensor
-    """What this rank holds of it."""
+    """The local shard, as a plain tensor."""
     shared: bool
     """All replicas must hold the same bytes."""
     changes_in_forward: bool
-    """May change at any time between two step boundaries: must be copied when it is captured."""
+    """The tensor may change at any time within a step, so it must be copied when it is captured."""
 
 
 @dataclass(slots=True)
 class Captured:
-    """A source at this moment: references to tensors, copies of plain values."""
+    """The current state of a source: references to tensors, and copies of plain values."""
 
     entries: dict[str, CapturedTensor] = field(default_factory=dict[str, CapturedTensor])
     values: Json = None
@@ -55,7 +55,7 @@ class Captured:
     def add(
         self, name: str, tensor: torch.Tensor, *, shared: bool = True, changes_in_forward: bool = False
     ) -> Json:
-        """Add a tensor under its full name; gives the reference that stands for it in a tree."""
+        """Add a tensor under its full name, and return the reference that represents it in a tree."""
         if name in self.entries:
             raise UnsupportedStateError(
                 f"two tensors have the name {name!r}: keys must differ also when written as text"
@@ -70,7 +70,7 @@ class Captured:
     def add_whole(
         self, name: str, tensor: torch.Tensor, *, shared: bool = True, changes_in_forward: bool = False
     ) -> None:
-        """Add a tensor that the joiner has, too; of a subclass or a sparse tensor, its parts."""
+        """Add a tensor that also exists on the joiner. For a subclass or a sparse tensor, add its component tensors."""
         parts = parts_of(tensor)
         if parts is None:
             self.add(name, tensor, shared=shared, changes_in_forward=changes_in_forward)
@@ -83,14 +83,14 @@ class Source(ABC):
     """A registered part of the state.
 
     Args:
-        name: first part of the names of its tensors.
-        shared: its plain values are the same on all replicas.
+        name: Prefix of the tensor names.
+        shared: Whether its plain values are identical on all replicas.
     """
 
     callables: tuple[Callable[..., object], ...] = ()
     """The user's functions that save and load it."""
     has_tree = False
-    """The donor's tree decides which tensors there are. Otherwise their bytes are written into the joiner's own."""
+    """If True, the donor's tree determines which tensors exist. Otherwise the bytes go into the joiner's own tensors."""
 
     def __init__(self, name: str, *, shared: bool = True) -> None:
         self.name = name
@@ -99,21 +99,22 @@ class Source(ABC):
 
     @abstractmethod
     def capture(self) -> Captured:
-        """References and values of this moment."""
+        """Return references to the current tensors and copies of the current plain values."""
 
     def signature(self) -> dict[str, str]:
         """Fields that replicas must have in common, by name."""
         return {}
 
     def target(self, spec: TensorSpec, own: CapturedTensor | None) -> torch.Tensor:
-        """The tensor to receive ``spec`` into: the own one, or a new one where the donor's state decides.
+        """Return the tensor to receive ``spec`` into: the existing one, or a new one if the donor determines the layout.
 
         Args:
-            spec: the donor's tensor.
-            own: the tensor of that name here; with a tree, only if it lies in memory as the donor's does.
+            spec: The donor's tensor.
+            own: The local tensor of that name. For a source with a tree, it is passed only if its layout matches
+                the donor's.
 
         Raises:
-            StateError: nothing here has that name, shape or dtype.
+            StateError: No local tensor has that name, shape and dtype.
         """
         if self.has_tree:
             return allocate(spec, self.related(spec)) if own is None else own.tensor
@@ -136,25 +137,25 @@ class Source(ABC):
         return self.has_tree
 
     def replace(self, name: str, tensor: torch.Tensor | None) -> None:
-        """Without a tree: put the donor's tensor in the place of one that ``can_replace`` allows."""
+        """Replace a tensor for which ``can_replace`` is true with the donor's. Only for sources without a tree."""
         raise NotImplementedError
 
     def apply_values(self, values: Json) -> None:
-        """Take over the plain values that follow the step."""
+        """Load the donor's plain values that advance with the step."""
         if values is not None:
             raise StateError(f"the donor sent plain values for {self.name!r}, which has none here")
 
     def apply_tree(self, tree: Json, tensor: DecodeTensor) -> None:
-        """Take over what belongs to the tensors, after all of them have arrived."""
+        """Load the donor's tree, after all of its tensors have arrived."""
         if tree is not None:
             raise StateError(f"the donor sent a tree of state for {self.name!r}, which has none here")
 
     def obstacle_to_catch_up(self) -> str | None:
-        """Why recorded optimizer steps do not bring this part up to date, one sentence; None if they do."""
+        """Return why replaying recorded optimizer steps does not update this source, or None if it does."""
         return None
 
     def find(self, name: str) -> torch.Tensor | None:
-        """The tensor that ``capture`` would give under this full name now, found without capturing all; None: unknown."""
+        """Return the tensor that ``capture`` would list under ``name``, without a full capture, or None if unknown."""
         return None
 
 
@@ -177,7 +178,7 @@ class ModuleSource(Source):
             for prefix, owner in module.named_modules()
         ]
         self.buffers: dict[str, tuple[Owned, str]] = {}
-        """Where each persistent buffer hangs, and its key there, as of the last capture."""
+        """The owning dict and key of each persistent buffer, as of the last capture."""
         self._find_buffers()
         self._local_buffers = frozenset(local_buffers)
         for parameter_name, (_, _, parameter) in self._parameters.items():
@@ -203,7 +204,7 @@ class ModuleSource(Source):
         return captured
 
     def _find_buffers(self) -> None:
-        """A forward may register a buffer, or fill one that was None."""
+        """Refresh ``buffers``, because a forward may register a buffer or fill one that was None."""
         self.buffers = {
             prefix + key: (owned, key)
             for prefix, owned, transient in self._owners
@@ -241,8 +242,10 @@ class ModuleSource(Source):
         ]
 
     def slots(self) -> list[tuple[str, Owned | None, str, torch.Tensor]]:
-        """Of each parameter, and each buffer that is the same on all replicas: its name, where it hangs (None: it is always
-        the one that was registered), its key there, and itself."""
+        """Return (name, owning dict, key, tensor) for each parameter and shared buffer.
+
+        The owning dict is None if the tensor is always the one that was registered.
+        """
         found = [(name, *where) for name, where in self._parameters.items()]
         for name, buffer in self._present_buffers():
             if name not in self._local_buffers:
@@ -273,8 +276,11 @@ Owned = dict[str, torch.Tensor | None]
 
 
 def _parameters(module: nn.Module) -> dict[str, tuple[Owned | None, str, torch.Tensor]]:
-    """Where each parameter hangs, its key there and itself. A script may hang another one there; FSDP2 does so, too, with
-    the whole parameters of its shards, so that of those the shards are kept."""
+    """Return (owning dict, key, tensor) for each parameter, by name.
+
+    The dict is kept because a script may replace a parameter. For a DTensor it is None: FSDP2 swaps in the
+    unsharded parameter, and the registry must keep the shard.
+    """
     found: dict[str, tuple[Owned | None, str, torch.Tensor]] = {}
     seen: set[int] = set()
     for prefix, owner in module.named_modules():
@@ -289,10 +295,10 @@ def _parameters(module: nn.Module) -> dict[str, tuple[Owned | None, str, torch.T
 
 
 class OptimizerSource(Source):
-    """State of every parameter (by its index over all groups) and the options of every group.
+    """The state of every parameter (by its index across all groups) and the options of every group.
 
-    The state of optimizers among its attributes comes along, and so does ``state_dict()`` where that is overridden or has
-    hooks. Tensors that the latter shares with ``optimizer.state`` travel once.
+    Also includes the state of optimizers among its attributes, and ``state_dict()`` if that is overridden or has
+    hooks. Tensors that ``state_dict()`` shares with ``optimizer.state`` are sent once.
     """
 
     has_tree = True
@@ -336,7 +342,7 @@ class OptimizerSource(Source):
         return _stepped(self.optimizer)
 
     def gradient_bytes(self) -> int:
-        """Size of one gradient of every parameter that can have one, of DTensors the local shard."""
+        """Return the size in bytes of one gradient per trainable parameter, counting local shards for DTensors."""
         locals_ = [local_of(one) for one in self.stepped() if one.requires_grad]
         return sum(local.numel() * local.element_size() for local in locals_)
 
@@ -391,14 +397,14 @@ class OptimizerSource(Source):
         return {key: self._carriable(state) for key, state in tree.items()} if custom else tree
 
     def _distinct(self) -> dict[str, Optimizer]:
-        """A wrapper may show the state of its inner optimizer as its own."""
+        """Return the optimizers with distinct ``state``. A wrapper may expose its inner optimizer's state as its own."""
         by_state = {
             id(one.state): (key, one) for key, one in reversed(self._all().items()) if hasattr(one, "state")
         }
         return dict(reversed(by_state.values()))
 
     def _carriable(self, state: Any) -> Any:
-        """Leave out what cannot be carried, since the optimizer's own ``state_dict`` converts or drops it."""
+        """Omit what cannot be sent, since the optimizer's own ``state_dict`` converts or drops it."""
         if not isinstance(state, dict):
             return state
         items = cast("dict[Any, Any]", state)
@@ -415,7 +421,7 @@ class OptimizerSource(Source):
         return True
 
     def _known_objects(self, custom: bool) -> dict[str, Any]:
-        """Return what a joiner has, too, so that the state may refer to it."""
+        """Return the objects that also exist on a joiner, so that the state may refer to them."""
         known: dict[str, Any] = {f"optimizer {prefix}": one for prefix, one in self._all().items()}
         known |= {f"group {index}": group for index, group in enumerate(self.optimizer.param_groups)}
         if custom:
@@ -489,7 +495,7 @@ class OptimizerSource(Source):
             )
 
     def _load_state_dict(self, state_dict: Any) -> None:
-        """The options stay as they are: they came with the plain values, and the loop has advanced them since."""
+        """Load ``state_dict`` but keep the options, which came with the plain values and have advanced since."""
         options = [_options(group) for group in self.optimizer.param_groups]
         self.optimizer.load_state_dict(state_dict)
         for group, kept in zip(self.optimizer.param_groups, options, strict=True):
@@ -524,7 +530,7 @@ def _install(own: dict[Any, Any], states: Mapping[Any, Any], *, merge: bool) -> 
 
 
 def _option_in_place(own: object, option: Any, parameters: Sequence[torch.Tensor]) -> Any:
-    """A tensor option (``lr``) keeps its identity, for a captured graph or a scheduler may hold it."""
+    """Update a tensor option (``lr``) in place if possible, because a captured graph or a scheduler may hold it."""
     if not isinstance(option, torch.Tensor):
         return option
     if isinstance(own, torch.Tensor) and own.shape == option.shape and own.dtype == option.dtype:
@@ -583,7 +589,7 @@ class TensorsSource(Source):
         return captured
 
     def tensors(self) -> Mapping[str, torch.Tensor]:
-        """What there is at this moment."""
+        """Return the current tensors, by name."""
         return self._get()
 
     def find(self, name: str) -> torch.Tensor | None:

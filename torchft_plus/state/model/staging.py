@@ -1,7 +1,7 @@
-"""Bytes of an accelerator on their way to and from a connection: through pinned host memory.
+"""Staging of accelerator memory through pinned host buffers, for sending and receiving.
 
-They are copied on streams of their own: what training has queued may take as long as a step, and no copy waits for it longer
-than it must.
+Copies run on separate streams. The work that training has queued may take a whole step, and a copy should wait only
+for the part that it depends on.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from torchft_plus.state.model.memory import lies_on_host
 
 
 def pinned(size_bytes: int) -> torch.Tensor:
-    """Host memory that an accelerator can reach by itself; ordinary memory where there is none of that."""
+    """Allocate pinned host memory, falling back to pageable memory."""
     try:
         return torch.empty(size_bytes, dtype=torch.uint8, pin_memory=True)
-    except RuntimeError:  # no allocator for it, or too much is locked already
+    except RuntimeError:  # no pinned allocator, or too much memory is already pinned
         return torch.empty(size_bytes, dtype=torch.uint8)
 
 
@@ -39,7 +39,7 @@ class Bytes:
         self._address = -1
 
     def between(self, first: int, last: int) -> memoryview | torch.Tensor:
-        """Bytes ``[first, last)`` where they lie now: a view of host memory, or a tensor on an accelerator. No copy."""
+        """Return a view of bytes ``[first, last)``: a memoryview for host memory, or a tensor on an accelerator."""
         address = self.tensor.data_ptr()
         if address != self._address:  # ``share_memory_`` moves a tensor's memory and frees where it was
             self._view = self.tensor.numpy().data if lies_on_host(self.tensor) else self.tensor
@@ -48,7 +48,7 @@ class Bytes:
 
 
 Span = tuple[Bytes, int, int]
-"""Bytes of one tensor: its memory, the first one, and the one after the last."""
+"""A byte range of one tensor: its memory and ``[first, last)``."""
 
 
 class CopyStream:
@@ -59,79 +59,79 @@ class CopyStream:
         self._done = torch.cuda.Event(blocking=True)
 
     def follow(self, events: Sequence[torch.Event]) -> None:
-        """What is copied from now on comes after ``events``."""
+        """Make later copies wait for ``events``."""
         for event in events:
             event.wait(self._stream)
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        """Begin to copy bytes."""
+        """Start an asynchronous copy."""
         with torch.cuda.stream(self._stream):
             target.copy_(source, non_blocking=True)
         self._done.record(self._stream)
 
     def wait(self) -> None:
-        """Until the copies that were begun here are done."""
+        """Block until all copies started on this stream have finished."""
         self._done.synchronize()
 
 
 class _Buffer:
-    """Pinned memory that tensors on accelerators are copied to or from, end to end. Used by one thread."""
+    """A pinned buffer in which accelerator tensors are staged back to back. Not thread-safe."""
 
     def __init__(self) -> None:
         self._host: torch.Tensor | None = None
         self._streams: dict[torch.device, CopyStream] = {}
 
     def reserve(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Host memory for each of the tensors, which is the last call's again."""
+        """Return a slice of the buffer for each tensor. This reuses the memory that the previous call returned."""
         size_bytes = sum(map(len, tensors))
         if self._host is None or len(self._host) < size_bytes:
             self._host = pinned(size_bytes)
         return list(self._host[:size_bytes].split([len(tensor) for tensor in tensors]))
 
     def stream(self, device: torch.device, after: Sequence[torch.Event]) -> CopyStream:
-        """The stream for copies of one device; ``after`` is what the first of them comes after."""
+        """Return the copy stream of ``device``. A newly created stream first waits for ``after``."""
         if device not in self._streams:
             self._streams[device] = CopyStream(device)
             self._streams[device].follow(after)
         return self._streams[device]
 
     def wait(self) -> None:
-        """Until nothing is being copied."""
+        """Block until all copies have finished."""
         for stream in self._streams.values():
             stream.wait()
 
 
 @dataclass(frozen=True, slots=True)
 class Staged:
-    """A piece on its way to host memory."""
+    """A piece that is being copied to host memory."""
 
     _memory: list[memoryview]
     _buffer: _Buffer | None = None
 
     @property
     def is_copy(self) -> bool:
-        """Some of it comes from an accelerator."""
+        """Whether any part of the piece is copied from an accelerator."""
         return self._buffer is not None
 
     def wait(self) -> list[memoryview]:
-        """Its bytes in order, once they are there."""
+        """Wait for the copy, and return the piece's bytes in order."""
         if self._buffer is not None:
             self._buffer.wait()
         return self._memory
 
 
 class SendStaging:
-    """Host memory for what a donor sends: for one piece, and for the next. Used by one thread."""
+    """A donor's double buffer, for the piece being sent and the next one. Not thread-safe."""
 
     def __init__(self) -> None:
         self._buffers = deque([_Buffer(), _Buffer()])
 
     def begin(self, spans: Sequence[Span], written: Sequence[torch.Event]) -> Staged:
-        """Begin to bring a piece to the host. It takes the memory of the last but one.
+        """Start copying a piece to the host, reusing the buffer of the piece before the previous one.
 
         Args:
-            spans: what is sent.
-            written: when the accelerators have written it.
+            spans: The byte ranges to send.
+            written: Events that complete once the accelerators have written those bytes.
         """
         parts = [memory.between(first, last) for memory, first, last in spans]
         there = [part for part in parts if isinstance(part, torch.Tensor)]
@@ -153,7 +153,7 @@ class SendStaging:
 
 
 def copy_to_pinned(sources: Sequence[torch.Tensor], written: Sequence[torch.Event]) -> list[torch.Tensor]:
-    """Copies of an accelerator's bytes in new pinned memory, made on a side stream after ``written``. Waits for them."""
+    """Copy accelerator bytes to new pinned memory on a side stream, after ``written``. Blocks until done."""
     buffer = _Buffer()
     targets = buffer.reserve(sources)
     for target, source in zip(targets, sources, strict=True):
@@ -163,12 +163,14 @@ def copy_to_pinned(sources: Sequence[torch.Tensor], written: Sequence[torch.Even
 
 
 class ReceiveStaging:
-    """Where the pieces of one connection are received: host tensors directly, those of accelerators in pinned memory, from
-    which they go on when the piece is verified. Used by one thread.
+    """The receive buffers of one connection. Not thread-safe.
+
+    Host tensors are received in place. Accelerator tensors are received into pinned memory, and copied to the
+    device once the piece is verified.
 
     Args:
-        spans: gives the memory of data bytes from the first argument to the second, in order, without empty parts.
-        ready: when the accelerators' memory may be written.
+        spans: Maps a range ``[start, end)`` of the data to its destination spans, in order and without empty ones.
+        ready: Events that complete once the accelerators' memory may be written.
     """
 
     def __init__(
@@ -180,10 +182,10 @@ class ReceiveStaging:
         self._ready = ready
         self._free: deque[_Buffer] = deque()
         self._begun: deque[tuple[_Buffer | None, list[tuple[torch.Tensor, torch.Tensor]]]] = deque()
-        """Pieces that are not settled: their buffer, and what goes where when they are."""
+        """Pieces that are not settled yet: each one's buffer, and the (destination, source) copies that settling starts."""
 
     def memory(self, start: int, end: int) -> list[memoryview]:
-        """Where the piece of data bytes ``[start, end)`` is to be received."""
+        """Return the memory in which to receive the piece ``[start, end)`` of the data."""
         parts = [memory.between(first, last) for memory, first, last in self._spans(start, end)]
         there = [part for part in parts if isinstance(part, torch.Tensor)]
         if not there:
@@ -197,7 +199,7 @@ class ReceiveStaging:
         return [part if isinstance(part, memoryview) else next(rest).numpy().data for part in parts]
 
     def settle(self, intact: bool) -> None:
-        """The piece that was begun first has come; if it is ``intact`` it goes on to its place."""
+        """Finish the oldest pending piece. If it is ``intact``, start copying it to its destination."""
         buffer, moves = self._begun.popleft()
         if buffer is None:
             return
@@ -206,12 +208,12 @@ class ReceiveStaging:
         self._free.append(buffer)
 
     def abandon(self) -> None:
-        """The pieces that are not settled do not come."""
+        """Discard all pending pieces."""
         while self._begun:
             self.settle(intact=False)
 
     def finish(self) -> None:
-        """Wait until all that was settled is in its place."""
+        """Discard pending pieces, and wait until all settled ones have reached their destination."""
         self.abandon()
         for buffer in self._free:
             buffer.wait()

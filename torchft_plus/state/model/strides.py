@@ -1,4 +1,4 @@
-"""How tensors lie in memory: their strides, and which of them are views of others."""
+"""The memory layout of tensors: their strides, and which of them are views of others."""
 
 from __future__ import annotations
 

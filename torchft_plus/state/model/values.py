@@ -1,8 +1,8 @@
-"""Ordinary Python values as bounded JSON, and trees of them in which tensors hang. Pure.
+"""Encoding of Python values, and of nested containers with tensors, as size-limited JSON. No I/O.
 
-JSON keeps ``str``, finite ``float`` (shortest repr, exact), ``int``, ``bool``, ``None``, ``list`` and ``dict`` with
-string keys as they are. Everything else is an object whose key ``"!"`` names its kind; ``_Decoder`` lists the kinds.
-``classes`` says which classes a value may name.
+``str``, finite ``float`` (shortest repr, exact), ``int``, ``bool``, ``None``, ``list`` and ``dict`` with string
+keys map directly to JSON. Everything else becomes an object whose key ``"!"`` names its kind; ``_Decoder`` lists
+the kinds. The ``classes`` module defines which classes a value may name.
 """
 
 from __future__ import annotations
@@ -130,18 +130,19 @@ def encode(
     scope: Scope | None = None,
     objects: dict[str, Any] | None = None,
 ) -> Json:
-    """Turn a value or tree into JSON.
+    """Encode a value or a nested container as JSON.
 
     Args:
-        value: docs/state.md lists what it may hold.
-        path: name of ``value``; error messages and ``encode_tensor`` get it extended by the keys.
-        encode_tensor: what to put in place of a tensor; None carries it by value (at most 16 KiB).
-        scope: what else it may refer to.
-        objects: if given, an object that occurs twice stays one object. It holds the objects that the receiver has, too,
-            and receives all mutable objects of ``value``, by path.
+        value: The value. docs/state.md lists the supported types.
+        path: Name of ``value``. It is extended by the keys for error messages and for ``encode_tensor``.
+        encode_tensor: Returns the JSON that represents a tensor. If None, tensors are inlined (at most 16 KiB
+            each).
+        scope: What else the value may refer to.
+        objects: If given, an object that occurs twice keeps its identity. On entry it holds the objects that the
+            receiver also has; all mutable objects of ``value`` are added to it, by path.
 
     Raises:
-        StateError: something in it cannot be carried, or a bound is passed.
+        StateError: The value holds an unsupported type or exceeds a limit.
     """
     return _Encoder(encode_tensor or inline_tensor, scope or Scope(), objects).encode(value, path, 0)
 
@@ -396,10 +397,10 @@ def _generator_from(state: object, own: object) -> object:
 
 
 def inline_tensor(path: str, tensor: torch.Tensor) -> Json:
-    """A tensor of at most 16 KiB by value (for example a learning rate that is a tensor).
+    """Encode a tensor of at most 16 KiB by value, for example a learning rate that is a tensor.
 
     Raises:
-        StateError: it is larger.
+        StateError: The tensor is larger.
     """
     local = contiguous_local(tensor, path)
     size_bytes = local.numel() * local.element_size()
@@ -422,7 +423,7 @@ def inline_tensor(path: str, tensor: torch.Tensor) -> Json:
 
 
 def reference(name: str) -> Json:
-    """What stands in a tree for the named tensor of the manifest."""
+    """Return the node that refers to the manifest's tensor ``name`` in a tree."""
     return {_TAG: "ref", "name": name}
 
 
@@ -662,10 +663,10 @@ def _decode_inline(node: dict[str, Any]) -> torch.Tensor:
 
 
 def canonical(value: Json) -> str:
-    """One text for equal values: sorted keys, no blanks.
+    """Return a text that is identical for equal values: JSON with sorted keys and no whitespace.
 
-    A NumPy number equals the Python number, and any mapping the dict of its items, because a script's own ``load``
-    often converts these.
+    A NumPy number equals the Python number, and any mapping equals the dict of its items, because a script's own
+    ``load`` often converts these.
     """
     text = json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)
     if '{"!":"number"' in text or '{"!":"mapping"' in text:
@@ -686,10 +687,10 @@ def _without_types(value: Json) -> Json:
 
 
 def parse_json(data: bytes | bytearray, what: str) -> Json:
-    """Parse bounded JSON that came from outside.
+    """Parse untrusted JSON of limited size.
 
     Raises:
-        StateError: it is too large, too deep or no JSON.
+        StateError: The data is too large, too deeply nested or not valid JSON.
     """
     if len(data) > MAX_JSON_BYTES:
         raise StateError(f"{what} has {len(data)} bytes, above the bound of {MAX_JSON_BYTES}")

@@ -1,4 +1,4 @@
-"""Which registered tensors are watched for moves that the replay does not see, and what may move each."""
+"""The registered tensors that are watched for changes that replay cannot reproduce, and what may change each."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from torchft_plus.state.model.sources import (
 )
 
 _STATE_TENSORS = 4
-"""Of the first parameter of each group of an optimizer: who resets an optimizer's state by hand resets all of it."""
+"""State tensors watched for the first parameter of each optimizer group. A manual reset affects all parameters."""
 
 
 def _nothing() -> torch.Tensor:
@@ -31,17 +31,19 @@ _NOTHING = _nothing()
 
 
 _Slot = tuple[Mapping[str, torch.Tensor | None], str]
-"""Where a tensor hangs, and its key there."""
+"""The dict that holds a tensor, and its key."""
 
 
 class RegisteredTensors:
-    """The ``Watchlist`` of a registry. What can only be fetched whole, or may differ between replicas, is not watched,
-    but for the parameters of optimizers: a callable that is asked within a step must not give them moved.
+    """The ``Watchlist`` of a registry.
 
-    Made for several calls in each step: 300 tensors take some 20 us.
+    State that can only be fetched whole, or that may differ between replicas, is not watched. Optimizer parameters
+    are the exception, because a save function that is called within a step must not return modified parameters.
+
+    This is called several times per step, and takes about 20 us for 300 tensors.
 
     Args:
-        sources: what is registered, by name.
+        sources: The registered sources, by name.
     """
 
     def __init__(self, sources: Mapping[str, Source]) -> None:
@@ -52,11 +54,11 @@ class RegisteredTensors:
         self._fixed: list[torch.Tensor] = []
         self._others: list[TensorsSource | OptimizerSource] = []
         self.kept: Callable[[], Iterable[torch.Tensor]] = tuple
-        """Gives the buffers that are reduced, or put back, with the step."""
+        """Returns the buffers that are reduced or rolled back with the step."""
 
     @property
     def has_callables(self) -> bool:
-        """Shared state stands behind a user's ``state_dict``."""
+        """Whether any shared state was registered with ``register_state_dict``."""
         return any(type(source) is StateDictSource and source.shared for source in self._sources.values())
 
     def names(self) -> Sequence[tuple[str, Kind]]:
@@ -148,12 +150,12 @@ def _some_state(source: OptimizerSource) -> Iterable[tuple[str, torch.Tensor]]:
 
 
 def _local(tensor: torch.Tensor) -> torch.Tensor:
-    """Of a tensor that consists of others, the first one."""
+    """Return the local shard or, for a composite tensor, its first component."""
     local = local_of(tensor)
     return local if type(local) is torch.Tensor else (leaves(local) or [_NOTHING])[0]
 
 
 def _storage(tensor: torch.Tensor) -> int:
-    """One number for all tensors that share memory; of what has none, its own."""
+    """Return an id that is equal for all tensors that share storage. A tensor without storage gets its own id."""
     local = (leaves(tensor) or [_NOTHING])[0]
     return local.untyped_storage().data_ptr() or id(tensor)
