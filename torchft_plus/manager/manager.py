@@ -1,4 +1,4 @@
-"""The native Manager: it runs one rank through steps that commit in a quorum."""
+"""The native Manager, which runs one rank through steps that a quorum commits."""
 
 from __future__ import annotations
 
@@ -39,15 +39,18 @@ logger = logging.getLogger(__name__)
 
 
 class Manager:
-    """Runs one rank of a replica group. A step is ``start_step``, the computation, ``finish_step``, ``record_or_step``.
+    """Run one rank of a replica group.
+
+    A step consists of ``start_step``, the computation, ``finish_step`` and, if the outcome is ``applied``,
+    ``record_or_step``.
 
     Args:
-        backend: makes the communicators between the groups.
-        settings: of this rank.
-        handle_sigterm: SIGTERM and SIGHUP finish the step, or end a wait, and raise ``Left``.
+        backend: creates the communicators between the groups.
+        settings: this rank's settings.
+        handle_sigterm: on SIGTERM or SIGHUP, finish the step or interrupt the wait, and raise ``Left``.
 
     Raises:
-        SettingsError: a setting does not fit this host.
+        SettingsError: a setting cannot be used on this host.
     """
 
     def __init__(self, backend: Backend, settings: Settings, handle_sigterm: bool = True) -> None:
@@ -63,7 +66,7 @@ class Manager:
         """The last step was committed, and ``record_or_step`` has not been called since."""
         self._pace = Pace()
         self.state = StateRegistry(shard=f"rank {settings.group_rank} of {settings.group_world_size}")
-        """Everything that a joiner must receive."""
+        """Registry of all state that a joining group must receive."""
         self.state.watchlist.kept = lambda: [one for part in self.attached for one in part.kept_buffers()]
         self.state.kept_at_boundary = lambda: [
             pair for part in self.attached for pair in part.buffers_at_boundary()
@@ -91,7 +94,7 @@ class Manager:
     # --- set-up ----------------------------------------------------------------------------------------------------
 
     def attach(self, reduction: AttachedReduction) -> None:
-        """Make ``reduction`` part of every step. Before the first step."""
+        """Make ``reduction`` part of every step. Call before the first step."""
         if self.started:
             raise ManagerError("attach() after the first step: wrap the model before training starts")
         if self.attached:
@@ -101,17 +104,20 @@ class Manager:
         self._loop.reductions.append(reduction)
 
     def follow(self, data: DataOfSteps) -> None:
-        """Let every step carry the positions of ``data``. Before the first step.
+        """Commit the positions of ``data`` with every step.
 
         Raises:
-            ManagerError: after the first step.
+            ManagerError: the first step has already begun.
         """
         if self.started:
             raise ManagerError("data is made after the first step: make it before training starts")
         self._data.add(data)
 
     def add_reader(self, reader: Reader) -> None:
-        """Have the others keep the state of ``reader``; this group is in sync only with it in place. Before the first step."""
+        """Replicate the state of ``reader`` to the other groups. Call before the first step.
+
+        After a restart, this group is in sync only once the reader's state is restored.
+        """
         readers = self._runtime.readers
         if not readers.all:
             self.state.register_values(
@@ -120,7 +126,7 @@ class Manager:
         readers.all.append(reader)
 
     def use_shards(self, policy: pb.BatchPolicy) -> ShardStep:
-        """Let the quorum say which micro-batches this group computes (see ``ConstantBatch``). Before the first step."""
+        """Let the quorum assign micro-batches to this group (see ``ConstantBatch``). Call before the first step."""
         if self.started or self._loop.core.batch.shards:
             raise ManagerError(
                 "a constant batch is set up twice, or after the first step: do it once, before"
@@ -131,17 +137,17 @@ class Manager:
     # --- windows of inner steps (DiLoCo, LocalSGD) -----------------------------------------------------------------
 
     def use_windows(self) -> None:
-        """A step is a window of many inner steps. Before the first one.
+        """Make each step a window of many inner steps. Call before the first step.
 
-        A change of membership then happens at once, and not only at the end of the window; a group that is catching up waits
-        for its state between two syncs, and takes part in one only if the others have come there.
+        Membership changes then take effect immediately instead of at the end of the window. A group that is catching up
+        waits for its state between two syncs, and takes part in a sync only if the other groups have reached it.
         """
         if self.started:
             raise ManagerError("use_windows() after the first step: decide before training starts")
         self.windowed = True
 
     def inner_step_done(self) -> None:
-        """This process moves: nobody takes it for one that stands still. A joiner may read the state of the last sync."""
+        """Report progress to hang detection, and let joining groups read the state of the last sync."""
         self._runtime.touch("compute")
         if not self._loop.core.catching_up:
             self._runtime.server.publish(self._loop.core.head)
@@ -149,33 +155,37 @@ class Manager:
     def window_is_due(
         self, inner_steps: int, ready: bool = False, least_peers: int = 1, grace_ms: int = 0
     ) -> bool:
-        """Does this window end here, because a rank is ``ready`` or others wait at their sync?
+        """Return whether the window ends now, because a rank is ``ready`` or other groups are waiting at their sync.
 
-        Collective over the ranks of this group; costs a round trip inside it, and asks nobody else.
+        This is a collective over the ranks of this group. It costs one round trip within the group, and none to other
+        groups.
 
         Args:
-            inner_steps: of this window so far; the same on every rank.
-            ready: this rank wants it to end.
-            least_peers: so many other groups must wait,
-            grace_ms: for so long.
+            inner_steps: inner steps taken in this window so far. Must be equal on all ranks.
+            ready: whether this rank wants to end the window.
+            least_peers: how many other groups must be waiting to end the window.
+            grace_ms: how long those groups must have waited, in milliseconds.
 
         Raises:
-            ManagerError: another rank of this group did not come here within ``timeout_ms``.
+            ManagerError: another rank of this group did not make this call within ``timeout_ms``.
         """
         poll = pb.RankPoll(count=inner_steps, ready=ready, least_peers=least_peers, grace_ms=grace_ms)
         return self._loop.poll(poll, self._runtime.settings.timeouts.timeout_ms)
 
     def leave_if_told(self) -> None:
-        """Between two inner steps: after SIGTERM raise ``Left`` here, and not after the sync. Collective as ``window_is_due``."""
+        """Raise ``Left`` if this group was asked to leave (SIGTERM), without waiting for the sync.
+
+        Call between two inner steps. Like ``window_is_due``, this is a collective over the ranks of the group.
+        """
         if self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.settings.timeouts.timeout_ms):
             self._loop.core.ended = True
             raise Left(self._runtime.mailbox.save_is_wanted)
 
     def launch_step(self, weight: float) -> None:
-        """The window's inputs are complete: begin to reduce them. ``finish_step`` waits for the result.
+        """Start reducing the window's inputs, which must be complete. ``finish_step`` waits for the result.
 
         Args:
-            weight: contribution of this group; 0 contributes nothing.
+            weight: weight of this group's contribution. With 0 the group contributes nothing.
         """
         if not self.in_step:
             raise ManagerError("launch_step() without start_step()")
@@ -207,11 +217,11 @@ class Manager:
             )
 
     def start_step(self) -> StepPlan:
-        """A step starts: before the forward. Blocks only for the first quorum, and in lock-step while catching up."""
+        """Start a step, before the forward. Blocks only for the first quorum, and in lock-step while catching up."""
         return self._start_step()
 
     def _start_step(self, in_backward: bool = False, first_quorum_timeout_s: float | None = None) -> StepPlan:
-        """Within a backward no state is taken up, because its graph holds the old one."""
+        """Start a step. Within a backward, fetched state is not loaded, because the autograd graph holds the old state."""
         self._runtime.touch("start")
         if not self.state.holds_state and not self._loop.core.catching_up and self.started:
             raise ManagerError(
@@ -234,7 +244,7 @@ class Manager:
             last = self.last_outcome
             self._healing.see(self.state.movement.boundary(applied=last is not None and last.applied))
         if self._unapplied and self._loop.core.catching_up:
-            # The script left the update out, as on all groups (a scaler's skip).
+            # The script skipped the update, as it did on all groups (a GradScaler's skip, for example).
             self._healing.record([], averaged=True)
         report, was_catching_up = None, self._loop.core.catching_up
         if was_catching_up and not in_backward:
@@ -261,20 +271,20 @@ class Manager:
         return StepPlan(core.head.step + 1, core.catching_up, report is not None, core.shards)
 
     def report_error(self, e: Exception) -> None:
-        """Abstain from the running step. Its batch is given again, unless ``e`` is a ``FloatingPointError``."""
+        """Abstain from the current step. Its batch is retried, unless ``e`` is a ``FloatingPointError``."""
         self._loop.core.abstain(str(e), finite=not isinstance(e, FloatingPointError))
 
     def finish_step(
         self, scalars: Mapping[str, float] | None = None, positions: Mapping[str, int] | None = None
     ) -> StepOutcome:
-        """All gradients are computed: average them in the quorum, vote, and learn what to do.
+        """Average the gradients over the quorum, vote, and return the outcome. Call once all gradients are computed.
 
         Args:
             scalars: plain numbers to be summed over the ranks of all contributing groups (a loss, token counts).
-            positions: this group's data positions after this step, by a name that is unique to its data.
+            positions: this group's data positions after this step, keyed by a name that is unique to its data.
 
         Raises:
-            ManagerError: this group cannot go on.
+            ManagerError: this group cannot continue.
         """
         if not self.in_step:
             raise ManagerError("finish_step() without start_step()")
@@ -293,7 +303,7 @@ class Manager:
             self._refusals += 1
             return outcome
         if outcome.catching_up:
-            # Plain values of the base come before anything is recorded; they never come again.
+            # Load the base state's plain values before recording anything: they are sent only once.
             self._healing.begin_recording()
             if outcome.skipped:
                 self._healing.record([])
@@ -311,16 +321,17 @@ class Manager:
         step: Callable[[], Any],
         container: torch.optim.Optimizer | None = None,
     ) -> Any:
-        """Run ``step``, or record it if this group is catching up and has no state to apply it to.
+        """Run ``step``, or record it for replay if this group is catching up and has no state to update yet.
 
         Args:
-            optimizers: whose parameters ``step`` changes, in the order of their steps.
-            step: makes the step.
-            container: whose ``step`` calls those of ``optimizers``, and may have hooks of its own; None: there is none.
+            optimizers: the optimizers that ``step`` runs, in order.
+            step: applies the update.
+            container: an optimizer whose ``step`` calls those of ``optimizers`` and which may have its own hooks, or
+                None.
 
         Raises:
-            BaseException: what ``step`` raises. The state is half changed then: nobody is given it, there is no digest of
-                it, and training cannot go on.
+            BaseException: any exception from ``step``. The state is then partly updated, so it is neither served to
+                peers nor digested, and training cannot continue.
         """
         movement = self.state.movement
         if not self.windowed:
@@ -346,13 +357,14 @@ class Manager:
 
     @contextmanager
     def busy(self, activity: str = "busy") -> Generator[None]:
-        """Within the block this rank takes no steps, for up to ``busy_timeout``: it saves or validates.
+        """Mark this rank as busy within the block, to save a checkpoint or validate, for up to ``busy_timeout``.
 
-        Its state stays as it is, and nobody takes it for hung. Other groups that come to the end of their step go on without
-        it if they can; then its next step is refused, and it catches up as after a restart. Any ranks of a group may call it.
+        The rank takes no steps, keeps its state, and is not treated as hung. Other groups that reach the end of their
+        step continue without this group if they can. This group's next step is then refused, and it catches up as after
+        a restart. Any subset of a group's ranks may call this.
 
         Args:
-            activity: for logs and the summary: "saving".
+            activity: label for logs and the summary, for example "saving".
         """
         outer, self._activity = self._activity, activity or "busy"
         self._runtime.touch()
@@ -364,30 +376,30 @@ class Manager:
             self._runtime.touch()
             self._loop.busy(outer)
 
-    # --- where this group stands -------------------------------------------------------------------------------------
+    # --- status ------------------------------------------------------------------------------------------------------
 
     def current_step(self) -> int:
-        """Number of committed steps; in a hook of an optimizer that is replayed, the step that it belongs to."""
+        """Return the number of committed steps. In an optimizer hook during replay, return the step being replayed."""
         return (self._runtime.catch_up.replaying or self._loop.core.head).step
 
     def num_participants(self) -> int:
-        """Members of the current quorum whose gradient counts (as of its formation, or of the last step)."""
+        """Return the number of groups whose gradients count, as of the last step or else the quorum's formation."""
         quorum = self._loop.core.quorum
         if self.last_outcome is not None and self.last_outcome.contributors:
             return self.last_outcome.contributors
         return 0 if quorum is None else quorum.contributors
 
     def participating_rank(self) -> int | None:
-        """Replica rank in the quorum, None while catching up."""
+        """Return this group's replica rank, or None before the first quorum and while catching up."""
         quorum = self._loop.core.quorum
         return None if quorum is None or self._loop.core.catching_up else quorum.replica_rank
 
     def is_participating(self) -> bool:
-        """True if this group's gradients count."""
+        """Return whether this group is in a quorum and not catching up."""
         return self._loop.core.quorum is not None and not self._loop.core.catching_up
 
     def replica_id(self) -> str:
-        """Stable name of this group."""
+        """Return the stable name of this group."""
         return self._runtime.settings.replica_id
 
     @property
@@ -397,27 +409,27 @@ class Manager:
 
     @property
     def reader_states(self) -> dict[str, list[Any]]:
-        """[position, JSON] by name: the last committed states of this rank's readers in all groups, for a checkpoint."""
+        """The last committed states of this rank's readers in all groups, as ``{name: [position, JSON]}``, for a checkpoint."""
         return self._runtime.readers.get_values()
 
     def quorum_id(self) -> int:
-        """Id of the current quorum, 0 before the first."""
+        """Return the id of the current quorum, or 0 before the first quorum."""
         return 0 if self._loop.core.quorum is None else self._loop.core.quorum.quorum_id
 
     def quorum_size(self) -> int:
-        """Members of the current quorum, joiners and hot spares included."""
+        """Return the number of groups in the current quorum, including joiners and hot spares."""
         return 0 if self._loop.core.quorum is None else self._loop.core.quorum.replica_world_size
 
     def timeout_ms(self) -> int:
-        """Return how long a group may keep the others waiting."""
+        """Return how long a group may keep the others waiting, in milliseconds."""
         return self._runtime.settings.timeouts.timeout_ms
 
     def refusals(self) -> int:
-        """Steps of this process that were not committed."""
+        """Return how many steps of this process were not committed."""
         return self._refusals
 
     def head(self) -> Head:
-        """Where this group stands: step and the quorum that committed it."""
+        """Return this group's last committed step, with the id of the quorum that committed it."""
         return self._loop.core.head
 
     def restore_head(
@@ -426,12 +438,12 @@ class Manager:
         positions: Mapping[str, int] | None = None,
         reader_states: Mapping[str, Sequence[Any]] | None = None,
     ) -> None:
-        """The state of ``head`` was loaded from disk. Before the first step.
+        """Declare that the state of ``head`` was loaded from disk. Call before the first step.
 
         Args:
-            head: whose state it is.
-            positions: data positions as of then, by name.
-            reader_states: this rank's ``reader_states`` as of then.
+            head: the step and quorum id of the checkpoint.
+            positions: the checkpoint's data positions, by name.
+            reader_states: this rank's ``reader_states`` from the checkpoint.
         """
         if self.started:
             raise ManagerError("restore_head() after the first step")
@@ -442,23 +454,24 @@ class Manager:
             self._agent.set_head(head, head)
 
     def rely_on_peers(self) -> None:
-        """Nothing was loaded or initialised, because other groups hold the state. Before the first step.
+        """Declare that no state was loaded or initialised, because other groups hold it. Call before the first step.
 
-        Training never goes on from what this process holds now: if the others are lost first, it ends, to be started again.
+        Training never continues from this process's current state. If the other groups are lost before the state
+        arrives, the process exits so that it can be restarted.
         """
         self._runtime.rely_on_peers()
 
     def disk_saved(self, head: Head) -> None:
-        """A checkpoint of ``head`` is complete on disk: it counts if all groups are lost."""
+        """Report that a checkpoint of ``head`` is complete on disk, so that the run can resume from it if all groups are lost."""
         if isinstance(self._agent, LeaderAgent):
             self._agent.disk_saved(head)
 
     def story(self) -> list[str]:
-        """The last decisions of this group's leader, one sentence each (empty on other ranks)."""
+        """Return the recent decisions of this group's leader, one message each. Empty on other ranks."""
         return self._agent.story() if isinstance(self._agent, LeaderAgent) else []
 
     def shutdown(self, wait: bool = True) -> None:
-        """Leave the quorum in good order and end everything that this Manager started."""
+        """Leave the quorum gracefully, and stop everything that this Manager started."""
         if self._shut:
             return
         self._shut = True
@@ -469,13 +482,13 @@ class Manager:
         self._runtime.leave(timeout_ms, confirmed=self.started and wait)
 
     def end(self, reason: str | None) -> None:
-        """The process ends without ``shutdown``: give the group up, so that the others go on at once.
+        """Abandon the group when the process exits without ``shutdown``, so that the other groups continue at once.
 
-        The ranks of the group hear it from their leader, the other groups and the Lighthouse from this rank's connections;
-        the Lighthouse also by a message, so that it does not wait for this process to come back.
+        The leader notifies the group's ranks. Other groups and the Lighthouse see this rank's connections close. The
+        Lighthouse also receives a message, so that it does not wait for this process to reconnect.
 
         Args:
-            reason: the exception that ends it, if there is one.
+            reason: description of the exception that ends the process, or None.
         """
         if self._shut:
             return
@@ -496,7 +509,7 @@ class Manager:
         else:  # Exit status 0 does not tell a launcher whether the script was done, or was made to leave.
             self.events.emit("end", step=self._loop.core.head.step, done=not self._loop.core.ended)
 
-    # --- inside ------------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------------
 
     def _get_values(self) -> dict[str, Any]:
         return self._data.get_values() | self._generators.get_values()
@@ -521,7 +534,7 @@ class Manager:
         self.started = True
 
     def _caught_up(self, report: FetchReport) -> None:
-        """The fetch of ``report`` has brought this group in sync."""
+        """Finish catching up, after the fetch in ``report`` has brought this group in sync."""
         for reduction in self.attached:
             reduction.caught_up()
         self._generators.caught_up(self._loop.core.head.step)

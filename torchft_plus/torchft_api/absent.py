@@ -1,7 +1,7 @@
 """Names of torchft that have no counterpart here. docs/from-torchft.md has the same list.
 
-Scripts import such names for a branch that they do not take (torchft's own ``train_ddp.py`` does so for XCCL), so only
-who calls one is told what to do instead.
+Scripts import such names for branches that they do not take (torchft's own ``train_ddp.py`` does so for XCCL). So the
+import succeeds, and only a call raises an error, which names the alternative.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import NoReturn
 
 
 def absent(name: str, instead: str) -> type:
-    """A class that stands for torchft's ``name``; making an instance raises RuntimeError with the advice ``instead``."""
+    """Return a placeholder for torchft's class ``name``. Instantiating it raises RuntimeError with the advice ``instead``."""
     sentence = f"torchft's {name} has no counterpart in torchft_plus: {instead} (docs/from-torchft.md)"
 
     def refuse(cls: type, *arguments: object, **named: object) -> NoReturn:

@@ -1,4 +1,4 @@
-"""torchft's module of this name."""
+"""Counterpart of ``torchft.coordination``: a Lighthouse server, and a client for torchft's protocol."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from lighthouse.rpc import Login, open_channel, target_of
 from torchft_plus.torchft_api.absent import absent
 
 DEFAULT_JOIN_TIMEOUT_MS = 100
-"""As in torchft's class. The command ``torchft-plus lighthouse`` waits longer for the first quorum, unless it is told how
-many replicas to expect."""
+"""torchft's default. ``torchft-plus lighthouse`` waits longer for the first quorum, unless given the expected replicas."""
 
 
 class LighthouseServer(lighthouse.server.threaded.LighthouseServer):
@@ -26,11 +25,11 @@ class LighthouseServer(lighthouse.server.threaded.LighthouseServer):
 
     Args:
         bind: "host:port"; port 0 chooses a free one.
-        min_replicas: no quorum has fewer members.
+        min_replicas: minimum number of members in a quorum.
         join_timeout_ms: how long the first quorum waits for more than ``min_replicas``.
-        quorum_tick_ms: at most so long between two looks at the clock.
-        heartbeat_timeout_ms: silence after which a process is lost.
-        options: further ones of ``lighthouse.server.threaded.LighthouseServer``.
+        quorum_tick_ms: maximum interval between two checks of the deadlines.
+        heartbeat_timeout_ms: how long a process may be silent before it is considered lost.
+        options: further arguments of ``lighthouse.server.threaded.LighthouseServer``.
     """
 
     def __init__(
@@ -48,7 +47,7 @@ class LighthouseServer(lighthouse.server.threaded.LighthouseServer):
 
 @dataclass(frozen=True)
 class Timestamp:
-    """A moment: seconds and nanoseconds since 1970, UTC."""
+    """A point in time, as seconds and nanoseconds since the Unix epoch."""
 
     seconds: int
     nanos: int
@@ -56,16 +55,16 @@ class Timestamp:
 
 @dataclass(frozen=True)
 class QuorumMember:
-    """A replica in a quorum, as torchft's Lighthouse protocol has it.
+    """A member of a quorum in torchft's Lighthouse protocol.
 
     Args:
-        replica_id: its name.
-        address: of its manager's server.
-        store_address: of its store.
-        step: committed steps.
-        world_size: ranks of the group.
-        shrink_only: it wanted nobody new.
-        data: what it gave about itself.
+        replica_id: name of the replica.
+        address: address of its manager's server.
+        store_address: address of its store.
+        step: number of committed steps.
+        world_size: number of ranks in the group.
+        shrink_only: whether it asked that no new members join.
+        data: user data from its request.
     """
 
     replica_id: str
@@ -79,12 +78,12 @@ class QuorumMember:
 
 @dataclass(frozen=True)
 class Quorum:
-    """An answer of torchft's Lighthouse protocol.
+    """A quorum in torchft's Lighthouse protocol.
 
     Args:
-        quorum_id: its number.
-        participants: ordered by name.
-        created: when it was first answered with.
+        quorum_id: id of the quorum.
+        participants: the members, sorted by name.
+        created: when the Lighthouse first returned this quorum.
     """
 
     quorum_id: int
@@ -93,15 +92,15 @@ class Quorum:
 
 
 class LighthouseClient:
-    """Speaks torchft's protocol to a Lighthouse: for tools that coordinate other things by it. A Manager needs none.
+    """A client for torchft's Lighthouse protocol, for tools that do their own coordination. A Manager does not need one.
 
     Args:
         addr: "host:port" of the Lighthouse, with or without http://.
-        connect_timeout: how long to look for it.
+        connect_timeout: how long to wait for the connection.
 
     Raises:
-        ValueError: ``addr`` is no address.
-        TimeoutError: it was not there in time.
+        ValueError: ``addr`` is not a valid address.
+        TimeoutError: the Lighthouse was not reachable within ``connect_timeout``.
     """
 
     def __init__(self, addr: str, connect_timeout: timedelta) -> None:
@@ -126,17 +125,17 @@ class LighthouseClient:
         shrink_only: bool | None = None,
         data: dict[Hashable, object] | None = None,
     ) -> Quorum:
-        """Ask for a quorum; blocks until there is one with this replica in it.
+        """Request a quorum, and block until one includes this replica.
 
         Args:
-            replica_id: name of the asking replica.
+            replica_id: name of this replica.
             timeout: how long to wait.
-            address, store_address, step, world_size, shrink_only: what the others are to know; see ``QuorumMember``.
-            data: anything that JSON can say.
+            address, store_address, step, world_size, shrink_only: passed to the other members. See ``QuorumMember``.
+            data: JSON-serialisable user data.
 
         Raises:
-            TimeoutError: there was none in time.
-            RuntimeError: the Lighthouse refused, or is gone; the text says why.
+            TimeoutError: no quorum formed within ``timeout``.
+            RuntimeError: the Lighthouse refused the request or is unreachable. The message gives the reason.
         """
         member = pb.QuorumMember(
             replica_id=replica_id,
@@ -153,10 +152,10 @@ class LighthouseClient:
         return Quorum(answer.quorum_id, [_member(one) for one in answer.participants], created)
 
     def heartbeat(self, replica_id: str, timeout: timedelta = timedelta(seconds=5)) -> None:
-        """Say that this replica lives.
+        """Report that this replica is alive.
 
         Args:
-            replica_id: its name.
+            replica_id: name of this replica.
             timeout: how long to wait for the answer.
 
         Raises:

@@ -1,4 +1,4 @@
-"""What an optimizer steps has been reduced: looked at in every step, before the step is applied."""
+"""Checks, before each step is applied, that the optimizer's gradients were reduced."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from torchft_plus.reduce.local_tensors import local_part
 
 
 class Coverage:
-    """Which gradients of a step were averaged: those of attached reductions, and what the script reduced by hand.
+    """Tracks which gradients of a step were averaged, by attached reductions or by the script's own ``allreduce`` calls.
 
-    A script without attached reductions averages by itself, maybe a packed or compressed copy of its gradients; all that
-    can be asked of it is that it has reduced one number for each gradient at least.
+    A script without attached reductions may reduce a packed or compressed copy of its gradients. The only possible
+    check is then that it has reduced at least one number per gradient.
     """
 
     def __init__(self) -> None:
@@ -22,26 +22,26 @@ class Coverage:
         self._elements = 0
 
     def attach(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Every gradient of these is averaged."""
+        """Mark ``parameters`` as averaged in every step."""
         self._held = (self._held or set()) | {id(parameter) for parameter in parameters}
 
     def begin(self) -> None:
-        """A step begins: nothing was reduced by hand."""
+        """Forget the previous step's manual reductions."""
         if self._elements:
             self._memory.clear()
             self._elements = 0
 
     def reduced_by_hand(self, tensor: torch.Tensor) -> None:
-        """The script has given this tensor to ``Manager.allreduce``."""
+        """Record that the script passed ``tensor`` to ``Manager.allreduce``."""
         self._memory.add(_address(tensor))
         self._elements += tensor.numel()
 
     def unreduced(self, parameters: Iterable[torch.Tensor], alone: bool) -> torch.Tensor | None:
-        """A parameter with a gradient of which nobody knows that it was averaged, or None.
+        """Return a parameter whose gradient is not known to be averaged, or None.
 
         Args:
-            parameters: of an optimizer that is about to step.
-            alone: no other group contributed to this step.
+            parameters: the parameters of an optimizer that is about to step.
+            alone: whether no other group contributed to this step.
         """
         held = self._held or ()
         loose = [one for one in parameters if id(one) not in held and one.grad is not None]

@@ -1,4 +1,4 @@
-"""Sampling for replica groups, under torchft's names."""
+"""torchft's ``DistributedSampler`` for replica groups."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from torchft_plus.data.place import rank_in_group
 
 
 class DistributedSampler(TorchSampler[Any]):
-    """Splits a dataset over all ranks of all replica groups, whether they are there or not.
+    """Split a dataset over all ranks of all replica groups, including groups that are currently down.
 
-    A sampler knows nothing of commits: a group that comes back reads its share from the start of the epoch, and torch
-    repeats samples so that all shares are equally long. ``CommittedDataLoader`` loses and repeats nothing.
+    The sampler does not track commits: a restarted group reads its shard from the start of the epoch, and torch repeats
+    samples to make all shards equally long. Use ``CommittedDataLoader`` to avoid lost or repeated samples.
 
     Args:
-        dataset: with a length.
-        replica_rank: number of this replica group.
-        num_replica_groups: how many there are at most.
-        group_rank: rank inside the group; default: of the default process group if there is one, else ``RANK``, else 0.
-        num_replicas: ranks of a group; default: as many as the default process group has, else ``WORLD_SIZE``, else 1.
-        kwargs: for torch's ``DistributedSampler``.
+        dataset: a dataset with a length.
+        replica_rank: index of this replica group.
+        num_replica_groups: maximum number of replica groups.
+        group_rank: rank within the group. Default: the rank in the default process group, else ``RANK``, else 0.
+        num_replicas: ranks per group. Default: the size of the default process group, else ``WORLD_SIZE``, else 1.
+        kwargs: passed to torch's ``DistributedSampler``.
 
     Raises:
-        ValueError: a rank that does not exist.
+        ValueError: a rank is out of range.
     """
 
     def __init__(

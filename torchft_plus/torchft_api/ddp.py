@@ -1,4 +1,4 @@
-"""The data-parallel wrapper for a loop of one's own."""
+"""The data-parallel wrapper for custom training loops."""
 
 from __future__ import annotations
 
@@ -37,47 +37,58 @@ _TORCH_OPTIONS = {
 
 
 class _Forward:
-    """One forward; lives as long as the graph of its outputs."""
+    """Record of one forward pass. It lives as long as the autograd graph of the outputs."""
 
     __slots__ = ("__weakref__", "spent", "synchronised", "task")
 
     def __init__(self, synchronised: bool) -> None:
         self.synchronised = synchronised
         self.task = -1
-        """The backward that has last gone through its outputs."""
+        """Id of the last backward (graph task) that passed through the outputs."""
         self.spent = False
-        """One of those has accumulated gradients."""
+        """Whether a backward through the outputs has accumulated gradients."""
 
 
 class DistributedDataParallel(nn.Module):
-    """Averages the gradients of ``module`` over the groups of the quorum, and over the ranks of a group that hold copies.
+    """Average the gradients of ``module`` over the quorum's groups, and over the ranks of a group that hold replicas.
 
-    Gradients are posted while backward computes them, and ``.grad`` holds the averages when ``backward()`` returns,
-    whatever the forward returned. Forward, ``state_dict`` and attribute access are those of a wrapper in torchft's and
-    torch's manner: the inner module is ``.module`` and its keys start with "module.".
+    Gradients are sent while the backward computes them. ``.grad`` holds the averages when ``backward()`` returns,
+    whatever type the forward returned. As in torch and torchft, the inner module is ``.module``, and the keys of
+    ``state_dict`` start with "module.".
 
-    A step of the Manager begins with ``Optimizer.zero_grad``, a forward that may need gradients, or a gradient. It ends
-    with the first backward outside ``no_sync()`` that accumulates gradients, for all wrapped models of the Manager
-    together. Not so: a backward that runs inside a forward of the wrapped model, and one that goes through no output of
-    a forward whose outputs still wait for theirs (a loss computed in chunks).
+    A step begins with ``Optimizer.zero_grad``, a forward that may need gradients, or a gradient. It ends, for all
+    wrapped models of the Manager together, with the first backward outside ``no_sync()`` that accumulates gradients.
+    Two kinds of backward do not end it: one that runs inside a forward of the wrapped model, and one that bypasses the
+    outputs of a forward which still awaits its own backward (a loss computed in chunks).
 
-    Parameters that are frozen when the model is wrapped cost no traffic; unfrozen later, they simply join.
+    Parameters that are frozen when the model is wrapped cause no traffic. If they are unfrozen later, they are averaged
+    too.
+
+    Example::
+
+        model = DistributedDataParallel(manager, model)
+        optimizer.zero_grad()
+        with model.no_sync():
+            model(first_micro_batch).sum().backward()
+        model(last_micro_batch).sum().backward()
+        optimizer.step()
 
     Args:
-        manager: the group's Manager.
-        module: not yet used in a backward; parameters may be DTensors (FSDP2), or be wrapped with torch's DDP.
-        bucket_cap_mb: size of a bucket in MiB.
-        buffers: "reduce": persistent buffers (BatchNorm statistics) are averaged with each step; "local": they stay
-            each replica's own, and are only put back if a step is refused.
-        check_finite: leave a group with infinite or NaN gradients out of that step. True: look at all values, which costs
-            a pass over them. "sample": at some thousand of each bucket, and not at all in a process with a ``GradScaler``,
-            which must see its overflows. False: average them, as torch does.
-        codec, error_feedback: send gradients in fewer bytes; see ``GradientReducer``.
-        ignored: options of torch's class that have nothing to decide here (``find_unused_parameters``, ``static_graph`` ...):
-            accepted for torchft's sake.
+        manager: this rank's Manager.
+        module: a model that has not run a backward yet. It may have DTensor parameters (FSDP2) or be wrapped in torch's
+            DDP.
+        bucket_cap_mb: bucket size in MiB.
+        buffers: with "reduce", persistent buffers (BatchNorm statistics) are averaged in each step. With "local", each
+            replica keeps its own, and they are only rolled back if a step is refused.
+        check_finite: exclude a group with infinite or NaN gradients from that step. True checks all values, at the cost
+            of one pass over them. "sample" checks a few thousand values per bucket, and none in a process with a
+            ``GradScaler``, which must see its overflows. False averages non-finite values, as torch does.
+        codec, error_feedback: compress the gradients. See ``GradientReducer``.
+        ignored: options of torch's class that have no effect here (``find_unused_parameters``, ``static_graph``, ...),
+            accepted for torchft compatibility.
 
     Raises:
-        ValueError: an argument is wrong, or a tensor cannot be reduced.
+        ValueError: an argument is invalid, or a tensor cannot be reduced.
         TypeError: an argument is unknown.
     """
 
@@ -117,7 +128,7 @@ class DistributedDataParallel(nn.Module):
             late_changes=True,
         )
         self.require_backward_grad_sync = True
-        """False within ``no_sync()``; may be set, as torch's."""
+        """False within ``no_sync()``. May be set directly, as in torch."""
         self.device_ids = self.output_device = None
         self.dim = 0
         self.broadcast_buffers = buffers == "reduce"
@@ -126,22 +137,22 @@ class DistributedDataParallel(nn.Module):
         self._watch = manager.training_loop.backward
         self._forwards: WeakSet[_Forward] = WeakSet()
         self._depth = 0
-        """So many forwards run."""
+        """Number of forwards in progress."""
         self._last_synchronised = True
         """What ``require_backward_grad_sync`` was in the last forward."""
         self._task = -1
         self._stays_local = False
-        """That task does not end the step."""
+        """Whether the graph task ``_task`` leaves the step open."""
         self._seen: dict[int, tuple[int, int]] = {}
-        """Each gradient as such a task has left it: identity and version."""
+        """Identity and version of each gradient after such a task, by parameter index."""
         manager.attach(self.reducer)
         manager.training_loop.models.append(self)
 
-    # --- torch's names -------------------------------------------------------------------------------------------------
+    # --- torch's interface -------------------------------------------------------------------------------------------
 
     @torch.compiler.disable(recursive=False)  # pyright: ignore[reportUntypedFunctionDecorator, reportUnknownMemberType]
     def forward(self, *inputs: Any, **named: Any) -> Any:
-        """As the inner module's."""
+        """Run the inner module's forward."""
         if not torch.is_grad_enabled() and not any(
             isinstance(one, torch.Tensor) and one.requires_grad for one in (*inputs, *named.values())
         ):
@@ -156,7 +167,7 @@ class DistributedDataParallel(nn.Module):
 
     @contextmanager
     def no_sync(self) -> Generator[None]:
-        """Within the block backwards only accumulate: further micro-batches of the step follow."""
+        """Only accumulate gradients within the block. Use it for all micro-batches of a step except the last."""
         before, self.require_backward_grad_sync = self.require_backward_grad_sync, False
         try:
             yield
@@ -164,26 +175,26 @@ class DistributedDataParallel(nn.Module):
             self.require_backward_grad_sync = before
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *arguments: Any, **named: Any) -> Any:
-        """As ``nn.Module.load_state_dict``; also takes the keys of the inner module, without "module."."""
+        """Load a state dict like ``nn.Module``. Also accepts the inner module's keys, without the "module." prefix."""
         if state_dict and not any(key.startswith("module.") for key in state_dict):
             return self.module.load_state_dict(state_dict, *arguments, **named)
         return super().load_state_dict(state_dict, *arguments, **named)
 
     def join(self, *arguments: Any, **named: Any) -> NoReturn:
-        """torch's way to end with uneven data.
+        """Not supported. A group that runs out of data calls ``manager.shutdown()`` instead.
 
         Raises:
-            RuntimeError: always; it says what takes its place.
+            RuntimeError: always.
         """
         raise RuntimeError(
             "join() is not offered: a group whose data has ended calls manager.shutdown(), and the others go on at once"
         )
 
     def register_comm_hook(self, *arguments: Any, **named: Any) -> NoReturn:
-        """torch's way to change the reduction.
+        """Not supported, because a hook would bypass the vote. Pass ``codec`` to compress gradients.
 
         Raises:
-            RuntimeError: always; it says what takes its place.
+            RuntimeError: always.
         """
         raise RuntimeError(
             "register_comm_hook() is not offered: a hook would bypass the vote; to send fewer bytes pass codec= to "
@@ -191,11 +202,11 @@ class DistributedDataParallel(nn.Module):
         )
 
     def __deepcopy__(self, memo: dict[int, Any]) -> DetachedCopy:
-        """A copy of the model by itself (``AveragedModel`` makes one), with the same keys. It takes part in no step."""
+        """Return a copy of the model that has the same keys and takes part in no step. ``AveragedModel`` needs this."""
         return DetachedCopy(deepcopy(self.module, memo))
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
-        """Raises: TypeError: always; it says what to save."""
+        """Raise TypeError: save ``.module`` or its state dict instead."""
         raise TypeError(
             "a DistributedDataParallel holds its Manager and cannot be pickled: save .module, or its state_dict()"
         )
@@ -204,36 +215,36 @@ class DistributedDataParallel(nn.Module):
 
     @property
     def has_buffers(self) -> bool:
-        """The model has persistent buffers."""
+        """Whether the model has persistent buffers."""
         return bool(persistent_buffers(self.module))
 
     def training_starts(self) -> None:
-        """The model is final."""
+        """Take note of the final model, just before the first step."""
         self.reducer.note_replaced(self.module)
         if self.reducer.module is None:  # Otherwise ``attach`` has seen the module.
             self._manager.ranks.add_model(self.module, "local")
 
     def leave_overflows_to_scaler(self) -> None:
-        """The script scales its loss: infinities tell the scalers of all groups to scale less."""
+        """Stop sampling for non-finite gradients: the GradScalers of all groups must see overflows to lower their scale."""
         self.reducer.check_finite = self.reducer.check_finite is True
 
     def has_dropped_gradients(self) -> bool:
-        """No gradient is left: the script has set them to None, or to zero."""
+        """Return whether the script has set all gradients to None or to zero."""
         gradients = (parameter.grad for _, parameter in self.reducer.held_parameters())
         return not any(
             gradient is not None and bool(torch.count_nonzero(local_part(gradient))) for gradient in gradients
         )
 
     def step_ends(self, by_backward: bool) -> None:
-        """All of this model's gradients are computed: they are posted.
+        """Post this model's gradients, or check that they are unmodified, now that all are computed.
 
         Args:
-            by_backward: the step ends with this very backward.
+            by_backward: whether the running backward ends the step.
 
         Raises:
-            RuntimeError: it does not, and a gradient is not as a backward had left it, or as it was assigned; it names the
-                parameter and the mend.
-            ValueError: a buffer cannot be reduced any more.
+            RuntimeError: the step ends after the backward, and a gradient was modified since it was computed or
+                assigned. The message names the parameter and the fix.
+            ValueError: a buffer can no longer be reduced.
         """
         seen, self._seen = self._seen, {}
         self.reducer.check_buffers()
@@ -259,7 +270,7 @@ class DistributedDataParallel(nn.Module):
                     "which for such a gradient is in optimizer.step(): let loss.backward() compute it"
                 )
 
-    # --- around a forward; the compiler is to see none of it -----------------------------------------------------------
+    # --- around a forward, hidden from torch.compile -----------------------------------------------------------------
 
     @untraced
     def _forward_begins(self) -> None:
@@ -281,12 +292,12 @@ class DistributedDataParallel(nn.Module):
 
     @untraced
     def _backward_passes(self, forward: _Forward, gradient: torch.Tensor) -> None:
-        """An output of ``forward`` has its gradient."""
+        """Record that the running backward has reached an output of ``forward``."""
         del gradient
         forward.task = self._watch.enter()
 
     def _gradient_arrives(self, index: int, parameter: torch.Tensor) -> None:
-        """A gradient was accumulated; on whatever thread."""
+        """Handle an accumulated gradient. May run on any thread."""
         task = current_task()
         if task != self._task:
             self._task = task
@@ -296,12 +307,14 @@ class DistributedDataParallel(nn.Module):
 
     @untraced
     def _task_ends_step(self) -> bool:
-        """This graph task has accumulated its first gradient here (again, if others ran in between): does the step end with
-        it, or with one around it?"""
+        """Return whether the step ends with this graph task, or with one that encloses it.
+
+        Called for the task's first gradient in this model, and again if other tasks ran in between.
+        """
         _refuse_compiled_autograd()
         task = self._watch.enter()
         if not self._manager.training_loop.gradient_arrives():
-            self._watch.ends(task)  # there it is said that the step has ended already
+            self._watch.ends(task)  # the callback raises, because the step has already ended
             return True
         forwards = list(self._forwards)
         passed = [forward for forward in forwards if self._watch.is_running(forward.task)]
@@ -324,9 +337,9 @@ class DistributedDataParallel(nn.Module):
 
 
 class DetachedCopy(nn.Module):
-    """What ``copy.deepcopy`` makes of a wrapped model: for averages of the weights, evaluation, a teacher.
+    """The result of ``copy.deepcopy`` on a wrapped model, for weight averaging, evaluation or a teacher model.
 
-    It averages nothing, so it refuses to be trained.
+    Its gradients would not be averaged, so training it raises an error.
 
     Args:
         module: the copy of the inner module.
@@ -340,7 +353,7 @@ class DetachedCopy(nn.Module):
                 parameter.register_post_accumulate_grad_hook(_refuse_gradient)
 
     def forward(self, *inputs: Any, **named: Any) -> Any:
-        """As the inner module's."""
+        """Run the inner module's forward."""
         return self.module(*inputs, **named)
 
 
@@ -352,7 +365,7 @@ def _refuse_gradient(parameter: torch.Tensor) -> NoReturn:
 
 
 def _refuse_compiled_autograd() -> None:
-    """Its backward runs no callbacks at its end, so nobody could say when the averages are due."""
+    """Reject compiled autograd. It runs no end-of-backward callbacks, which are needed to finish the step."""
     state: Any = sys.modules.get("torch._dynamo.compiled_autograd")
     if state is not None and (state.compiled_autograd_enabled or state.in_compiled_autograd_region):
         raise RuntimeError(

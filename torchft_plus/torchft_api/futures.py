@@ -15,11 +15,11 @@ from torchft_plus.device.threads import become_helper, new_future, record_event
 
 
 def future_timeout(fut: Any, timeout: timedelta) -> Any:
-    """A future with the outcome of ``fut``, or with a ``TimeoutError`` if that has none after ``timeout``.
+    """Return a future that completes like ``fut``, or fails with ``TimeoutError`` after ``timeout``.
 
     Args:
         fut: a ``torch.futures.Future``.
-        timeout: from now on.
+        timeout: measured from this call.
     """
     result: Any = new_future()
     lock = threading.Lock()
@@ -55,10 +55,10 @@ def future_timeout(fut: Any, timeout: timedelta) -> Any:
 
 
 def future_wait(fut: Any, timeout: timedelta) -> Any:
-    """The result of ``fut``.
+    """Wait for ``fut``, and return its result.
 
     Raises:
-        TimeoutError: there is none after ``timeout``.
+        TimeoutError: ``fut`` did not complete within ``timeout``.
     """
     ended = threading.Event()
     fut.add_done_callback(lambda _: ended.set())

@@ -82,8 +82,8 @@ class GroupRanks:
     """Copies, averages and compares parameters among the ranks of one group. It does nothing in a group of one rank.
 
     Args:
-        manager: of this rank.
-        runtime: the Manager's.
+        manager: this rank's Manager.
+        runtime: the Manager's runtime.
     """
 
     def __init__(self, manager: Manager, runtime: Runtime) -> None:
@@ -185,7 +185,7 @@ class GroupRanks:
         self._comparison.step_begins(core.head.step if due else None, core.digest_slices)
 
     def notes(self) -> dict[str, float]:
-        """What this rank adds to the scalars of the step."""
+        """Return this rank's additions to the step's scalars."""
         if self._group is None:
             return {}
         notes = self._comparison.scalars()
@@ -201,7 +201,7 @@ class GroupRanks:
             }
             notes |= {name: 1.0 for name, is_so in found.items() if is_so}
         elif self._plain and self._local is None:
-            # A group that comes back takes this over, since it may have to average before it has computed anything.
+            # A restarted group adopts this decision, since it may have to average before it has computed anything.
             notes["replicated" if self._replicated else "in parts"] = 1.0
         return notes
 

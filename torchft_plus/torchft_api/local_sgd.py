@@ -1,4 +1,4 @@
-"""DiLoCo and Streaming DiLoCo for a training loop of one's own."""
+"""DiLoCo, Streaming DiLoCo and LocalSGD for custom training loops."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ STATE_DICT_FORMAT = 1
 
 
 class DiLoCo:
-    """Trains locally and synchronises every ``sync_every`` inner steps; torchft's constructor.
+    """Train locally, and synchronise the groups every ``sync_every`` inner steps. Accepts torchft's arguments.
 
-    ::
+    Example::
 
         with DiLoCo(manager, [model], inner_optimizer, outer_optimizer, sync_every=20):
             while manager.current_step() < syncs:
@@ -41,37 +41,38 @@ class DiLoCo:
                 loss_of(model, batch).backward()
                 inner_optimizer.step()          # every 20th ends in a sync
 
-    In a sync each group sends (global - local) parameters; the outer optimizer steps on the global copy with the average
-    (arXiv 2311.08105), and the model takes over the outcome. With several fragments they take turns, and communication
-    may overlap with inner steps (arXiv 2501.18512).
+    In a sync, each group sends its pseudo-gradient (global minus local parameters). The outer optimizer applies the
+    average to the global copy (arXiv 2311.08105), and the model loads the result. Several fragments take turns, and
+    communication may overlap with inner steps (arXiv 2501.18512).
 
-    What replicas share is the global copy and the outer optimizers' state. Inner optimizers stay local: a group that comes back
-    begins with a fresh one, at the global parameters. It trains on until the others' next sync, and counts from the first
-    window that it has trained as a whole. Its inner and outer learning-rate schedulers are moved to where the other groups' are.
+    Replicas share the global copy and the outer optimizers' state. Inner optimizers stay local: a restarted group
+    begins at the global parameters with a fresh inner optimizer. It trains until the other groups' next sync, and
+    contributes from the first window that it has trained in full. Its inner and outer learning-rate schedulers are
+    advanced to match the other groups'.
 
     Args:
-        manager: of this rank, before its first step.
-        model_fragments: parts of the model, synchronised one after the other; one for plain DiLoCo.
-        inner_optimizer: any ``torch.optim`` optimizer of the model; not ``torchft_plus.Optimizer``.
-        outer_optimizer: one per fragment, made from the fragment's parameters; usually SGD with Nesterov momentum. It is turned
-            to the global copy.
-        sync_every: inner steps between two syncs of the same fragment; a multiple of the number of fragments.
-        backup_device: where the global copy lies; only the device of the parameters.
-        pin_memory, use_bucketization: accepted for torchft's sake; the global copy stays on the parameters' device, and
-            pseudo-gradients always travel in buckets.
-        bucket_cap_mb: size of a bucket in MiB.
-        should_quantize: send pseudo-gradients in 8 bits: the codec "int8".
-        fragment_sync_delay: inner steps between sending a pseudo-gradient and taking over the result.
-        fragment_update_alpha: share of the local parameters that a sync leaves in place (0: none).
-        sync_seconds: end a window after this time, too, or when others wait at their sync; pseudo-gradients are then
-            averaged by tokens (``step_tokens``). For groups of different speed.
-        sync_least_groups: so many groups must wait to make another one end its window,
-        sync_grace_seconds: and give it so long to come by itself.
-        codec: name of the codec that pseudo-gradients are sent with ("bf16", "int8", "fp8").
-        error_feedback: add to a fragment's next pseudo-gradient what the codec took away.
+        manager: this rank's Manager, before its first step.
+        model_fragments: parts of the model, synchronised in turn. Pass a single fragment for plain DiLoCo.
+        inner_optimizer: any ``torch.optim`` optimizer of the model, but not ``torchft_plus.Optimizer``.
+        outer_optimizer: one optimizer per fragment, created from the fragment's parameters; usually SGD with Nesterov
+            momentum. It is redirected to the global copy.
+        sync_every: inner steps between two syncs of the same fragment. Must be a multiple of the number of fragments.
+        backup_device: device of the global copy. Only the parameters' device type is supported.
+        pin_memory, use_bucketization: ignored (torchft compatibility). The global copy stays on the parameters' device,
+            and pseudo-gradients are always sent in buckets.
+        bucket_cap_mb: bucket size in MiB.
+        should_quantize: send pseudo-gradients in 8 bits. Same as ``codec="int8"``.
+        fragment_sync_delay: inner steps between sending a pseudo-gradient and applying the result.
+        fragment_update_alpha: fraction of the local parameters that a sync keeps. With 0 they are replaced entirely.
+        sync_seconds: also end a window after this many seconds, or when other groups are waiting at their sync.
+            Pseudo-gradients are then weighted by tokens (``step_tokens``). Use it when groups differ in speed.
+        sync_least_groups: how many groups must be waiting before a slower group ends its window early.
+        sync_grace_seconds: how long those groups wait, in seconds, before the slower group ends its window early.
+        codec: name of the codec that compresses pseudo-gradients ("bf16", "int8", "fp8").
+        error_feedback: add the codec's rounding error to the fragment's next pseudo-gradient.
 
     Raises:
-        ValueError: an argument that does not fit the others; the sentence says which.
+        ValueError: the arguments are inconsistent. The message names the argument.
     """
 
     def __init__(
@@ -143,14 +144,14 @@ class DiLoCo:
         self._waits_for_callables = bool(manager.script_state.callables)
         self._hooks: list[Any] = []
         self.step_tokens = 1.0
-        """Tokens of an inner step, the same on every rank of the group; may be set before each."""
+        """Tokens per inner step. Must be equal on all ranks of the group, and may be set before each inner step."""
         self._loaded = self._opened = False
 
     def __enter__(self) -> DiLoCo:
-        """Take the model as it is for the global copy, and enter the run; blocks as the first ``start_quorum`` does.
+        """Initialise the global copy from the model, and join the run. Blocks like the first ``start_quorum``.
 
-        If the Manager was given callables for user state, the run is entered in the first inner step instead: they may refer to
-        what this returns.
+        If the Manager has callables for user state, joining is deferred to the first inner step, because the callables
+        may refer to the object that this method returns.
         """
         if not self._loaded:
             for fragment in self._fragments:
@@ -173,7 +174,7 @@ class DiLoCo:
         self._hooks = []
 
     def _open(self) -> bool:
-        """Enter the run, once. Returns True if that replaced the model by the other groups'."""
+        """Join the run, once. Return True if the model was replaced by that of the other groups."""
         if self._opened:
             return False
         self._opened = True
@@ -207,7 +208,7 @@ class DiLoCo:
         del arguments
         if self._open():
             for parameter in self._parameters:
-                parameter.grad = None  # of parameters that were replaced just now
+                parameter.grad = None  # computed for the parameters that were just replaced
         # The search is slow, so it is repeated only once, when torch shows that the script has made a scheduler.
         for schedule in [one for one in self._unscheduled if any(map(_is_scheduled, one.optimizers))]:
             self._unscheduled.remove(schedule)
@@ -240,7 +241,7 @@ class DiLoCo:
         return self._loop.inner_steps
 
     def state_dict(self) -> dict[str, Any]:
-        """Global copy and outer optimizers, for a checkpoint on disk."""
+        """Return the global copy and the outer optimizers' state, for a checkpoint on disk."""
         state = {
             "fragments": [
                 {
@@ -254,10 +255,10 @@ class DiLoCo:
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Inverse of ``state_dict``, before ``with``; the model takes over the global parameters.
+        """Load the output of ``state_dict``, and set the model to the global parameters. Call before entering ``with``.
 
         Raises:
-            ValueError: it was saved with other fragments, or in a newer format.
+            ValueError: ``state`` was saved with different fragments, or in a newer format.
         """
         check_version(state, STATE_DICT_FORMAT, f"the state dict of {type(self).__name__}")
         saved = state["fragments"]
@@ -285,18 +286,26 @@ def _check_backup(backup: torch.device | None, device: torch.device) -> None:
 
 
 class LocalSGD(DiLoCo):
-    """Trains locally and averages parameters every ``sync_every`` inner steps (arXiv 1805.09767); torchft's constructor.
+    """Train locally, and average the parameters every ``sync_every`` inner steps (arXiv 1805.09767).
 
-    It is DiLoCo with an outer optimizer that takes the average as it is: SGD with learning rate 1 and without momentum.
+    This is DiLoCo whose outer optimizer is SGD with learning rate 1 and no momentum. It accepts torchft's arguments.
+
+    Example::
+
+        with LocalSGD(manager, model, optimizer, sync_every=20):
+            for batch in loader:
+                optimizer.zero_grad()
+                model(batch).sum().backward()
+                optimizer.step()
 
     Args:
-        manager: of this rank, before its first step.
-        model: its trainable parameters are averaged.
-        optimizer: the optimizer of the model; not ``torchft_plus.Optimizer``.
+        manager: this rank's Manager, before its first step.
+        model: the model whose trainable parameters are averaged.
+        optimizer: the model's optimizer, but not ``torchft_plus.Optimizer``.
         sync_every: inner steps between two averages.
 
     Raises:
-        ValueError: as ``DiLoCo``.
+        ValueError: see ``DiLoCo``.
     """
 
     def __init__(
@@ -307,5 +316,5 @@ class LocalSGD(DiLoCo):
 
 
 def extract_local_tensor(t: torch.Tensor) -> torch.Tensor:
-    """A copy of ``t``, of a DTensor of the local shard; detached."""
+    """Return a detached copy of ``t``, or of its local shard if it is a DTensor."""
     return local_part(t.detach()).clone()

@@ -1,4 +1,4 @@
-"""Mistakes of a loop that nothing else would show in time: shared data, reductions outside a step, updates in hooks."""
+"""Checks for silent mistakes in a training loop: shared data, reductions outside a step, and updates in hooks."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class SameData:
         self._own = ""
 
     def notes(self) -> dict[str, float]:
-        """What this rank adds to the scalars of the step; its gradients are still its own."""
+        """Return this rank's additions to the step's scalars. Call before the gradients are averaged."""
         manager, self._own = self._manager, ""
         groups_due = self._groups_due and manager.num_participants() > 1
         if not (groups_due or self._ranks_due) or not manager.is_participating():
@@ -84,7 +84,7 @@ class SameData:
     def step_committed(
         self, outcome: StepOutcome, notes: Mapping[str, float], plain_replicas: Callable[[], bool]
     ) -> None:
-        """``plain_replicas`` tells whether nothing but the Manager joins the gradients of this group's ranks."""
+        """Warn if the notes show shared data. ``plain_replicas`` returns whether only the Manager combines the ranks' gradients."""
         if not self._own or not outcome.contributed:
             return
         if self._ranks_due and self._rank == 0 and notes.get("gradients") == 0 and plain_replicas():
@@ -132,7 +132,7 @@ class OutsideReductions:
         self._notes: dict[str, float] = {}
 
     def reduced(self, tensor: torch.Tensor, before_update: bool) -> None:
-        """The script has called ``Manager.allreduce`` outside a step.
+        """Record a call of ``Manager.allreduce`` outside a step.
 
         Raises:
             UnsupportedLoopError: no step has begun yet.
@@ -151,7 +151,7 @@ class OutsideReductions:
             self._pending = _Reduced(line, values, of_gradients(_wrapped_parameters(self._manager)))
 
     def before_update(self) -> None:
-        """An optimizer is about to apply the step.
+        """Check the gradients just before an optimizer applies the step.
 
         Raises:
             UnsupportedLoopError: the gradients were divided by the result of such a reduction.
@@ -170,12 +170,12 @@ class OutsideReductions:
         self._notes = {} if self._rank else {f"update {fingerprint:x}": 1.0}
 
     def notes(self) -> dict[str, float]:
-        """What this rank adds to the scalars of the step."""
+        """Return this rank's additions to the step's scalars."""
         notes, self._notes, self._pending = self._notes, {}, None
         return notes
 
     def step_committed(self, notes: Mapping[str, float]) -> None:
-        """Raises: UnsupportedLoopError: the groups have applied different gradients in the step before."""
+        """Raise UnsupportedLoopError if the groups applied different gradients in the previous step."""
         if self._line and sum(name.startswith("update ") for name in notes) > 1:
             raise _refusal(self._line, "comes after the backward has ended the step")
 

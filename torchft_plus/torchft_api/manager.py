@@ -1,4 +1,4 @@
-"""The Manager that scripts hold: the native one, with torchft's arguments and methods."""
+"""The public Manager: the native Manager with torchft's arguments and methods."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ STATE_DICT_FORMAT = 1
 
 
 class WorldSizeMode(Enum):
-    """How the number of contributors follows from the quorum.
+    """How many groups of the quorum contribute to a step.
 
-    DYNAMIC: whoever is there contributes. FIXED_WITH_SPARES: at most ``min_replica_size`` do, and the others are hot
-    spares, whose gradients have no weight until they take a lost group's place.
+    DYNAMIC: every group that is in sync contributes. FIXED_WITH_SPARES: at most ``min_replica_size`` groups contribute.
+    The others are hot spares, whose gradients have zero weight until they replace a lost group.
     """
 
     DYNAMIC = 0
@@ -56,48 +56,58 @@ class WorldSizeMode(Enum):
 
 @with_old_names
 class Manager(NativeManager):
-    """Runs one rank of a replica group through steps that commit in a quorum.
+    """Run one rank of a replica group through training steps that a quorum of groups commits.
 
-    The names are torchft's where it has them. One step is::
+    Method and argument names follow torchft. If a peer dies, no computed gradient is lost: ``should_commit`` reduces it
+    again among the survivors. A group without the current state contributes zeros until it has fetched the state from
+    its peers and replayed the steps that they took meanwhile.
 
-        manager.start_quorum()            # Optimizer.zero_grad asks for it, or the first forward does it
-        loss = model(batch).sum()
-        loss.backward()                   # DistributedDataParallel(manager, model) posts gradients meanwhile
-        if manager.should_commit():       # Optimizer.step does it
-            optimizer.step()
+    Example::
 
-    A peer's death costs no computed gradient: ``should_commit`` reduces it again among those who are left. A group that
-    lacks the state takes part with zeros until it has fetched it from the others and replayed what they did meanwhile.
+        manager = Manager(ProcessGroupGloo(), min_replica_size=2)
+        manager.state.register_module("model", model)
+        model = DistributedDataParallel(manager, model)
+        optimizer = Optimizer(manager, torch.optim.AdamW(model.parameters()))
+        for batch in loader:
+            optimizer.zero_grad()           # requests a step, as start_quorum() does
+            model(batch).sum().backward()   # averages the gradients over the groups
+            optimizer.step()                # updates the model only if should_commit() is True
+        manager.shutdown()
 
     Args:
         pg: process group between replicas, for example ``ProcessGroupGloo()``.
-        load_state_dict, state_dict: torchft's callables for user state (tensors and plain values, nested); state can
-            also be registered at ``manager.state``.
-        min_replica_size: fewest replica groups that may train.
-        use_async_quorum: accepted for torchft's sake; a running quorum is never asked again, so there is nothing to wait for.
-        timeout: the one knob: how long a healthy group may keep the others waiting. Default 60 s.
-            ``TORCHFT_TIMEOUT_SEC`` goes before it, and the Lighthouse's ``timeout_ms`` before both, each with a warning.
-        quorum_timeout, connect_timeout, heartbeat_interval, quorum_retries: accepted for torchft's sake; all follows from
-            ``timeout``.
-        rank, world_size: inside the group; default ``RANK`` and ``WORLD_SIZE``.
+        load_state_dict, state_dict: callables that load and save user state (nested tensors and plain values), as in
+            torchft. State can also be registered with ``manager.state``.
+        min_replica_size: minimum number of replica groups needed to train.
+        use_async_quorum: ignored (torchft compatibility). Steps reuse the running quorum, so there is no request to
+            wait for.
+        timeout: how long a healthy group may keep the others waiting. Default: 60 s. ``TORCHFT_TIMEOUT_SEC`` overrides
+            it, and the Lighthouse's ``timeout_ms`` overrides both, each with a warning.
+        quorum_timeout, connect_timeout, heartbeat_interval, quorum_retries: ignored (torchft compatibility). These
+            limits are derived from ``timeout``.
+        rank, world_size: rank within the group, and size of the group. Default: ``RANK`` and ``WORLD_SIZE``.
         world_size_mode: see ``WorldSizeMode``.
-        store_addr, store_port: the group's store; default ``MASTER_ADDR`` and ``MASTER_PORT``.
-        lighthouse_addr: "host:port"; default ``TORCHFT_LIGHTHOUSE``.
-        replica_id: stable name of this group; default ``REPLICA_ID``, else a random one.
-        port: accepted for torchft's sake; free ports are taken.
-        hostname: address to bind and to advertise; default the interface that leads to the Lighthouse.
-        checkpoint_transport: accepted for torchft's sake; state goes over the Manager's own server.
-        init_sync: accepted for torchft's sake; groups that begin with equal state copy nothing, others do.
-        max_retries: so many steps in a row may be refused, or skipped as ``replaced``, before ``should_commit`` raises.
-        outage_limit: how long training goes on without a message from the Lighthouse. Default 1 h; the Lighthouse's holds.
-        busy_timeout: a group that is ``busy``, or hangs, for so long while it is waited for ends (status 75). Default 30 min.
-        handle_sigterm: SIGTERM and SIGHUP finish the step, or end a wait, and raise ``Left``.
-        security: token and TLS of the run; default ``TORCHFT_PLUS_TOKEN``, ``TORCHFT_PLUS_TLS_CERT`` and so on.
-        options: any field of ``torchft_plus.options.Options`` (``job_id``, ``digest_every``, ``catch_up_max_mb``, ...);
-            docs/configuration.md explains them as keys of ``[fault_tolerance]``.
+        store_addr, store_port: address of the group's store. Default: ``MASTER_ADDR`` and ``MASTER_PORT``.
+        lighthouse_addr: "host:port" of the Lighthouse. Default: ``TORCHFT_LIGHTHOUSE``.
+        replica_id: name of this group, stable across restarts. Default: ``REPLICA_ID``, or else a random name.
+        port: ignored (torchft compatibility). The Manager picks free ports.
+        hostname: address to bind and advertise. Default: the interface that routes to the Lighthouse.
+        checkpoint_transport: ignored (torchft compatibility). The Manager's own server transfers state.
+        init_sync: ignored (torchft compatibility). Initial state is copied only if it differs between the groups.
+        max_retries: how many consecutive steps may be refused, or skipped as ``replaced``, before ``should_commit``
+            raises. Default: no limit.
+        outage_limit: how long training continues without a message from the Lighthouse. Default: 1 h. The Lighthouse's
+            value overrides it.
+        busy_timeout: how long a group may be ``busy``, or hang, while others wait for it. The group then exits with
+            status 75. Default: 30 min.
+        handle_sigterm: on SIGTERM or SIGHUP, finish the step or interrupt the wait, and raise ``Left``.
+        security: token and TLS settings of the run. Default: ``TORCHFT_PLUS_TOKEN``, ``TORCHFT_PLUS_TLS_CERT`` and so
+            on.
+        options: any field of ``torchft_plus.options.Options`` (``job_id``, ``digest_every``, ``catch_up_max_mb``, ...).
+            docs/configuration.md describes them as keys of ``[fault_tolerance]``.
 
     Raises:
-        SettingsError: an argument or a variable is missing or wrong.
+        SettingsError: an argument or environment variable is missing or invalid.
     """
 
     def __init__(
@@ -160,7 +170,7 @@ class Manager(NativeManager):
         self._told: set[str] = set()
         self._error: Exception | None = None
         self._early_abstention: str | None = None
-        """Why this group abstains from the step that ``zero_grad`` has asked for."""
+        """Why this group abstains from the step that ``zero_grad`` has requested, or None."""
         self.script_state = ScriptState(self)
         super().__init__(backend, settings, handle_sigterm)
         self.training_loop = TrainingLoop(self, self._open_step, self._runtime.recorded, max_retries)
@@ -178,21 +188,23 @@ class Manager(NativeManager):
     def start_quorum(
         self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
     ) -> None:
-        """torchft's name of ``start_step``.
+        """Start a step. This is torchft's name for ``start_step``.
 
         Args:
-            allow_heal, shrink_only: accepted for torchft's sake: who joins and heals is up to the Lighthouse.
-            timeout: for the first quorum, the only one that is waited for.
+            allow_heal, shrink_only: ignored (torchft compatibility). The Lighthouse decides which groups join and heal.
+            timeout: how long to wait for the first quorum. Later steps do not wait for a quorum here.
 
         Raises:
-            TimeoutError: there was no first quorum within ``timeout``.
+            TimeoutError: the first quorum did not form within ``timeout``.
         """
         del allow_heal, shrink_only
         self._early_abstention = None
         self._open_step(OpenedBy.CALL, None if timeout is None else timeout.total_seconds())
 
     def wait_quorum(self) -> None:
-        """Nothing to wait for after ``start_quorum``: the quorum is known, its communicator is waited for where it is used.
+        """Check that there is a quorum, and return at once.
+
+        ``start_quorum`` already waits for the quorum, and each collective waits for the quorum's communicator.
 
         Raises:
             ManagerError: ``start_quorum`` was not called before.
@@ -206,21 +218,23 @@ class Manager(NativeManager):
         should_quantize: bool = False,
         reduce_op: ReduceOp.RedOpType = ReduceOp.AVG,
     ) -> InnerWork:
-        """Reduce ``tensor`` in place over the contributors of the quorum. Failures are repeated, then left to the vote.
+        """Reduce ``tensor`` in place over the quorum's contributors, and return a work handle.
 
-        A result that the script has looked at (``wait`` has returned, the future is complete) is what is committed, or the
-        step is committed by nobody: if a peer dies meanwhile, ``wait`` goes on under the next quorum; if a result had
-        to be replaced that some script had been shown already, ``should_commit`` is False on every group.
+        A failed reduction is retried; if it still fails, the step's vote decides the outcome. Each rank is reduced with
+        the same rank of the other groups, without weights.
 
-        Each rank is reduced with the same rank of the other groups, and without weights.
+        Once the script has seen a result (``wait`` has returned, or the future is complete), either that result is
+        committed or no group commits the step. If a peer dies during the reduction, ``wait`` continues under the next
+        quorum. If a result that any group has seen must be replaced, ``should_commit`` returns False on every group.
 
-        Outside a step (before ``start_quorum``, or after ``should_commit`` or the backward of a wrapped model) nothing is
-        exchanged and the tensor stays as it is: groups that come and go do not agree on what is reduced there.
+        Outside a step (before ``start_quorum``, or after ``should_commit`` or the backward of a wrapped model) nothing
+        is exchanged and the tensor is unchanged, because groups that join and leave cannot agree on what to reduce
+        there.
 
         Args:
-            tensor: dense.
-            should_quantize: send int8 with a scale per 256 values, in both directions (torchft: fp8, which takes the
-                same bytes and errs more). For sums and averages of floating tensors.
+            tensor: a dense tensor.
+            should_quantize: send int8 with one scale per 256 values, in both directions. torchft sends fp8, which has
+                the same size and a larger error. Applies to sums and averages of floating-point tensors.
             reduce_op: SUM, AVG, PRODUCT, MIN, MAX, BAND, BOR or BXOR.
 
         Raises:
@@ -236,36 +250,37 @@ class Manager(NativeManager):
         return work
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
-        """Finish the step; True if its results are to be applied.
+        """Finish the step, and return whether to apply its results.
 
-        False is rare: this group has fallen behind (the batch is to be used again), nobody contributed finite
-        gradients, or results that some script had been shown had to be replaced. The last two are the same on every group,
-        and their batches are lost.
+        False is rare, and has three causes: this group has fallen behind, no group contributed finite gradients, or a
+        result that some group had already seen had to be replaced. In the first case the batch should be used again.
+        The other two cases apply to every group, and the batches are lost.
 
         Args:
-            timeout: accepted for torchft's sake: the deadlines of a step follow from the Manager's ``timeout``.
+            timeout: ignored (torchft compatibility). The deadlines of a step are derived from the Manager's
+                ``timeout``.
 
         Raises:
-            RuntimeError: more than ``max_retries`` steps in a row were not committed.
+            RuntimeError: more than ``max_retries`` consecutive steps were not committed.
         """
         del timeout
         return self.training_loop.finish().applied
 
     @property
     def committed(self) -> bool | None:
-        """How the last finished step ended: None before there is one.
+        """Whether the last finished step was committed; None before the first step has finished.
 
-        True: it was committed, and its gradients are averages that the optimizer applies (while this group is catching up: that
-        it records). False: it was refused or skipped, and no optimizer moves. With a ``DistributedDataParallel`` a step is
+        If True, the gradients are averages, which the optimizer applies (or records, while this group is catching up).
+        If False, the step was refused or skipped, and no optimizer updates. With ``DistributedDataParallel``, a step is
         finished when its backward returns.
         """
         return None if self.last_outcome is None else self.last_outcome.applied
 
     def report_error(self, e: Exception) -> None:
-        """Something failed locally in this step: this group contributes nothing to it.
+        """Report a local failure, so that this group contributes nothing to the current step.
 
-        After ``zero_grad``, which asks for a step, that is the step to come. A ``FloatingPointError`` within a step
-        counts as gradients that are not finite: the batch is dropped, and not given again.
+        After ``zero_grad``, the error applies to the step that ``zero_grad`` requested. A ``FloatingPointError`` within
+        a step is treated as non-finite gradients: the batch is dropped instead of being retried.
         """
         self._error = self._error or e
         if self.training_loop.votes.wanted and not self.in_step:
@@ -274,17 +289,17 @@ class Manager(NativeManager):
             super().report_error(e)
 
     def errored(self) -> Exception | None:
-        """What ``report_error`` was told in this step."""
+        """Return the error reported for this step, or None."""
         reason = self._loop.core.abstention
         return None if reason is None else self._error or ManagerError(reason)
 
     def wrap_future(self, fut: Any, default: Any, timeout: timedelta | None = None) -> Any:
-        """A future with the outcome of ``fut``; after an error or ``timeout`` it has ``default``, and the error is reported.
+        """Wrap ``fut`` in a future that, on an error or timeout, reports the error and completes with ``default``.
 
         Args:
             fut: a ``torch.futures.Future``.
-            default: what stands for the result of a failure.
-            timeout: default: the Manager's.
+            default: the result to use on failure.
+            timeout: how long to wait for ``fut``. Default: the Manager's timeout.
         """
         limit = timeout or timedelta(milliseconds=self._runtime.settings.timeouts.timeout_ms)
 
@@ -300,16 +315,16 @@ class Manager(NativeManager):
     # --- state -----------------------------------------------------------------------------------------------------
 
     def set_state_dict_fns(self, load_state_dict: LoadState, state_dict: SaveState) -> None:
-        """The pair of callables for user state; before the first step. See ``register_state_dict_fn``."""
+        """Register callables for user state under the key "user". See ``register_state_dict_fn``."""
         self.register_state_dict_fn("user", load_state_dict, state_dict)
 
     def register_state_dict_fn(self, key: str, load_state_dict: LoadState, state_dict: SaveState) -> None:
-        """A pair of callables for state that a joiner must receive (tensors and plain values, nested).
+        """Register callables that load and save state which a joining group needs (nested tensors and plain values).
 
         They are called on the training thread at step boundaries only, and not before the first step.
 
         Raises:
-            ManagerError: after the first step.
+            ManagerError: the first step has already begun.
         """
         if self.started:
             raise ManagerError("state is registered after the first step: do it before training starts")
@@ -331,37 +346,38 @@ class Manager(NativeManager):
         self.ranks.set_local(parts)
 
     def state_dict(self) -> dict[str, int]:
-        """Where this group stands, for a checkpoint on disk."""
+        """Return this group's step, batch count and quorum id, for a checkpoint on disk."""
         head = self._loop.core.head
         state = {"step": head.step, "batches_committed": self._data.batches, "quorum_id": head.quorum_id}
         return versioned(state, STATE_DICT_FORMAT, self.started)
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
-        """Inverse of ``state_dict``, before the first step; also takes torchft's, without ``quorum_id``."""
+        """Load the output of ``state_dict`` before the first step. Also accepts torchft's, which has no ``quorum_id``."""
         check_version(state_dict, STATE_DICT_FORMAT, "the Manager's state dict")
         self.restore_head(Head(state_dict["step"], state_dict.get("quorum_id", 0)))
         self._data.batches = state_dict["batches_committed"]
 
     def allow_state_dict_read(self) -> None:
-        """Accepted for torchft's sake: state is only read at step boundaries, on the training thread."""
+        """Do nothing (torchft compatibility). State is read only at step boundaries, on the training thread."""
 
     def disallow_state_dict_read(self) -> None:
-        """As ``allow_state_dict_read``."""
+        """Do nothing. See ``allow_state_dict_read``."""
 
     def batches_committed(self) -> int:
-        """Sum of contributors over all committed steps of the run."""
+        """Return the number of contributors, summed over all committed steps of the run."""
         return self._data.batches
 
-    # --- gradients that nobody reduced -------------------------------------------------------------------------------
+    # --- unreduced gradients -----------------------------------------------------------------------------------------
 
     def expect_reductions(self) -> None:
-        """Gradients are reduced by hooks through a ``ManagedProcessGroup``: see ``average_unreduced``."""
+        """Note that hooks should reduce the gradients through a ``ManagedProcessGroup``. See ``average_unreduced``."""
         self._managed_group = True
 
     def average_unreduced(self, parameters: Iterable[torch.Tensor]) -> None:
-        """At the end of a step: average ``.grad`` if hooks were to do it and none did.
+        """Average ``.grad`` at the end of a step if hooks were expected to do so and none did.
 
-        torchtitan 0.2.2 hooks into FSDP, which it leaves out with one rank per group: its groups would part ways.
+        torchtitan 0.2.2 installs its hooks in FSDP, but skips FSDP with one rank per group, so its groups would
+        diverge.
         """
         if (
             not self._managed_group
@@ -382,7 +398,7 @@ class Manager(NativeManager):
             self._told.add(sentence)
             logger.warning("%s (said once)", sentence)
 
-    # --- what is added to the native Manager's methods -----------------------------------------------------------------
+    # --- overrides of the native Manager -----------------------------------------------------------------------------
 
     def attach(self, reduction: AttachedReduction) -> None:
         super().attach(reduction)
@@ -435,7 +451,7 @@ class Manager(NativeManager):
         plan = self._start_step(opened_by is OpenedBy.GRADIENT, first_quorum_timeout_s)
         self.training_loop.step_began(opened_by)
         self.ranks.step_begins(opened_by is not OpenedBy.GRADIENT, plan.catching_up or plan.caught_up)
-        # A step fails by what was reported since it was asked for, and by nothing else.
+        # Only errors reported since the step was requested make it fail.
         early, self._early_abstention = self._early_abstention, None
         if early is None:
             self._error = None
@@ -461,7 +477,8 @@ class Manager(NativeManager):
     def _caught_up(self, report: FetchReport) -> None:
         steps, _ = self._runtime.catch_up.peak
         if self.script_state.callables and steps == 0:
-            # The callables may load options that were saved at the start (TorchTitan caches them): those of now count.
+            # The callables may load stale optimizer options (TorchTitan caches them at startup), so apply the current
+            # ones.
             values = report.plan.manifest.values
             self.state.apply_values(
                 {name: values[name] for name in self.script_state.optimizers if name in values}
@@ -469,16 +486,16 @@ class Manager(NativeManager):
         super()._caught_up(report)
 
     def _compare_last_state(self) -> None:
-        # While a wrapped optimizer still owes its update, the state is not that of the head.
+        # Until a wrapped optimizer has applied its update, the state lags behind the head.
         if not (self._unapplied and self.script_state.optimizers):
             super()._compare_last_state()
 
 
 def _timeout_of(argument: timedelta | None) -> timedelta | None:
-    """``TORCHFT_TIMEOUT_SEC``, which goes before the argument, as in torchft.
+    """Return ``TORCHFT_TIMEOUT_SEC`` if it is set, else ``argument``. torchft has the same precedence.
 
     Raises:
-        SettingsError: it is not a positive number.
+        SettingsError: the variable is not a positive number.
     """
     text = os.environ.get(TIMEOUT_SEC_ENV)
     if not text:

@@ -1,4 +1,4 @@
-"""The optimizer wrapper: steps only when the quorum has committed."""
+"""The optimizer wrapper, which applies only the steps that the quorum has committed."""
 
 from __future__ import annotations
 
@@ -16,21 +16,32 @@ Hook = Callable[..., Any]
 
 
 class Optimizer(torch.optim.Optimizer):
-    """Wraps an optimizer: ``zero_grad`` asks for a step, ``step`` finishes it and applies it if it was committed.
+    """Wrap an optimizer so that it applies only committed steps.
 
-    A step that was not committed leaves parameters and optimizer state as they are. While this group is catching up, the step is
-    recorded, to be replayed when the state has arrived. Several of them follow one vote, each once. For whoever holds it
-    (schedulers, scalers, frameworks) it is the optimizer that it wraps: groups, state, options and hooks are that one's.
+    ``zero_grad`` requests a step, and ``step`` finishes it. A step that was not committed leaves parameters and
+    optimizer state unchanged. While this group is catching up, steps are recorded, and replayed once the state has
+    arrived. Several wrapped optimizers share one vote, and each steps once per vote. Schedulers, scalers and frameworks
+    can use the wrapper in place of the inner optimizer: it forwards parameter groups, state, options and hooks.
+
+    Example::
+
+        optimizer = Optimizer(manager, torch.optim.AdamW(model.parameters()))
+        optimizer.zero_grad()
+        model(batch).sum().backward()
+        optimizer.step()
+        if optimizer.committed:
+            scheduler.step()
 
     Args:
-        manager: the group's Manager.
-        optim: any ``torch.optim`` optimizer, or a container with a list of them in ``optimizers`` (TorchTitan's). With the
-            first step it is registered at ``manager.state`` under ``name``, if steps are no windows (DiLoCo); and so
-            are its parameters, where nothing else has them.
-        name: of its state; of several optimizers each gets a number.
+        manager: this rank's Manager.
+        optim: any ``torch.optim`` optimizer, or a container that lists several in ``optimizers``, as TorchTitan's does.
+            At the first step it is registered with ``manager.state``, along with any of its parameters that are not
+            registered yet. This does not happen if steps are windows (DiLoCo).
+        name: name under which the state is registered. With several optimizers, a number is appended.
 
     Raises:
-        ValueError: it computes the loss several times in a step (``LBFGS``), which is not possible after a vote.
+        ValueError: the optimizer is ``LBFGS``, which evaluates the loss several times per step. That is impossible
+            after a vote.
     """
 
     _step_supports_amp_scaling = False  # a scaler unscales gradients itself, before the step
@@ -56,23 +67,23 @@ class Optimizer(torch.optim.Optimizer):
 
     @untraced
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Ask for a step, and clear gradients."""
+        """Request a step, and clear the gradients."""
         self.manager.training_loop.zero_grad_begins(self)
         self.optim.zero_grad(set_to_none)
 
     @untraced
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Finish the step; apply it if it was committed: ``committed`` tells.
+        """Finish the step, and apply it if it was committed (see ``committed``).
 
         Args:
-            closure: computes the loss, with its backward; called once, before the vote.
+            closure: computes the loss and runs the backward. It is called once, before the vote.
 
         Returns:
-            What ``closure`` returned, as torch's; None without one.
+            The result of ``closure``, or None without a closure.
 
         Raises:
-            ManagerError: it is called a second time for one vote or within a backward, or steps a parameter whose gradient
-                was not averaged.
+            ManagerError: ``step`` was called twice for one vote or within a backward, or a parameter's gradient was not
+                averaged.
         """
         if current_task() != -1 and self.manager.in_step and self.manager.attached:
             raise UnsupportedLoopError(f"optimizer.step() is called {IN_BACKWARD}")
@@ -96,14 +107,14 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def committed(self) -> bool | None:
-        """As ``Manager.committed``: was the last finished step committed, so that ``step`` applies it?"""
+        """Whether the last finished step was committed, so that ``step`` applies it. Same as ``Manager.committed``."""
         return self.manager.committed
 
-    # --- the inner optimizer's -----------------------------------------------------------------------------------------
+    # --- forwarded to the inner optimizer ----------------------------------------------------------------------------
 
     def __getattr__(self, name: str) -> Any:
-        """Whatever else there is, is the inner optimizer's."""
-        if name in ("optim", "manager", "_parts"):  # not yet, or not any more: no recursion
+        """Forward all other attributes to the inner optimizer."""
+        if name in ("optim", "manager", "_parts"):  # avoid infinite recursion while these are unset
             raise AttributeError(name)
         return getattr(self.optim, name)
 
@@ -135,50 +146,50 @@ class Optimizer(torch.optim.Optimizer):
         self.optim.defaults = defaults
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """As the inner optimizer's; also in mid-run, on every group in the same step."""
+        """Add a parameter group to the inner optimizer. During training, every replica group must do so in the same step."""
         self.optim.add_param_group(param_group)
 
     def state_dict(self) -> dict[str, Any]:
-        """The inner optimizer's."""
+        """Return the inner optimizer's state dict."""
         return self.optim.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """The inner optimizer's."""
+        """Load ``state_dict`` into the inner optimizer."""
         self.optim.load_state_dict(state_dict)
 
     def register_step_pre_hook(self, hook: Hook) -> Any:
-        """Of each inner optimizer; called with that one, also when a recorded step is replayed."""
+        """Register ``hook`` on each inner optimizer. It receives that optimizer, and also runs for replayed steps."""
         return _Handles([part.register_step_pre_hook(hook) for part in self._parts])
 
     def register_step_post_hook(self, hook: Hook) -> Any:
-        """Of each inner optimizer; called with that one, also when a recorded step is replayed."""
+        """Register ``hook`` on each inner optimizer. It receives that optimizer, and also runs for replayed steps."""
         return _Handles([part.register_step_post_hook(hook) for part in self._parts])
 
     def register_state_dict_pre_hook(self, hook: Hook, prepend: bool = False) -> Any:
-        """The inner optimizer's."""
+        """Register ``hook`` on the inner optimizer."""
         return self.optim.register_state_dict_pre_hook(hook, prepend)
 
     def register_state_dict_post_hook(self, hook: Hook, prepend: bool = False) -> Any:
-        """The inner optimizer's."""
+        """Register ``hook`` on the inner optimizer."""
         return self.optim.register_state_dict_post_hook(hook, prepend)
 
     def register_load_state_dict_pre_hook(self, hook: Hook, prepend: bool = False) -> Any:
-        """The inner optimizer's."""
+        """Register ``hook`` on the inner optimizer."""
         return self.optim.register_load_state_dict_pre_hook(hook, prepend)
 
     def register_load_state_dict_post_hook(self, hook: Hook, prepend: bool = False) -> Any:
-        """The inner optimizer's."""
+        """Register ``hook`` on the inner optimizer."""
         return self.optim.register_load_state_dict_post_hook(hook, prepend)
 
     def __repr__(self) -> str:
         return f"torchft_plus.Optimizer around {self.optim!r}"
 
     def __deepcopy__(self, memo: dict[int, Any]) -> NoReturn:
-        """Raises: TypeError: always; it says what to copy."""
+        """Raise TypeError: copy the inner optimizer instead."""
         raise TypeError(f"an Optimizer that holds a Manager cannot be copied: {_INSTEAD}")
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
-        """Raises: TypeError: always; it says what to save."""
+        """Raise TypeError: save the inner optimizer instead."""
         raise TypeError(f"an Optimizer that holds a Manager cannot be pickled: {_INSTEAD}")
 
 
@@ -193,7 +204,7 @@ class _Handles:
         self._handles = list(handles)
 
     def remove(self) -> None:
-        """Remove them."""
+        """Remove all the hooks."""
         for handle in self._handles:
             handle.remove()
 

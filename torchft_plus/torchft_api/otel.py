@@ -1,16 +1,16 @@
-"""torchft's module of this name. What it exports there is in our event log (``TORCHFT_PLUS_EVENTS``)."""
+"""Counterpart of ``torchft.otel``. The records that torchft exports are in the event log (``TORCHFT_PLUS_EVENTS``)."""
 
 from __future__ import annotations
 
 
 def setup_logger(name: str) -> None:
-    """Accepted for torchft's sake: there is nothing to set up.
+    """Do nothing (torchft compatibility).
 
     Args:
-        name: of the logger.
+        name: name of the logger; ignored.
     """
     del name
 
 
 def shutdown() -> None:
-    """As ``setup_logger``."""
+    """Do nothing (torchft compatibility)."""

@@ -1,4 +1,4 @@
-"""A server that opens a process group with each client that comes, under torchft's names."""
+"""torchft's ``ParameterServer``, which opens a process group with each client."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ _CLIENT_TIMEOUT_S = 30.0
 
 
 class ParameterServer(ABC):
-    """Each session is a process group of two: the server is rank 0, the client rank 1. For trusted networks.
+    """Serve sessions, each a process group with the server as rank 0 and the client as rank 1. For trusted networks only.
 
     Args:
-        port: of the HTTP server that clients ask for a session; 0: a free one.
-        store_port: of the TCP store where both meet; 0: a free one.
-        host: to bind and to tell.
+        port: port of the HTTP server at which clients request a session. 0 picks a free port.
+        store_port: port of the TCP store for the rendezvous. 0 picks a free port.
+        host: address to bind and advertise.
     """
 
     def __init__(self, port: int, store_port: int = 0, *, host: str = "127.0.0.1") -> None:
@@ -49,11 +49,11 @@ class ParameterServer(ABC):
         self._thread.start()
 
     def address(self) -> str:
-        """Where clients ask for a session: pass it to ``new_session``."""
+        """Return the URL that clients pass to ``new_session``."""
         return f"http://{self._host}:{self._http.server_port}{_SESSION_PATH}"
 
     def shutdown(self) -> None:
-        """No new sessions; those that run go on."""
+        """Stop accepting sessions. Running sessions continue."""
         self._http.shutdown()
         self._http.server_close()
         self._thread.join()
@@ -61,19 +61,19 @@ class ParameterServer(ABC):
     @classmethod
     @abstractmethod
     def new_process_group(cls) -> ProcessGroup:
-        """A process group that is not configured yet; called on both sides."""
+        """Return a new, unconfigured process group. Called on both server and client."""
 
     @abstractmethod
     def forward(self, session_id: str, pg: ProcessGroup) -> None:
-        """Serve one session; on a thread of its own. When it returns or raises the session ends."""
+        """Serve one session, on its own thread. The session ends when this method returns or raises."""
 
     @classmethod
     def new_session(cls, address: str) -> ProcessGroup:
-        """Open a session with the server at ``address``; the client's side.
+        """Connect to the server at ``address`` as a client, and return the session's process group.
 
         Raises:
             OSError: the server cannot be reached.
-            CommunicatorError: it did not come to the meeting point.
+            CommunicatorError: the server did not join the rendezvous.
         """
         with urllib.request.urlopen(address, timeout=_CLIENT_TIMEOUT_S) as answer:
             session = json.loads(answer.read(_ANSWER_LIMIT_BYTES))

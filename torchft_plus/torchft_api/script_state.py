@@ -1,4 +1,4 @@
-"""State that a script names in torchft's way: by pairs of callables, and by wrapping optimizers."""
+"""State that a script declares as in torchft: with load and save callables, and by wrapping optimizers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SaveState = Callable[[], Any]
 
 
 class ScriptState:
-    """Collects that state, and registers it at ``manager`` with the first step, when all that it refers to exists."""
+    """Collects the script's state, and registers it at the first step, when everything that it refers to exists."""
 
     def __init__(self, manager: Manager) -> None:
         self._manager = manager
@@ -28,15 +28,15 @@ class ScriptState:
     def adopt_optimizer(
         self, name: str, optimizer: torch.optim.Optimizer, *wrappers: torch.optim.Optimizer
     ) -> None:
-        """A wrapped optimizer: its state belongs to the group's, unless windows keep it local (DiLoCo).
+        """Add a wrapped optimizer. Its state is shared between the groups, unless steps are windows (DiLoCo).
 
         Args:
-            name: of its state; a number is added if it is taken.
-            optimizer: whose state and parameters it is; not a container.
-            wrappers: what stands for it in the script: learning-rate schedulers of these are state, too.
+            name: name of the state. A number is appended if the name is taken.
+            optimizer: the optimizer that holds the state and parameters, not a container.
+            wrappers: objects that the script uses in its place. Their learning-rate schedulers are registered too.
 
         Raises:
-            ManagerError: after the first step.
+            ManagerError: the first step has already begun.
         """
         if self._manager.started:
             raise ManagerError("an optimizer is wrapped after the first step: do it before training starts")
@@ -45,7 +45,7 @@ class ScriptState:
         self._wrappers += wrappers
 
     def register(self) -> None:
-        """Register all of it, with the schedulers and the parameters that nothing else holds."""
+        """Register the collected state, the schedulers, and any optimizer parameters that are not registered yet."""
         state = self._manager.state
         if not self._manager.windowed:
             for name, optimizer in self.optimizers.items():
@@ -76,7 +76,7 @@ class ScriptState:
             state.register_tensors("parameters", lambda: held, advanced_by_optimizer=True)
 
     def _local_buffers(self) -> list[torch.Tensor]:
-        """Of models that are wrapped with ``buffers="local"``: a callable has no way to declare them."""
+        """Return the buffers of models wrapped with ``buffers="local"``. A callable cannot declare them as local itself."""
         return [
             one
             for part in self._manager.attached

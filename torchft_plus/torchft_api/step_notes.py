@@ -18,7 +18,7 @@ IN_BACKWARD = (
 
 
 class UnsupportedLoopError(RegistrationError):
-    """The script would train something else than it says. A restart cannot help, so the process ends with status 2."""
+    """The script would not train what it appears to. A restart cannot help, so the process exits with status 2."""
 
 
 def with_notes(scalars: Mapping[str, float], notes: Mapping[str, float]) -> dict[str, float]:

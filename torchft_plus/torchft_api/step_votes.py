@@ -1,4 +1,4 @@
-"""How steps begin, and which optimizer has followed which vote: pure bookkeeping of a training loop as people write it."""
+"""Pure bookkeeping for a training loop: how each step began, and which optimizer has acted on which vote."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import Enum
 
 
 class OpenedBy(Enum):
-    """With what a step began: whatever comes first."""
+    """The event that opened a step."""
 
     CALL = "start_step"
     ZERO_GRAD = "zero_grad"
@@ -15,44 +15,44 @@ class OpenedBy(Enum):
 
 
 class StepVotes:
-    """Several optimizers of a Manager follow one vote, each at most once.
+    """Lets several optimizers of a Manager follow (act on) one vote, each at most once.
 
-    A vote can be followed until the script moves on: for all optimizers when the next forward, gradient or ``start_step``
-    opens a step, for a single one when its own ``zero_grad`` is called.
+    A vote expires for all optimizers when a forward, a gradient or ``start_step`` opens the next step. It expires for a
+    single optimizer when that optimizer's ``zero_grad`` is called.
     """
 
     def __init__(self) -> None:
         self.opened_by = OpenedBy.CALL
-        """With what the last step began."""
+        """The event that opened the last step."""
         self.wanted = False
-        """``zero_grad`` was called and no step has begun since: the next thing that needs one opens it."""
+        """Whether ``zero_grad`` has requested a step that has not begun. The next call that needs a step opens it."""
         self._votes = 0
         self._stands = False
         """The last vote can still be followed."""
         self._followed: dict[int, int] = {}
 
     def opens(self, opened_by: OpenedBy) -> None:
-        """A step begins."""
+        """Record that a step begins."""
         self.opened_by = opened_by
         self.wanted = False
         if opened_by is not OpenedBy.ZERO_GRAD:
             self._stands = False
 
     def finished(self) -> None:
-        """A step has ended with a vote."""
+        """Record that a step has ended with a vote."""
         self._votes += 1
         self._stands = True
 
     def forgo(self, follower: int) -> None:
-        """This optimizer drops its gradients: no vote so far concerns it any more."""
+        """Expire all votes so far for an optimizer that drops its gradients."""
         self._followed[follower] = self._votes
 
     def may_follow(self, follower: int) -> bool:
-        """The last vote stands, and this optimizer has neither followed nor forgone it."""
+        """Return whether the last vote is still valid, and this optimizer has neither followed nor forgone it."""
         return self._stands and self._followed.get(follower, 0) < self._votes
 
     def follow(self, follower: int) -> bool:
-        """Follow the last vote; False if ``may_follow`` is."""
+        """Mark the last vote as followed, and return whether ``may_follow`` allowed it."""
         may = self.may_follow(follower)
         self._followed[follower] = self._votes
         return may

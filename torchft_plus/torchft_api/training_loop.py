@@ -1,8 +1,8 @@
-"""Finds the steps in a training loop as people write it, from what wrapped models and optimizers report.
+"""Infers the step boundaries of an ordinary training loop from the calls of wrapped models and optimizers.
 
-A step begins with whatever comes first, and ends with the backward that ends it, or when an optimizer steps. Where
-``zero_grad`` is the last line of a loop, schedulers and averages of the weights may still follow it: it only asks for
-a step, and the next forward opens that, so that what others read at the boundary is complete.
+A step begins with the first such call, and ends with its last backward or when an optimizer steps. A loop may call
+``zero_grad`` right after the update, and update schedulers or weight averages after that. So ``zero_grad`` only
+requests a step, and the next forward opens it. The state that peers read at the boundary is then complete.
 """
 
 from __future__ import annotations
@@ -24,41 +24,41 @@ from torchft_plus.torchft_api.step_votes import OpenedBy, StepVotes
 
 
 class WrappedModel(Protocol):
-    """What the training loop asks of a wrapped model."""
+    """The interface that ``TrainingLoop`` needs from a wrapped model."""
 
     @property
     def module(self) -> nn.Module: ...
 
     @property
     def has_buffers(self) -> bool:
-        """A forward may have changed buffers that belong to the state."""
+        """Whether the model has buffers that belong to the state and that a forward may change."""
         ...
 
     def training_starts(self) -> None:
-        """The first step is about to begin."""
+        """Prepare for the first step."""
         ...
 
     def leave_overflows_to_scaler(self) -> None:
-        """The script scales its loss."""
+        """Let non-finite gradients through, because the script scales its loss."""
         ...
 
     def has_dropped_gradients(self) -> bool:
-        """The script has thrown away the averages of the step that has ended."""
+        """Return whether the script has discarded the averaged gradients of the finished step."""
         ...
 
     def step_ends(self, by_backward: bool) -> None:
-        """The step ends, with a backward or later. Later, raise if the script has clipped (say) what was not averaged yet."""
+        """End the step. Unless ``by_backward``, raise if the script has modified (clipped, say) unaveraged gradients."""
         ...
 
 
 class TrainingLoop:
-    """Opens and finishes the steps of a Manager for its wrapped models and optimizers.
+    """Open and finish a Manager's steps on behalf of its wrapped models and optimizers.
 
     Args:
-        manager: whose steps they are.
+        manager: the Manager that runs the steps.
         open_step: starts a step, and calls ``step_began``.
-        recorded: what the script reduces by hand.
-        max_retries: so many steps in a row may be lost; None: any number.
+        recorded: the script's own ``allreduce`` calls.
+        max_retries: how many consecutive steps may be lost, or None for no limit.
     """
 
     def __init__(
@@ -77,12 +77,12 @@ class TrainingLoop:
         self.coverage = Coverage()
         self.votes = StepVotes()
         self._early: StepOutcome | None = None
-        """How the step ended, if it is finished and the script has not asked yet."""
+        """Outcome of a finished step that the script has not asked for yet, or None."""
         self._refused_in_a_row = 0
         self._parameter_counts: dict[int, int] = {}
 
     def step_began(self, opened_by: OpenedBy) -> None:
-        """Forget what belonged to the step before."""
+        """Reset the per-step state."""
         self._early = None
         self.votes.opens(opened_by)
         self.coverage.begin()
@@ -93,7 +93,7 @@ class TrainingLoop:
             self._manager.start_step()
 
     def finish(self) -> StepOutcome:
-        """Finish the step unless its backward has, and hand out its outcome. See ``Manager.should_commit``."""
+        """Finish the step unless its backward already did, and return the outcome. See ``Manager.should_commit``."""
         if self._early is None:
             self.open_wanted_step()
             for model in self.models if self._manager.in_step else ():
@@ -104,10 +104,10 @@ class TrainingLoop:
     # --- for DistributedDataParallel -----------------------------------------------------------------------------------
 
     def forward_begins(self) -> None:
-        """A forward that may need gradients begins, outside of any backward: it opens a step if none runs.
+        """Open a step if none is running. Called before a forward that may need gradients, outside any backward.
 
-        A step that has ended goes on until its gradients are applied or dropped; what a backward that was cut short by an
-        exception has posted is posted again.
+        After a step has ended, no new one opens until its gradients are applied or dropped. If an exception interrupted
+        a backward, the gradients that it posted are posted again.
         """
         if self._manager.in_step:
             for reduction in self._manager.attached:
@@ -118,13 +118,14 @@ class TrainingLoop:
             self._open_step(OpenedBy.FORWARD)
 
     def gradient_arrives(self) -> bool:
-        """A backward begins to accumulate gradients: it opens a step if none runs.
+        """Open a step if none is running. Called when a backward begins to accumulate gradients.
 
         Returns:
             False if the step has ended already, and these gradients come too late to be averaged.
 
         Raises:
-            ManagerError: none runs, and a forward that nobody saw has changed the state of the step before (buffers).
+            ManagerError: no step is running, and a forward that bypassed the wrapper may have changed the previous
+                step's buffers.
         """
         if self._early is not None:
             return False
@@ -138,9 +139,9 @@ class TrainingLoop:
         return True
 
     def backward_ended(self) -> None:
-        """The step's last backward has ended: finish the step, so that whoever clips next sees the averages.
+        """Finish the step at the end of its last backward, so that gradient clipping sees the averages.
 
-        ``should_commit`` then tells how the step ended.
+        ``should_commit`` returns the outcome later.
 
         Raises:
             ManagerError: a second backward in one step, whose gradients would stay local.
@@ -157,7 +158,7 @@ class TrainingLoop:
     # --- for Optimizer -------------------------------------------------------------------------------------------------
 
     def zero_grad_begins(self, follower: object) -> None:
-        """An optimizer is about to clear its gradients: a step is wanted. It drops its part of a step that runs or has ended.
+        """Request a step before an optimizer clears its gradients. That optimizer skips the running or finished step.
 
         Args:
             follower: the ``Optimizer``.
@@ -175,14 +176,14 @@ class TrainingLoop:
             self._open_step(OpenedBy.ZERO_GRAD)
 
     def follow_vote(self, follower: object, vote: Callable[[], bool]) -> bool | None:
-        """The optimizer is about to step: finish the step if none of its kind has, and say whether it was committed.
+        """Finish the step unless another optimizer already did, and return whether it was committed.
 
         Args:
-            follower: the ``Optimizer``; it follows each vote once.
+            follower: the ``Optimizer`` that is about to step. It acts on each vote once.
             vote: finishes the step.
 
         Returns:
-            None if there is no vote to follow: nothing was begun since its last one.
+            None if no step has begun since this optimizer's last vote.
         """
         waits = self.votes.may_follow(id(follower))
         if self._manager.in_step or self._early is not None or (self.votes.wanted and not waits):
@@ -195,11 +196,11 @@ class TrainingLoop:
         return self._manager.last_outcome.applied
 
     def refuse_unreduced(self, optimizers: Sequence[Optimizer]) -> None:
-        """Before a committed step is applied: whatever these optimizers step has been averaged in it.
+        """Check, before a committed step is applied, that every gradient of ``optimizers`` was averaged.
 
         Raises:
-            ManagerError: it names the parameter and the line to change. Scripts being the same, it is raised by every group
-                in the same step.
+            ManagerError: a gradient was not averaged. The message names the parameter and the fix. Groups that run the
+                same script all raise it in the same step.
         """
         if self._manager.windowed:
             return
@@ -212,10 +213,10 @@ class TrainingLoop:
             self._parameter_counts[id(optimizers)] = len(parameters)
             self._refuse_unregistered_of(parameters)
 
-    # --- inside ----------------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------------
 
     def _give_up_vote(self) -> None:
-        """Nobody has asked how the step ended: the script drops its gradients."""
+        """Discard an outcome that the script never asked for, because it is dropping the gradients."""
         if self._early is not None:
             self._take_early()
 
@@ -234,7 +235,7 @@ class TrainingLoop:
         return not self._recorded.is_empty() or any(one.has_inputs() for one in self._manager.attached)
 
     def _refuse_unregistered_of(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Parameters were added in mid-run: a group that comes back must receive them, too."""
+        """Check that parameters added during training are registered, so that a restarted group receives them."""
         missing = self._manager.state.missing([(str(number), one) for number, one in enumerate(parameters)])
         if missing:
             parameter = parameters[int(missing[0])]

@@ -1,4 +1,4 @@
-"""torchft's module of this name."""
+"""Counterpart of ``torchft.work``."""
 
 from torchft_plus.communicators.works import FinishedWork as _DummyWork
 

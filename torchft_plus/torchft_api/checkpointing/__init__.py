@@ -1,4 +1,4 @@
-"""Moving a state dict between groups by hand, under torchft's names. A Manager has its own way: ``torchft_plus.state``."""
+"""torchft's transports for sending a state dict between groups manually. A Manager uses ``torchft_plus.state`` instead."""
 
 from torchft_plus.torchft_api.checkpointing.http_transport import HTTPTransport
 from torchft_plus.torchft_api.checkpointing.pg_transport import PGTransport

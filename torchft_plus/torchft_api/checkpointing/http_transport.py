@@ -1,4 +1,4 @@
-"""A state dict over HTTP, under torchft's names: a state server and a fetch of ours."""
+"""torchft's ``HTTPTransport``, built on ``StateServer`` and ``fetch_state``."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from torchft_plus.torchft_api.checkpointing.transport import CheckpointTransport
 T = TypeVar("T")
 _NAME = "checkpoint"
 _QUORUM = 1
-"""A head has two parts; here the step says all."""
+"""Placeholder quorum id for a ``Head``. Here the step alone identifies the state."""
 
 
 class HTTPTransport(CheckpointTransport[T]):
-    """Serves a state dict of tensors and plain values (no pickle: other objects are refused with a sentence).
+    """Serve a state dict of tensors and plain values over HTTP. Other objects are rejected, because pickle is not used.
 
     Args:
-        timeout: a reader or a donor that moves nothing for so long is given up.
-        num_chunks: accepted for torchft's sake: a fetch is always cut into pieces.
-        bind: "host:port" to listen on; port 0 takes a free one.
+        timeout: how long a transfer may stall before it is aborted, on either side.
+        num_chunks: ignored (torchft compatibility). A transfer is always split into chunks.
+        bind: "host:port" to listen on. Port 0 picks a free port.
 
     Raises:
-        StateError: it cannot listen there.
+        StateError: the server cannot listen on ``bind``.
     """
 
     def __init__(self, timeout: timedelta, num_chunks: int, *, bind: str = "127.0.0.1:0") -> None:
@@ -47,18 +47,18 @@ class HTTPTransport(CheckpointTransport[T]):
         )
 
     def address(self) -> str:
-        """ "host:port" of the server."""
+        """Return the server's address as "host:port"."""
         return self._server.address
 
     def metadata(self) -> str:
-        """The address."""
+        """Return the server's address, for ``recv_checkpoint``."""
         return self._server.address
 
     def send_checkpoint(self, dst_ranks: Sequence[int], step: int, state_dict: T, timeout: timedelta) -> None:
-        """Have ``state_dict`` ready under ``step``, until ``disallow_checkpoint`` or the next; returns at once.
+        """Serve ``state_dict`` as ``step`` until ``disallow_checkpoint`` or the next call. Does not block.
 
         Raises:
-            StateError: something in it is neither a tensor nor a plain value.
+            StateError: ``state_dict`` contains something other than tensors and plain values.
         """
         del timeout
         self.disallow_checkpoint()
@@ -68,7 +68,7 @@ class HTTPTransport(CheckpointTransport[T]):
         self._server.publish(head)
 
     def disallow_checkpoint(self) -> None:
-        """What was sent may change from now on. Repeatable; never waits for a reader."""
+        """Stop serving the state dict, so that it may be modified. Idempotent, and never waits for a reader."""
         if self._head is not None:
             self._server.unpin(self._head)
             self._server.before_update()
@@ -76,11 +76,11 @@ class HTTPTransport(CheckpointTransport[T]):
             self._head = None
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
-        """The state dict that the sender at ``metadata`` has under ``step``.
+        """Fetch the state dict of ``step`` from the sender whose address is ``metadata``.
 
         Raises:
-            TimeoutError: it was not there in time.
-            StateError: the sender refused or broke off; the sentence says why.
+            TimeoutError: the state dict was not available within ``timeout``.
+            StateError: the sender refused or aborted the transfer. The message gives the reason.
         """
         del src_rank
         received: list[Any] = []

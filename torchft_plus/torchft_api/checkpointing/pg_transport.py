@@ -1,4 +1,4 @@
-"""A state dict through a process group, under torchft's names."""
+"""torchft's ``PGTransport``, which sends a state dict through a process group."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _TAG = 3
 
 
 class PGTransport(CheckpointTransport[T]):
-    """Sends a state dict of tensors and plain values rank to rank (no pickle: other objects are refused).
+    """Send a state dict of tensors and plain values from rank to rank. Other objects are rejected: pickle is not used.
 
     Args:
-        pg: configured by whoever uses the transport; both sides must be members.
-        timeout: accepted for torchft's sake: calls have their own.
-        device: where received tensors lie.
-        state_dict: gives tensors to receive into, where shape and dtype fit.
+        pg: a process group that contains sender and receiver. The caller configures it.
+        timeout: ignored (torchft compatibility). Each call has its own timeout.
+        device: device for received tensors.
+        state_dict: returns tensors to receive into. They are used where shape and dtype match.
     """
 
     def __init__(
@@ -43,14 +43,14 @@ class PGTransport(CheckpointTransport[T]):
         self._own = state_dict
 
     def metadata(self) -> str:
-        """Nothing to know: the process group is the address."""
+        """Return a placeholder. A receiver needs only the process group."""
         return "process group"
 
     def send_checkpoint(self, dst_ranks: Sequence[int], step: int, state_dict: T, timeout: timedelta) -> None:
         """Send ``state_dict`` to each of ``dst_ranks``, one after the other; blocks.
 
         Raises:
-            StateError: something in it is neither a tensor nor a plain value.
+            StateError: ``state_dict`` contains something other than tensors and plain values.
             RuntimeError: a receiver is gone, or it timed out.
         """
         tensors: dict[str, torch.Tensor] = {}
@@ -64,10 +64,10 @@ class PGTransport(CheckpointTransport[T]):
                 self._pg.send([tensor.to(self._device).contiguous()], rank, _TAG).wait(timeout)
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
-        """Receive what ``src_rank`` sends; blocks.
+        """Receive the state dict that ``src_rank`` sends. Blocks.
 
         Raises:
-            StateError: it is of another step, or not what ``send_checkpoint`` sends.
+            StateError: the data belongs to a different step, or did not come from ``send_checkpoint``.
             RuntimeError: the sender is gone, or it timed out.
         """
         del metadata

@@ -1,4 +1,4 @@
-"""State dicts as plain values and plain tensors: a DTensor is taken apart, and put together on the other side."""
+"""Converts the DTensors in a state dict to plain tensors and values for sending, and back."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _MARK = "torchft_plus.dtensor"
 
 
 def take_apart(value: Any, path: str = "state_dict") -> Any:
-    """``value`` without DTensors.
+    """Return ``value`` with each DTensor replaced by a dict of its local shard and layout.
 
     Raises:
-        StateError: a DTensor is placed in a way that has no name here.
+        StateError: a DTensor has an unsupported placement.
     """
     match value:
         case DTensor():
@@ -69,7 +69,7 @@ def _dtensor(parts: dict[Any, Any]) -> torch.Tensor:
     local: torch.Tensor = parts[_MARK]
     meta = TensorMeta(torch.Size(parts["shape"]), tuple(parts["stride"]), local.dtype)
     spec = DTensorSpec(mesh, tuple(_placement(name) for name in parts["placements"]), tensor_meta=meta)
-    # Not from_local: whoever receives need not be in the mesh, and would be given an empty shard.
+    # Avoid from_local: the receiver may be outside the mesh, and would get an empty shard.
     return DTensor(local, spec, requires_grad=False)
 
 

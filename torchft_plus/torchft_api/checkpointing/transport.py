@@ -1,4 +1,4 @@
-"""What moves a state dict from one group to others, under torchft's names."""
+"""torchft's interface for sending a state dict from one group to others."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ T = TypeVar("T")
 
 
 class CheckpointTransport(ABC, Generic[T]):
-    """Sends and receives a state dict. For scripts that move state themselves: a Manager has its own way."""
+    """Send and receive a state dict. For scripts that transfer state themselves; a Manager does not use it."""
 
     @abstractmethod
     def metadata(self) -> str:
-        """What a receiver must know of this sender."""
+        """Return what a receiver needs to reach this sender."""
 
     @abstractmethod
     def send_checkpoint(self, dst_ranks: Sequence[int], step: int, state_dict: T, timeout: timedelta) -> None:
-        """Send ``state_dict``, or have it ready, for the receivers ``dst_ranks``."""
+        """Send ``state_dict`` to the ranks ``dst_ranks``, or make it available to them."""
 
     def disallow_checkpoint(self) -> None:
-        """The state dict is about to change: nobody may read it any more."""
+        """Stop receivers from reading the state dict, which is about to change."""
 
     @abstractmethod
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
-        """Receive what ``src_rank`` sends of ``step``; ``metadata`` is the sender's."""
+        """Receive the state dict of ``step`` from ``src_rank``. ``metadata`` is the result of the sender's ``metadata()``."""
 
     def shutdown(self, wait: bool = True) -> None:
-        """End what was started."""
+        """Release the transport's resources."""

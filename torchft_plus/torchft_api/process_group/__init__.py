@@ -18,7 +18,7 @@ from torchft_plus.torchft_api.process_group.wrappers import (
 
 _ErrorSwallowingWork = SwallowingWork
 
-# In torchft these run in a child process, because an abort of NCCL hung; ours never wait for an abort.
+# torchft runs these in a child process because aborting NCCL could hang. Ours never wait for an abort.
 ProcessGroupBabyGloo = ProcessGroupGloo
 ProcessGroupBabyNCCL = ProcessGroupNCCL
 

@@ -14,7 +14,7 @@ from torchft_plus.torchft_api.process_group.wrappers import Tensors
 
 
 class ReducingManager(Protocol):
-    """What is needed of a Manager."""
+    """The part of the Manager's interface that ``ManagedProcessGroup`` uses."""
 
     def allreduce(
         self, tensor: torch.Tensor, *, reduce_op: ReduceOp.RedOpType = ReduceOp.AVG
@@ -30,14 +30,14 @@ class ReducingManager(Protocol):
 
 
 class ManagedProcessGroup(Registrable):
-    """Reduces over the contributors of the current quorum; failures are left to the Manager's vote, never raised.
+    """A process group that reduces over the current quorum's contributors.
 
-    Usable as an ordinary process group: ``dist.all_reduce(t, group=pg)`` at once, and functional collectives,
-    compiled code and ``DeviceMesh.from_group`` after ``register``. Reductions only: whatever else moves data
-    between replicas would bypass the vote.
+    Failures are never raised; they are reported to the Manager, whose vote decides the step. ``dist.all_reduce(t,
+    group=pg)`` works right away. Functional collectives, compiled code and ``DeviceMesh.from_group`` work after
+    ``register``. Only reductions are supported, because other collectives between replicas would bypass the vote.
 
     Args:
-        manager: the Manager; what is needed of it is ``ReducingManager``.
+        manager: this rank's Manager, or any object that implements ``ReducingManager``.
     """
 
     def __init__(self, manager: ReducingManager) -> None:
@@ -48,21 +48,21 @@ class ManagedProcessGroup(Registrable):
     # --- torch.distributed's view ------------------------------------------------------------------------------------
 
     def size(self) -> int:
-        """Contributors of the current quorum, at least 1."""
+        """Return the number of contributors in the current quorum, at least 1."""
         return max(1, self._manager.num_participants())
 
     def rank(self) -> int:
-        """Replica rank; 0 while this replica does not contribute."""
+        """Return the replica rank, or 0 while this replica does not contribute."""
         return self._manager.participating_rank() or 0
 
     def getBackendName(self) -> str:
         return "torchft_plus-managed"
 
     def shutdown(self) -> None:
-        """Nothing of its own to end: the Manager owns the connections."""
+        """Do nothing: the Manager owns the connections."""
 
     def abort(self, errored: bool = True) -> None:
-        """As ``shutdown``."""
+        """Do nothing: the Manager owns the connections."""
 
     # --- collectives -------------------------------------------------------------------------------------------------
 

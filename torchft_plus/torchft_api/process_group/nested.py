@@ -1,4 +1,4 @@
-"""Process groups around a process group, under torchft's names."""
+"""torchft's wrappers around a process group."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup, Tensor
 
 @with_old_names
 class ProcessGroupWrapper(ProcessGroup):
-    """Hands everything to another process group.
+    """Forward every call to another process group.
 
     Args:
-        timeout: accepted for torchft's sake: the inner group has its own.
+        timeout: accepted for torchft compatibility. The inner group has its own timeout.
         pg: the inner group.
     """
 
@@ -35,22 +35,22 @@ class ProcessGroupWrapper(ProcessGroup):
         return self._pg
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """See ``ProcessGroup``; of the inner group."""
+        """Set the inner group's timeout."""
         super().set_timeout(timeout)
         if hasattr(self, "_pg"):
             self._pg.set_timeout(timeout)
 
     def backend(self) -> Backend:
-        """The inner group's."""
+        """Return the inner group's backend."""
         return self._pg.backend()
 
     @property
     def communicator(self) -> Communicator | None:
-        """The inner group's."""
+        """The inner group's communicator."""
         return self._pg.communicator
 
     def install(self, communicator: Communicator) -> None:
-        """See ``ProcessGroup``; in the inner group."""
+        """Install ``communicator`` in the inner group."""
         self._pg.install(communicator)
 
     def configure(
@@ -64,33 +64,33 @@ class ProcessGroupWrapper(ProcessGroup):
         group_world_size: int | None = None,
         global_ranks: list[int] | None = None,
     ) -> None:
-        """See ``ProcessGroup``; the inner group's."""
+        """Configure the inner group. See ``ProcessGroup.configure``."""
         self._pg.configure(
             store_addr, replica_id, rank, world_size, quorum_id, group_rank, group_world_size, global_ranks
         )
 
     def abort(self, errored: bool = True) -> None:
-        """See ``ProcessGroup``; the inner group's."""
+        """Abort the inner group."""
         self._pg.abort(errored)
 
     def errored(self) -> Exception | None:
-        """The inner group's."""
+        """Return the inner group's error, or None."""
         return self._pg.errored()
 
     def shutdown(self) -> None:
-        """See ``ProcessGroup``; the inner group's."""
+        """Shut down the inner group."""
         self._pg.shutdown()
 
     def size(self) -> int:
-        """The inner group's."""
+        """Return the inner group's size."""
         return self._pg.size()
 
     def rank(self) -> int:
-        """The inner group's."""
+        """Return the rank in the inner group."""
         return self._pg.rank()
 
     def getBackendName(self) -> str:
-        """The inner group's."""
+        """Return the inner group's backend name."""
         return self._pg.getBackendName()
 
     def __repr__(self) -> str:
@@ -109,9 +109,9 @@ class ProcessGroupWrapper(ProcessGroup):
 
 
 class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
-    """Reports failures of collectives instead of raising them; after one, nothing is sent until ``configure``.
+    """Record failures of collectives instead of raising them. After a failure, nothing is sent until ``configure``.
 
-    A Manager needs none: it does so by itself.
+    A Manager does this itself, and does not need this wrapper.
 
     Args:
         pg: the inner group.
@@ -122,16 +122,16 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
         self._first_error: Exception | None = None
 
     def configure(self, store_addr: str, *arguments: Any, **named: Any) -> None:
-        """See ``ProcessGroup``; forgets the error."""
+        """Clear the error, and configure the inner group."""
         self._first_error = None
         super().configure(store_addr, *arguments, **named)
 
     def error(self) -> Exception | None:
-        """The first failure since ``configure``."""
+        """Return the first failure since ``configure``, or None."""
         return self._first_error
 
     def report_error(self, e: Exception) -> None:
-        """Take note of a failure."""
+        """Record a failure."""
         self._first_error = self._first_error or e
 
     def _run(self, call: Callable[[], Any], tensors: Sequence[Any]) -> Any:
@@ -145,7 +145,7 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
 
 
 class FakeProcessGroupWrapper(ProcessGroupWrapper):
-    """Fails on demand, in a Manager too: for tests.
+    """A process group for tests that fails on demand, also when a Manager uses it.
 
     Args:
         pg: the inner group.
@@ -157,18 +157,18 @@ class FakeProcessGroupWrapper(ProcessGroupWrapper):
         self._pending: Exception | None = None
 
     def report_future_error(self, e: Exception) -> None:
-        """The next reduction fails with ``e``."""
+        """Make the next reduction fail with ``e``."""
         with self._lock:
             self._pending = e
 
     def take_error(self) -> Exception | None:
-        """What ``report_future_error`` was told, once."""
+        """Return and clear the error passed to ``report_future_error``."""
         with self._lock:
             error, self._pending = self._pending, None
             return error
 
     def backend(self) -> Backend:
-        """The inner group's, with communicators that fail on demand."""
+        """Return the inner group's backend, wrapped so that its communicators fail on demand."""
         return _FailingBackend(self._pg.backend(), self.take_error)
 
     def _run(self, call: Callable[[], Any], tensors: Sequence[Any]) -> Any:
@@ -191,7 +191,7 @@ class _FailingBackend:
 
 
 class _FailingCommunicator:
-    """Stands for a communicator, and aborts it before a collective if ``take_error`` gives an error."""
+    """Proxy that aborts its communicator before a collective if ``take_error`` returns an error."""
 
     def __init__(self, inner: Communicator, take_error: Callable[[], Exception | None]) -> None:
         self._inner = inner

@@ -1,4 +1,4 @@
-"""A process group of ours in torch's registry: for functional collectives, compiled code and device meshes."""
+"""Registers process groups with torch, for functional collectives, compiled code and device meshes."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from torch.distributed import ProcessGroup as TorchProcessGroup
 _numbers = itertools.count()
 _registry: Any = c10d
 Base: Any = TorchProcessGroup
-"""torch's stub of it is wrong in constructor and arguments."""
+"""Typed as Any, because torch's stub has the wrong constructor and arguments."""
 
 
 class Registrable(Base):
-    """A process group of Python that torch can find by name."""
+    """A process group implemented in Python that torch can look up by name."""
 
     def __init__(self) -> None:
         super().__init__(0, 1)
@@ -40,16 +40,16 @@ class Registrable(Base):
         self._description = description
 
     def register(self, name: str) -> Self:
-        """Put the group into torch's registry, so that it can be found by name. Once.
+        """Add the group to torch's registry, so that it can be looked up by name, and return it.
 
-        With a default group (``init_process_group``) it is known to all of ``torch.distributed``, as a group of
-        this rank alone; without, to functional collectives.
+        If a default group exists (``init_process_group``), all of ``torch.distributed`` knows this group, as one that
+        contains only this rank. Otherwise only functional collectives know it.
 
         Args:
-            name: for people, for example the mesh dimension "dp_replicate".
+            name: a descriptive name, for example the mesh dimension "dp_replicate".
 
         Raises:
-            RuntimeError: it is registered already.
+            RuntimeError: the group is already registered.
         """
         if self._registered_name:
             raise RuntimeError(
@@ -58,7 +58,7 @@ class Registrable(Base):
         unique = f"torchft_plus_{name}_{next(_numbers)}"
         if dist.is_initialized():
             dist.Backend.register_backend(unique, lambda *_: self, devices=["cpu", "cuda"])
-            # Only this rank makes it: no other must wait for that.
+            # Only this rank creates the group, so no other rank may be required to take part.
             dist.new_group([dist.get_rank()], backend=unique, group_desc=name, use_local_synchronization=True)
             self._known_to_torch = True
         else:
@@ -68,7 +68,7 @@ class Registrable(Base):
         return self
 
     def unregister(self) -> None:
-        """Take it out of torch's registry again. Repeatable."""
+        """Remove the group from torch's registry. Idempotent."""
         if not self._registered_name:
             return
         if self._known_to_torch and dist.is_initialized():

@@ -38,13 +38,14 @@ Tensors = list[torch.Tensor]
 
 @with_old_names
 class ProcessGroup(Registrable):
-    """Process group between replicas whose members change: every quorum brings a new communicator.
+    """A process group between replicas whose membership changes. Each quorum has a new communicator.
 
-    Collectives run on the current communicator, raise what torch's do, and after a failure fail until the next communicator.
+    Collectives run on the current communicator, and raise the same errors as torch's. After a failure, they all fail
+    until the next communicator is installed.
 
     Args:
-        timeout: of every operation and of building a communicator.
-        backend_name: a key of ``BACKENDS``; subclasses have their own.
+        timeout: limit for each operation, and for building a communicator.
+        backend_name: a key of ``BACKENDS``. Subclasses set their own.
     """
 
     backend_name = ""
@@ -60,20 +61,20 @@ class ProcessGroup(Registrable):
         self._communicator_lock = threading.Lock()
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """From the next communicator on, how long its operations and its build may take.
+        """Set the timeout for building and using communicators. It applies from the next communicator on.
 
         Raises:
-            ValueError: it is shorter than a millisecond.
+            ValueError: ``timeout`` is shorter than a millisecond.
         """
         self._timeout_ms = round(timeout.total_seconds() * 1000)
         if self._timeout_ms < 1:
             raise ValueError(f"timeout is {timeout}: it must be longer than a millisecond")
 
     def backend(self) -> Backend:
-        """What makes the communicators.
+        """Return the backend that creates the communicators.
 
         Raises:
-            RuntimeError: this torch or this machine lacks it.
+            RuntimeError: the backend is not available in this build of torch or on this machine.
         """
         if self._backend is None:
             self._backend = backend(self.backend_name)
@@ -85,7 +86,7 @@ class ProcessGroup(Registrable):
         return self._communicator
 
     def install(self, communicator: Communicator) -> None:
-        """Use ``communicator``, which stays the caller's, who retires it. One that ``configure`` made is retired now."""
+        """Switch to ``communicator``, which the caller owns and must retire. Retire any that ``configure`` created."""
         self._replace(communicator, owned=False)
 
     def configure(
@@ -99,15 +100,15 @@ class ProcessGroup(Registrable):
         group_world_size: int | None = None,
         global_ranks: list[int] | None = None,
     ) -> None:
-        """Build a communicator with the peers that meet at a store, and use it; the one before it is retired.
+        """Build a communicator with the peers that rendezvous at a store, and retire the previous one.
 
         Args:
-            store_addr: "host:port/prefix" of a TCP store; give each quorum another prefix. A numeric host saves name
-                look-ups, which can cost seconds.
-            replica_id: for people.
-            rank, world_size: among the replicas.
-            quorum_id: for people; by default one more than the last.
-            group_rank, group_world_size, global_ranks: accepted for torchft's sake.
+            store_addr: "host:port/prefix" of a TCP store. Use a different prefix for each quorum. A numeric host avoids
+                name look-ups, which can take seconds.
+            replica_id: name of this replica, for messages.
+            rank, world_size: rank among the replicas, and number of replicas.
+            quorum_id: id of the quorum, for messages. Default: the previous id plus one.
+            group_rank, group_world_size, global_ranks: ignored (torchft compatibility).
 
         Raises:
             ValueError: ``store_addr`` is not of that form.
@@ -137,17 +138,17 @@ class ProcessGroup(Registrable):
             old.retire()
 
     def abort(self, errored: bool = True) -> None:
-        """End pending operations as failed; over gloo at the peers too.
+        """Fail all pending operations. With gloo they also fail on the peers.
 
         Args:
-            errored: accepted for torchft's sake: an aborted communicator always says so in ``errored()``.
+            errored: ignored (torchft compatibility). ``errored()`` always reports an abort.
         """
         del errored
         if self._communicator is not None:
             self._communicator.abort("abort() was called")
 
     def errored(self) -> Exception | None:
-        """The failure that broke the current communicator, or None."""
+        """Return the failure that broke the current communicator, or None."""
         error = None if self._communicator is None else self._communicator.error
         return (
             None
@@ -156,21 +157,21 @@ class ProcessGroup(Registrable):
         )
 
     def shutdown(self) -> None:
-        """Give up the current communicator."""
+        """Release the current communicator."""
         self._replace(None, owned=False)
         if self._backend is not None:
             self._backend.release()
 
     def size(self) -> int:
-        """Members of the current communicator; 1 before the first."""
+        """Return the size of the current communicator, or 1 if there is none."""
         return 1 if self._communicator is None else self._communicator.spec.world_size
 
     def rank(self) -> int:
-        """Rank in the current communicator; 0 before the first."""
+        """Return the rank in the current communicator, or 0 if there is none."""
         return 0 if self._communicator is None else self._communicator.spec.rank
 
     def getBackendName(self) -> str:
-        """As torch.distributed calls for it."""
+        """Return the backend name for ``torch.distributed``."""
         return f"torchft_plus-{self.backend_name}"
 
     def __repr__(self) -> str:
@@ -193,7 +194,7 @@ class ProcessGroup(Registrable):
         return work if isinstance(work, OperationWork) else TorchWork(work, results)
 
     def allreduce(self, tensors: Tensors, opts: AllreduceOptions | ReduceOp | ReduceOp.RedOpType) -> Any:
-        """In place. An average is a sum that is divided afterwards, on every backend."""
+        """Reduce ``tensors`` in place. On every backend, an average is a sum followed by a division."""
         communicator = self._usable()
         op, divide = as_sum(opts, tensors, communicator.spec.world_size)
         return OperationWork([communicator.allreduce(tensor, op) for tensor in tensors], tensors, divide)
@@ -281,26 +282,27 @@ class ProcessGroup(Registrable):
 
 
 class ProcessGroupGloo(ProcessGroup):
-    """Between replicas over gloo: CPU tensors."""
+    """A process group between replicas that uses gloo, for CPU tensors."""
 
     backend_name = "gloo"
 
 
 class ProcessGroupNCCL(ProcessGroup):
-    """Between replicas over NCCL, or RCCL in a ROCm build of torch.
+    """A process group between replicas that uses NCCL, or RCCL in a ROCm build of torch.
 
-    Tensors lie on the GPU that was current when the group was first configured or given to a Manager. A collective runs
-    behind the caller's current stream. ``wait`` blocks the host until it has ended, and raises if it has failed.
+    Tensors must be on the GPU that was current when the group was first configured or passed to a Manager. A collective
+    is ordered after the work on the caller's current stream. ``wait`` blocks the host until the collective has
+    finished, and raises if it failed.
     """
 
     backend_name = "nccl"
 
 
 class ProcessGroupDummy(ProcessGroup):
-    """A replica that is always alone: every reduction is the input itself. For tests and first tries.
+    """A process group without peers, in which every reduction returns its input. For tests and experiments.
 
     Args:
-        rank, world: what ``rank()`` and ``size()`` say.
+        rank, world: the values that ``rank()`` and ``size()`` return.
     """
 
     backend_name = "gloo"
@@ -322,7 +324,7 @@ class ProcessGroupDummy(ProcessGroup):
         group_world_size: int | None = None,
         global_ranks: list[int] | None = None,
     ) -> None:
-        """Nothing to connect to."""
+        """Count the call in ``configure_count``. There are no peers to connect to."""
         del store_addr, replica_id, rank, world_size, quorum_id, group_rank, group_world_size, global_ranks
         self.configure_count += 1
 
@@ -345,7 +347,7 @@ class ProcessGroupDummy(ProcessGroup):
 
 
 def create_store_client(store_addr: str, timeout: timedelta) -> PrefixStore:
-    """A client of the TCP store at ``store_addr`` ("host:port/prefix").
+    """Return a client of the TCP store at ``store_addr`` ("host:port/prefix").
 
     Raises:
         ValueError: ``store_addr`` is not of that form.
