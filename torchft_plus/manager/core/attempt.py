@@ -1,4 +1,4 @@
-"""One attempt at a step: what this group has done in it, what has come of the others, and who is late. Pure."""
+"""One attempt at a step: this group's progress, the messages from other groups, and who is late. Pure."""
 
 from __future__ import annotations
 
@@ -12,29 +12,31 @@ from torchft_plus.pb import peer_pb2 as pb
 
 @dataclass(slots=True)
 class Round:
-    """Messages of one (step, round), which may arrive before this member is there."""
+    """The messages of one (step, round). They may arrive before this member has reached that round."""
 
     blocks: dict[int, pb.ControlBlock] = field(default_factory=dict[int, pb.ControlBlock])
     complete: list[pb.ControlBlock] | None = None
     """The blocks of all members, or in a tree of all cohorts."""
     posted: int = 0
-    """Other members whose blocks are known to have left them. This and the next two have a bit for each rank."""
+    """Other members that are known to have sent their blocks. A bitmask of replica ranks, like the next two fields."""
     working: int = 0
     yes: int = 0
     arrivals_ms: list[int] = field(default_factory=list[int])
-    """When the block of each other group came."""
+    """The arrival time of each other group's block."""
     ended: dict[tuple[int, int], int] = field(default_factory=dict[tuple[int, int], int])
-    """By replica and group rank: so many reductions had ended when its script said that it waits for the next."""
+    """By (replica rank, group rank): the number of finished reductions when that script reported waiting for the
+    next.
+    """
 
     def add_block(self, rank: int, block: pb.ControlBlock, members: int) -> None:
-        """The own block, or one that has come over a full mesh."""
+        """Add this member's own block, or one received over a full mesh."""
         self.blocks[rank] = block
         self.working |= (block.weight > 0) << rank
         if len(self.blocks) == members:
             self.complete = [self.blocks[member] for member in sorted(self.blocks)]
 
     def note_posted(self, ranks: int, now_ms: int) -> None:
-        """These other members have sent their blocks."""
+        """Record that the other members in the bitmask ``ranks`` have sent their blocks."""
         self.arrivals_ms += [now_ms] * (ranks & ~self.posted).bit_count()
         self.posted |= ranks
 
@@ -44,14 +46,14 @@ class Round:
 
 
 class Phase(Enum):
-    """How far this group is in an attempt. docs/protocol.md has the diagram."""
+    """This group's progress in an attempt. docs/protocol.md has the diagram."""
 
     COMPUTING = auto()
-    """Not all of its ranks have posted."""
+    """Not all of the group's ranks have posted."""
     POSTED = auto()
-    """Its control block is sent."""
+    """The group has sent its control block."""
     VOTED = auto()
-    """Its yes is sent."""
+    """The group has sent its yes vote."""
 
 
 @dataclass(slots=True)
@@ -63,23 +65,23 @@ class Attempt:
     heard: Round
     phase: Phase = Phase.COMPUTING
     since_ms: int | None = None
-    """Since when this group waits for the others in this phase."""
+    """When this group began to wait for the others in this phase; None if it is not waiting."""
     awaited_ms: int | None = None
-    """Since when a group with a gradient waits for this one, which is busy."""
+    """When a group with a gradient began to wait for this group while it is busy."""
     posted: dict[int, pb.RankPosted] = field(default_factory=dict[int, pb.RankPosted])
     done: set[int] = field(default_factory=set[int])
     inspects: bool = False
-    """Replicas differ, and this round was repeated to learn in what."""
+    """Replicas differ, and this round was repeated to find the parts that differ."""
     checks: bool = False
     """This round only adds digests of the whole state to the blocks of the round before (rule M15)."""
     audited: bool = False
     """An earlier round has logged the result of this step's audit."""
     watched: bool = False
     scripts: dict[int, int] = field(default_factory=dict[int, int])
-    """Ranks whose scripts wait for a result before they post the rest, and how many results they have."""
+    """For each rank whose script waits for a result before posting the rest, the number of results that it has."""
 
     def note_script(self, rank: int, ended: int | None, now_ms: int) -> None:
-        """The script of ``rank`` begins to wait with ``ended`` results, or (None) waits no more."""
+        """Record that the script of ``rank`` is waiting with ``ended`` results, or has stopped waiting (None)."""
         if ended is None:
             del self.scripts[rank]
         else:
@@ -88,16 +90,16 @@ class Attempt:
             self.since_ms = now_ms if self.scripts else None
 
     def deadline_ms(self, timeouts: Timeouts) -> int | None:
-        """When the others are late, if anything is awaited of them."""
+        """Return when the wait for the other groups times out, or None if this group is not waiting."""
         if self.since_ms is None:
             return None
         return self.since_ms + (timeouts.vote_ms if self.phase is Phase.VOTED else timeouts.timeout_ms)
 
     def late(self, topology: Topology) -> int | None:
-        """The replica rank of the nearest member that holds this group up."""
+        """Return the replica rank of the nearest member that is blocking this group, or None."""
         late = topology.nearest_first(~(self.heard.yes if self.phase is Phase.VOTED else self.heard.posted))
         if self.phase is Phase.COMPUTING:
-            # A script that waits for the same reduction as ours, on the same communicator, holds nobody up.
+            # A script that waits for the same reduction as ours, on the same communicator, is not the cause.
             late = [rank for rank in late if self._holds_up(rank)]
         return late[0] if late else None
 

@@ -1,4 +1,4 @@
-"""Whether a group attends to its steps: it may be busy, hang, or want to leave (rules M9, M10, M16). Pure."""
+"""Tracks whether a group is taking steps, or is busy, hung or leaving (rules M9, M10, M16). Pure."""
 
 from __future__ import annotations
 
@@ -8,50 +8,52 @@ from lighthouse.common.messages import AWAY, BUSY, FINISHED, Progress
 from torchft_plus.pb import peer_pb2 as pb
 
 LEAVE_PATIENCE_MS = 400
-"""So long a group that was told to leave waits for others, before it goes without their answer."""
+"""How long a group that was asked to leave waits for other groups, before it leaves without their answer."""
 LOOK_MS = 100
 SCRIPT_PHASE = "reduce"
 RECOVERY_PHASE = "recover"
-"""The phase of a joiner that waits for one of its own ranks. It is no waiting phase, so the group can become overdue."""
+"""The phase of a joiner that waits for one of its own ranks. It is not a waiting phase, so the group can become
+overdue.
+"""
 MAX_BUSY_GRACE_MS = 5_000
 
 
 class Intent(Enum):
-    """Whether a group wants to go on. It only moves down this list."""
+    """Whether a group intends to keep training. The value only ever advances, in the order listed."""
 
     STAYING = auto()
     LEAVING = auto()
-    """It takes steps until it may go."""
+    """The group keeps taking steps until it may leave."""
     FINISHED = auto()
-    """It takes no more steps."""
+    """The group takes no more steps."""
 
 
 class Attendance:
-    """What the ranks of a group do beside their steps, and what the Lighthouse is told of that."""
+    """Tracks what a group's ranks do outside their steps, and derives the progress reported to the Lighthouse."""
 
     def __init__(self, ranks: int) -> None:
         self.training = Progress()
-        """What the leader's training thread was last seen to do."""
+        """The last observed progress of the leader's training thread."""
         self.intent = Intent.STAYING
         self.change_wanted = False
         """The quorum is to end at the next boundary."""
         self.kept_back = False
-        """The group wants to leave, and is in a quorum all the same, as the only one with the state."""
+        """The group wants to leave, but is kept in the quorum as the only holder of the state."""
         self.away = False
         """The group has left its quorum because it is busy."""
         self.activities: dict[int, str] = {}
-        """What busy ranks do in place of steps."""
+        """The activity of each busy rank, such as saving or validating."""
         self.waiting_scripts: set[int] = set()
-        """Ranks whose scripts wait for a result, under whatever quorum."""
+        """Ranks whose scripts are waiting for a result, under any quorum."""
         self.replaying: dict[int, int] = {}
-        """Ranks that replay a recorded step, each with a number that is new for every step."""
+        """Ranks that are replaying a recorded step, each with a number that changes with every step."""
         self._recovering: dict[int, int] = {}
         """The ``RankRecovery.Activity`` of the ranks that have one."""
         self._ranks = ranks
         self._unready: set[int] = set()
-        """Ranks that have been busy, and have not come to the end of a step since."""
+        """Ranks that have been busy and have not reached the end of a step since."""
         self._changes = 0
-        """This is added to the training thread's counter, so that the Lighthouse sees each new phase as progress."""
+        """Added to the training thread's counter, so that the Lighthouse sees each phase change as progress."""
 
     @property
     def leaving(self) -> bool:
@@ -60,11 +62,14 @@ class Attendance:
 
     @property
     def activity(self) -> str:
-        """What a rank does in place of steps; empty if none does."""
+        """The activity of the first busy rank; empty if no rank is busy."""
         return next(iter(self.activities.values()), "")
 
     def progress_from(self, training: Progress) -> Progress:
-        """What the Lighthouse is told. A script that waits for others within a step does not stand still (rule L6)."""
+        """Return the progress to report to the Lighthouse.
+
+        A script that waits for other groups within a step does not count as stalled (rule L6).
+        """
         if self.intent is Intent.FINISHED:
             phase = FINISHED
         elif self.away:
@@ -78,7 +83,7 @@ class Attendance:
         return Progress(training.step, phase, training.counter + self._changes)
 
     def want_to_leave(self, finished: bool) -> None:
-        """The group is told to leave, or has taken its last step."""
+        """Record that the group was asked to leave or, if ``finished``, has taken its last step."""
         self.change_wanted = True
         if finished:
             self.intent = Intent.FINISHED
@@ -87,20 +92,21 @@ class Attendance:
             self.intent = Intent.LEAVING
 
     def enter_quorum(self, others_hold: bool, alone: bool) -> None:
-        """A leaver that alone holds the state lets joiners fetch it, and does not end each quorum (F35).
+        """Decide whether a leaving group asks to end the quorum that it has just adopted.
 
-        Without joiners it asks again, because the quorum may be older than its wish to leave.
+        The only holder of the state stays so that joiners can fetch it, instead of ending every quorum (F35). Without
+        joiners it asks again, because the quorum may predate its request to leave.
         """
         self.kept_back = self.leaving and not others_hold
         self.change_wanted = self.leaving and (others_hold or alone)
 
     def set_waiting(self, rank: int, waits: bool) -> None:
-        """The script of a rank begins or ends to wait for a result."""
+        """Record that a rank's script has started or stopped waiting for a result."""
         self._changes += 1
         (self.waiting_scripts.add if waits else self.waiting_scripts.discard)(rank)
 
     def set_recovery(self, rank: int, report: pb.RankRecovery) -> None:
-        """A rank of a joiner begins to wait at a boundary, to load the state or to replay a step, or is done with that."""
+        """Record that a joiner's rank has started or finished waiting at a boundary, loading state or replaying."""
         self._changes += 1
         self._recovering.pop(rank, None)
         self.replaying.pop(rank, None)
@@ -110,7 +116,7 @@ class Attendance:
             self.replaying[rank] = self._changes
 
     def set_activity(self, rank: int, activity: str) -> None:
-        """A rank begins an activity or, with an empty one, ends it."""
+        """Record that a rank has started an activity, or has finished it if ``activity`` is empty."""
         self._changes += 1
         self.activities.pop(rank, None)
         if activity:
@@ -118,12 +124,15 @@ class Attendance:
             self._unready.add(rank)
 
     def go_away(self) -> None:
-        """Quorums are to be formed without this group."""
+        """Mark the group as away, so that quorums form without it."""
         self.away = True
         self._changes += 1
 
     def set_ready(self, rank: int) -> None:
-        """A rank needs a quorum. The group is back once all do: before that, others would wait while it computes."""
+        """Record that a rank needs a quorum.
+
+        The group returns only when all its ranks do. Any earlier, the other groups would wait while it computes.
+        """
         self.activities.pop(rank, None)
         self._unready.discard(rank)
         if self.away and not self._unready:
@@ -132,7 +141,7 @@ class Attendance:
 
 
 class Stopwatch:
-    """Adds up for how long a condition has held, from looks at it. A pause of this process counts as one look."""
+    """Accumulates how long a condition has held, by sampling it. A pause of this process counts as one interval."""
 
     def __init__(self) -> None:
         self._place: object = None
@@ -140,13 +149,13 @@ class Stopwatch:
         self._total_ms = 0
 
     def look(self, place: object, holds: bool, now_ms: int, longest_ms: int) -> int:
-        """Milliseconds so far; 0 if it does not hold now.
+        """Take a sample. Return the accumulated milliseconds, or 0 if the condition does not hold now.
 
         Args:
-            place: where the group is; at another one the count begins anew.
-            holds: the condition, now.
-            now_ms: monotonic time.
-            longest_ms: the time since the last look counts up to this.
+            place: The group's position. The count restarts when it changes.
+            holds: Whether the condition holds now.
+            now_ms: Monotonic time.
+            longest_ms: The most that the interval since the last sample may add.
         """
         if place != self._place:
             self._place, self._total_ms = place, 0

@@ -1,4 +1,4 @@
-"""The verdict of an audit: whose gradient of the same micro-batch is not that of the majority (rule M14). Pure."""
+"""Evaluates an audit: finds the members whose gradient of a common micro-batch differs (rule M14). Pure."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from torchft_plus.pb import peer_pb2 as pb
 
 
 class AuditVerdict(NamedTuple):
-    """Members are named by replica rank."""
+    """The result of an audit. Members are identified by replica rank."""
 
     compared: int
     distrusted: list[int]
-    """Those outside the majority, or all if there is none."""
+    """The members outside the majority, or all members if there is no majority."""
 
     @property
     def has_majority(self) -> bool:
-        """True if the distrusted are known to be wrong."""
+        """True if there is a majority, so the distrusted members are known to be wrong."""
         return len(self.distrusted) < self.compared
 
 
@@ -26,7 +26,7 @@ def judge(work: Sequence[pb.ShardWork], tolerance: float) -> AuditVerdict:
     """Compare the fingerprints in ``work``. Gradients may differ by ``tolerance`` times their norm."""
     audited = [one for one in work if one.fingerprints]
     fewest = everybody = [one.replica_rank for one in audited]
-    # Within a tolerance agreement is not transitive, so the witness is the one with whom the fewest disagree.
+    # Agreement within a tolerance is not transitive, so use the member that the fewest others disagree with.
     for witness in audited:
         others = [one.replica_rank for one in audited if _differing_ranks(one, witness, tolerance)]
         if not (fewest := min(fewest, others, key=len)):
@@ -37,7 +37,7 @@ def judge(work: Sequence[pb.ShardWork], tolerance: float) -> AuditVerdict:
 def suspect_ranks(
     work: Sequence[pb.ShardWork], verdict: AuditVerdict, member: int, tolerance: float
 ) -> list[int]:
-    """The group ranks in which a member that the majority has outvoted differs from some member of it."""
+    """Return the group ranks in which the outvoted ``member`` differs from some member of the majority."""
     own = next(one for one in work if one.replica_rank == member)
     trusted = [one for one in work if one.replica_rank not in verdict.distrusted]
     return sorted({rank for one in trusted for rank in _differing_ranks(own, one, tolerance)})

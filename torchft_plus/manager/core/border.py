@@ -1,7 +1,7 @@
-"""Frames of other leaders and of ranks are checked here, before relay or core see them (P9). Pure.
+"""Validates frames from other leaders and from ranks before the relay or the core sees them (P9). Pure.
 
-What passes cannot make a core raise, and speaks only for the members that its connection leads to. Whether it is true
-cannot be checked: a holder of the run's token is trusted with its gradients, too.
+A valid frame cannot make a core raise, and carries data only for the members reached through its connection. The
+content cannot be checked for truth: a holder of the run's token is also trusted with its gradients.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.slices import MAX_SLICES
 
 MAX_WEIGHT = 1e300
-"""The weights of the largest quorum then have a finite sum."""
+"""Keeps the sum of weights finite even in the largest quorum."""
 MAX_REPOSTS = 1_000_000_000
 
 _IN_MESH = frozenset({"block", "vote", "fenced", "waiting", "rendezvous"})
@@ -23,7 +23,7 @@ _IN_OWN = frozenset({"positions", "reader_states", "work"})
 
 
 class Border:
-    """Checks what the neighbours of one quorum send to the leader whose hello is ``own``."""
+    """Validates the frames that a leader receives from its neighbours in one quorum. ``own`` is its hello."""
 
     def __init__(self, topology: Topology, own: pb.PeerHello) -> None:
         self._topology = topology
@@ -38,7 +38,7 @@ class Border:
         self._greeted: set[int] = set()
 
     def check_hello(self, hello: pb.PeerHello) -> None:
-        """Raise WireError unless this is a usable hello. One with another layout passes, so that the core can explain it."""
+        """Raise WireError if the hello is invalid. A different layout passes, so that the core can report it."""
         _check_weight(hello.weight)
         if max(len(hello.replica_id), len(hello.layout_digest)) > MAX_NAME_CHARS:
             raise WireError(f"a name in its hello has more than {MAX_NAME_CHARS} characters")
@@ -49,10 +49,10 @@ class Border:
             raise WireError(f"its hello has {found} state addresses for {needed} ranks")
 
     def admit(self, neighbour: int, frame: pb.PeerFrame) -> None:
-        """Take a frame that has come after the hello of ``neighbour``.
+        """Validate a frame received from ``neighbour`` after its hello.
 
         Raises:
-            WireError: no correct leader sends that, so the connection has to end.
+            WireError: If a correct leader would not send this frame. The connection must then be closed.
         """
         body = frame.WhichOneof("body")
         if body not in self._bodies:
@@ -98,7 +98,7 @@ class Border:
         _check_contribution(block, self._group_ranks)
 
     def _checked_ranks(self, cohort: pb.PeerTally.Cohort) -> list[int]:
-        """The parts are checked one by one, because a relay joins each with those of other members."""
+        """Validate a cohort and return its ranks. Each part is checked separately, because relays merge them."""
         try:
             common, own = pb.ControlBlock.FromString(cohort.common), pb.ControlBlock.FromString(cohort.own)
         except DecodeError:

@@ -1,4 +1,4 @@
-"""Control blocks: what the members' blocks of one step add up to. Pure, and the same on every member."""
+"""Combines the members' control blocks of one step. Pure, with the same result on every member."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.slices import agreed_slices
 
 NOTE_PREFIX = "torchft_plus "
-"""Of the scalars that the Manager adds for its own checks."""
+"""The name prefix of the scalars that the Manager adds for its own checks."""
 MAX_BASES = 2
-"""Versions kept for joiners at once: each costs memory once the donor has moved on."""
+"""The most versions kept for joiners at once. Each costs memory once the donor has moved past it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,30 +24,30 @@ class Summary:
     contributors: int
     skip: bool
     replaced: bool
-    """A script was shown results that are not those of this attempt: skipped, on every member alike (P1 before P3)."""
+    """A script has seen results that this attempt replaced, so every member skips the step (P1 overrides P3)."""
     stale: bool
     abstained: bool
-    """Somebody takes a contribution back: what scripts were shown of this round counts no more."""
+    """A member withdraws its contribution, so the results that scripts have seen in this round are invalid."""
     change_wanted: bool
     scalars: dict[str, float]
     positions: dict[str, int]
     digest_slices: int
-    """Into how many slices the state is cut for the digests of the head that this step makes; 0: there are none."""
+    """The number of slices of the state for the digests of the new head; 0 if no digests are computed."""
     nonfinite: tuple[int, ...]
     """Replica ranks whose batches are dropped, because their gradients were not finite."""
     hopeless: bool
-    """Nobody has had finite gradients for as many steps as are allowed, and no joiner is about to try."""
+    """No group has had finite gradients for the allowed number of steps, and no joiner is about to try."""
     bases: tuple[Head, ...]
-    """Versions that joiners go on fetching."""
+    """Versions that joiners are still fetching."""
     refetching: tuple[int, ...]
-    """Replica ranks of the joiners that begin anew, at the head that this step makes."""
+    """Replica ranks of the joiners that restart their fetch at the new head."""
     reader_states: tuple[pb.ReaderState, ...]
     trial: bool
     """A member takes its first step after an exact recovery, and is checked in the next one."""
 
     @property
     def skip_reason(self) -> str:
-        """Why nothing is applied, for people."""
+        """A message that explains why the step is skipped."""
         if self.replaced:
             return "a script had been shown results of reductions that a retry replaced: its batches are lost"
         return "no group's gradients were finite" if self.nonfinite else "nobody contributed"
@@ -64,17 +64,20 @@ def from_head(head: Head) -> pb.PeerHead:
 
 
 def same_head(a: Head, b: Head) -> bool:
-    """Heads are equal as a whole; the digest counts at step 0 only, where nothing else tells states apart (F13)."""
+    """Compare two heads. The digest counts only at step 0, where nothing else distinguishes states (F13)."""
     return (a.step, a.quorum_id) == (b.step, b.quorum_id) and (a.step > 0 or a.digest == b.digest)
 
 
 def ranks_of(blocks: Sequence[pb.ControlBlock], place: int) -> Sequence[int]:
-    """For whom a block stands: for a cohort (see ``tally``), or for the member whose replica rank is its place."""
+    """Return the replica ranks that ``blocks[place]`` represents: a cohort's (see ``tally``), or ``place``."""
     return blocks[place].ranks or (place,)
 
 
 def for_verdict(blocks: Sequence[pb.ControlBlock]) -> Sequence[pb.ControlBlock]:
-    """The blocks as the sentinel needs them. To count votes it takes one for each rank; else a cohort is two witnesses."""
+    """Expand the blocks of cohorts for the sentinel.
+
+    An inspection counts votes, so it needs one block per rank. Otherwise two copies of a cohort's block suffice.
+    """
     if not blocks[0].ranks:
         return blocks
     if not any(block.inspects for block in blocks):
@@ -84,21 +87,22 @@ def for_verdict(blocks: Sequence[pb.ControlBlock]) -> Sequence[pb.ControlBlock]:
 
 
 def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
-    """Add up the blocks, of members or of cohorts. Sums run in their order, so that their bits are equal everywhere.
+    """Combine the blocks of members or cohorts. Sums follow block order, so all members get identical bits.
 
-    A step without weight is a *skip*: head and positions move, nothing is applied. So is
-    one of which a script was shown results that this attempt replaces, a joiner's script too: it records what it copied.
+    A step without weight is a *skip*: the head and data positions advance, but nothing is applied. A step is also
+    skipped if a script has seen results that this attempt replaces. That includes a joiner's script, because the
+    joiner records the values that its script copied.
     """
     replaced = any(block.replaced for block in blocks)
     contributing = [block for block in blocks if block.weight > 0]
     scalars: dict[str, float] = {}
     positions: dict[str, int] = {}
-    total_weight = 0.0  # Python's sum() rounds in another way since 3.12.
+    total_weight = 0.0  # Python's sum() rounds differently since 3.12.
     for block in contributing:
         total_weight += block.weight
         for name in sorted(block.scalars):
             scalars[name] = scalars.get(name, 0.0) + block.scalars[name]
-    # A batch that gave no finite gradients is passed over: read again, it would give the same.
+    # Skip a batch whose gradients were not finite: reading it again would give the same result.
     for block in blocks:
         if block.weight > 0 or not block.finite:
             positions.update(block.positions)
@@ -129,10 +133,10 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
 
 
 def plan_fetches(blocks: Sequence[pb.ControlBlock]) -> tuple[tuple[Head, ...], tuple[int, ...]]:
-    """Which versions donors keep, and which joiners begin anew at the next head (rule M6).
+    """Return the versions that donors keep, and the joiners that restart at the next head (rule M6).
 
-    Those whose fetch has failed do. If that makes more than ``MAX_BASES``, so do all but the joiners of the oldest base:
-    those always come to their end, so nobody starves.
+    Joiners whose fetch failed restart. If that would need more than ``MAX_BASES`` versions, all joiners restart
+    except those of the oldest base. These can always finish, so no joiner starves.
     """
     failed = [at for at, block in enumerate(blocks) if block.fetch_failed]
     fetching = {

@@ -15,7 +15,7 @@ def fatal(reason: str, status: int = 0) -> pb.Command:
 def commits(
     command: pb.CommitCommand, states: Sequence[pb.ReaderState], ranks: int
 ) -> tuple[pb.Command, ...]:
-    """``command`` for each group rank, with the readers' states of that rank only."""
+    """Return a copy of ``command`` for each group rank, with only that rank's reader states."""
     each = tuple(pb.Command(commit=command) for _ in range(ranks))
     for state in states:
         each[state.group_rank].commit.reader_states.append(state)

@@ -1,4 +1,4 @@
-"""What the step core wants done. The agent carries effects out in order; nothing here does anything."""
+"""The effects that the step core returns. They are plain data, which the agent carries out in order."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ STORY_LINES = 200
 
 @dataclass(frozen=True, slots=True)
 class SendUp:
-    """To the Lighthouse."""
+    """Send a message to the Lighthouse."""
 
     message: QuorumRequest | Fault
 
 
 @dataclass(frozen=True, slots=True)
 class SendPeers:
-    """To every other leader of the quorum's mesh."""
+    """Send a frame to every other leader in the quorum's mesh."""
 
     quorum_id: int
     frame: pb.PeerFrame
@@ -38,21 +38,21 @@ class ConnectMesh:
 
 @dataclass(frozen=True, slots=True)
 class Tell:
-    """To every rank of the group, the leader's own included."""
+    """Send a command to every rank of the group, including the leader's own."""
 
     command: pb.Command
 
 
 @dataclass(frozen=True, slots=True)
 class TellEach:
-    """One command for each rank of the group, by group rank."""
+    """Send a separate command to each rank of the group, indexed by group rank."""
 
     commands: tuple[pb.Command, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Emit:
-    """Into the event log and the log."""
+    """Write an event to the event log and the log."""
 
     kind: str
     fields: dict[str, Any] = field(default_factory=dict[str, Any])
@@ -60,7 +60,7 @@ class Emit:
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """End this process now, to be started again: its training thread would not read a command."""
+    """Exit this process now so that it is restarted. Used when its training thread would not read a command."""
 
     reason: str
 
@@ -69,7 +69,7 @@ Effect = Exit | SendUp | SendPeers | ConnectMesh | Tell | TellEach | Emit
 
 
 class Outbox:
-    """Collects the effects of one event from the parts of a core, and keeps the sentences of its story."""
+    """Collects the effects of one event from the parts of a core, and keeps a log of recent decisions."""
 
     def __init__(self) -> None:
         self._effects: list[Effect] = []
@@ -88,7 +88,7 @@ class Outbox:
         self._effects.append(Emit(kind, fields))
 
     def note(self, sentence: str) -> None:
-        """Add a decision to the story."""
+        """Add a line to the log of recent decisions."""
         self.story.append(sentence)
 
     def take(self) -> list[Effect]:

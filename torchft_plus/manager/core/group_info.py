@@ -13,7 +13,7 @@ from torchft_plus.pb import peer_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class GroupInfo:
-    """What does not change during one life of a group."""
+    """The settings that are fixed for one incarnation of a group."""
 
     process: Process
     job_id: str
@@ -22,12 +22,12 @@ class GroupInfo:
     group_world_size: int
     min_replica_size: int = 1
     windowed: bool = False
-    """A step is a window of many inner steps: what may happen at a boundary happens at once while nothing is posted."""
+    """A step is a window of many inner steps. While nothing is posted, changes need not wait for a step boundary."""
     busy_timeout_ms: int = DEFAULT_BUSY_TIMEOUT_MS
-    """So long the group may take no step while somebody waits for it."""
+    """How long the group may go without a step while other groups wait for it."""
     max_nonfinite_steps: int = DEFAULT_NONFINITE_STEPS
-    """So many steps in a row its gradients may be infinite or NaN."""
+    """The limit on consecutive steps with infinite or NaN gradients."""
     has_state: bool = True
-    """False: it has loaded or initialised nothing that counts, because peers hold the state."""
+    """False if the group has not loaded or initialised a valid state, because it will fetch one from peers."""
     tree: TreeShape = DEFAULT_SHAPE
     batch: pb.BatchPolicy = field(default_factory=pb.BatchPolicy)

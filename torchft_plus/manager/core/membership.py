@@ -1,4 +1,4 @@
-"""A group's place in a quorum: how it gets one, gives it up, and ends (rules M4, M5). Pure."""
+"""A group's quorum membership: adopting a quorum, fencing it, and ending (rules M4, M5). Pure."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from torchft_plus.sentinel.watch import Watch
 
 
 class Standing(Enum):
-    """Where a group stands with its last quorum. docs/protocol.md has the diagram."""
+    """A group's status in its last quorum. docs/protocol.md has the diagram."""
 
     FENCED = auto()
-    """It has no quorum under which it may act."""
+    """The group has no quorum under which it may act."""
     TOO_FEW = auto()
-    """Its quorum is smaller than ``min_replica_size``, so it takes no steps."""
+    """The quorum is smaller than ``min_replica_size``, so the group takes no steps."""
     CONFIGURING = auto()
     """The mesh or a rank's communicator is still being built."""
     READY = auto()
@@ -45,7 +45,7 @@ class Membership:
         self.standing = Standing.FENCED
         self.fenced_id = 0
         self.requested = False
-        """A quorum request stands."""
+        """A quorum request is outstanding."""
         self.end_reason: str | None = None
         self._replica = replica
         self._attendance = attendance
@@ -74,7 +74,7 @@ class Membership:
         return self.standing in _IN_FORCE and self.quorum.id == quorum_id
 
     def position(self) -> Position:
-        """What hello and quorum request say of this group."""
+        """Return the position to report in a hello or quorum request."""
         replica, progress = self._replica, self._attendance.progress_from(self._attendance.training)
         return Position(
             self.fenced_id, replica.head, replica.voted, replica.in_sync, replica.disk_head, progress
@@ -100,7 +100,10 @@ class Membership:
         )
 
     def configure(self, hellos: Mapping[int, pb.PeerHello], layout_digest: str, scale_exponent: int) -> None:
-        """The mesh stands: have the ranks build their communicators, if all members have the same model."""
+        """Check that all members have the same model, and then ask the ranks to build their communicators.
+
+        Called once the mesh is connected.
+        """
         for rank, hello in sorted(hellos.items()):
             if hello.layout_digest != layout_digest:
                 self._refuse_layout(rank, hello)
@@ -124,7 +127,7 @@ class Membership:
             self.name_donors(self._replica.base)
 
     def _refuse_layout(self, rank: int, hello: pb.PeerHello) -> None:
-        """Of two groups that differ, a joiner ends rather than a holder of the state, and else the later one."""
+        """Handle a layout mismatch. A joiner ends rather than a holder; between equals, the higher rank ends."""
         reason = (
             f"model, optimizer flags or buckets of {hello.replica_id} ({hello.layout_digest}) differ from ours: "
             "start every replica group from the same configuration"
@@ -135,7 +138,7 @@ class Membership:
             self.end_fatally(reason)
 
     def rank_configured(self, rank: int, report: pb.RankConfigured) -> None:
-        """A rank has built its communicator, or could not, or has lost it since."""
+        """Handle a rank's report that its communicator is built, could not be built, or has since failed."""
         if report.failure:
             what = "could not build" if rank in self.unconfigured else "has lost"
             self.fail(f"rank {rank} {what} its communicator: {report.failure}", report.peer_rank)
@@ -145,7 +148,7 @@ class Membership:
             self.standing, self.configure_deadline_ms = Standing.READY, None
 
     def name_donors(self, base: Head) -> None:
-        """Tell each rank where the same rank of the donors serves the state of ``base``."""
+        """Send each rank the addresses at which the donors' matching ranks serve the state of ``base``."""
         members = self.quorum.members
         holders = [hello for rank, hello in sorted(self.hellos.items()) if members[rank].contributor]
         checked = [hello for hello in holders if not hello.awaits_trial]
@@ -166,12 +169,12 @@ class Membership:
         self._out.add(SendUp(QuorumRequest(self.position(), self._attendance.leaving)))
 
     def update_request(self) -> None:
-        """The position has changed: repeat the request if one stands."""
+        """Resend an outstanding quorum request, after the position has changed."""
         if self.requested:
             self.request()
 
     def fail(self, reason: str, peer_rank: int | None = None) -> None:
-        """The quorum has failed here: report it, and fence. ``peer_rank`` is blamed if it is a member's."""
+        """Report a failure of the quorum, and fence. The fault blames ``peer_rank`` if that is a member's rank."""
         peer = self.names[peer_rank] if peer_rank is not None and 0 <= peer_rank < len(self.names) else None
         self._out.emit("fault", quorum_id=self.quorum.id, peer=peer, reason=reason)
         self._out.add(SendUp(Fault(self.quorum.id, peer, reason)))
@@ -186,7 +189,7 @@ class Membership:
         self.request()
 
     def stop_acting(self, reason: str) -> None:
-        """If a quorum is in force, tell its other leaders that it is not any more, and abort its communicators."""
+        """If a quorum is in force, send a fence to its other leaders and abort its communicators."""
         if self.in_force():
             self.standing = Standing.FENCED
             fenced = self._watch.fenced(self.quorum.id)
@@ -195,19 +198,19 @@ class Membership:
             self._out.tell(pb.Command(abort=pb.AbortCommand(quorum_id=self.quorum.id, reason=reason)))
 
     def end(self, reason: str) -> None:
-        """This process is out for good. The caller tells the ranks."""
+        """End this process's membership permanently. The caller must notify the ranks."""
         self._out.note(f"ended: {reason}")
         self.stop_acting(reason)
         self.standing, self.end_reason = Standing.ENDED, reason
 
     def leave(self, reason: str) -> None:
-        """End in good order."""
+        """Leave the run gracefully."""
         self.end(reason)
         self._out.emit("left", reason=reason)
         self._out.tell(pb.Command(left=pb.LeftCommand()))
 
     def end_fatally(self, reason: str, status: int = 0) -> None:
-        """End with an exit ``status``, or without one by an exception in every rank."""
+        """End the group with the exit ``status`` or, if that is 0, with an exception in every rank."""
         self.end(reason)
         self._out.emit("fatal", reason=reason, status=status)
         self._out.tell(fatal(reason, status))

@@ -1,4 +1,4 @@
-"""Which versions the ranks of a group keep for joiners, as the leader says. Pure."""
+"""The leader's record of the state versions that its ranks keep for joiners. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torchft_plus.pb import peer_pb2 as pb
 
 
 class Pins:
-    """Heads that are kept readable, the oldest first, and the one at which joiners may come."""
+    """The pinned heads, oldest first, and the head at which joiners are expected."""
 
     def __init__(self, out: Outbox) -> None:
         self._out = out
@@ -19,16 +19,16 @@ class Pins:
         self._expected: Head | None = None
 
     def keep(self, head: Head, readers: int) -> None:
-        """Keep ``head`` while a joiner fetches it. Older ones stay: a joiner goes on with what it began (F31)."""
+        """Pin ``head`` while joiners fetch it. Older pins stay, because a joiner finishes the fetch it began (F31)."""
         if head not in self._kept:
             self._kept.append(head)
             self._tell(head, on=True, readers=readers)
 
     def expect(self, head: Head | None) -> None:
-        """Joiners may come at ``head``: it is served from its boundary on. None: no more.
+        """Serve ``head`` from its step boundary on, because joiners may arrive there. None cancels this.
 
-        The quorum that has them is formed when a training thread may be within the next step already, and held up where it
-        can serve nothing.
+        By the time the joiners' quorum forms, a training thread may already be in the next step, blocked at a point
+        where it cannot serve the state.
         """
         before, self._expected = self._expected, head
         if head == before:
@@ -43,7 +43,7 @@ class Pins:
         return bool(self._kept)
 
     def keep_only(self, bases: Collection[Head]) -> None:
-        """Let go of what no joiner fetches any more."""
+        """Unpin every head that is not in ``bases``."""
         for head in [head for head in self._kept if head not in bases]:
             self._kept.remove(head)
             self._tell(head, on=False)

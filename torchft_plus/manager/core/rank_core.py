@@ -1,7 +1,7 @@
 """The rank core: the training thread's half of a step, without tensors, I/O, clock or threads.
 
-A rank decides nothing on which the ranks of its group could part ways (rule M7). It follows the leader's commands, and it knows
-what it has posted, with which weight, and what it has yet to report. ``StepLoop`` is its shell.
+A rank makes no decision on which the ranks of its group could disagree (rule M7). It follows the leader's commands,
+and tracks what it has posted, with which weight, and what it still has to report. ``StepLoop`` is its shell.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ class Begin:
 
 @dataclass(frozen=True, slots=True)
 class Post:
-    """Post all that is not yet posted in this attempt, and answer with the event ``posted``."""
+    """Post everything not yet posted in this attempt, and then call ``posted``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Serve:
-    """Give the state of the head to joiners, although the training thread is within a step."""
+    """Serve the head's state to joiners, although the training thread is inside a step."""
 
 
 RankEffect = pb.RankFrame | pb.Command | Begin | Post | Serve
-"""A frame goes to the leader. A command is carried out on the tensors."""
+"""A frame is sent to the leader. A command is carried out on the tensors."""
 
 
 class RankPhase(Enum):
@@ -45,44 +45,44 @@ class RankPhase(Enum):
 
     BETWEEN_STEPS = auto()
     COMPUTING = auto()
-    """The script runs. A helper thread may repeat its reductions, but takes no command that ends the step."""
+    """The script is running. A helper thread may repeat its reductions, but takes no command that ends the step."""
     VOTING = auto()
 
 
 @dataclass(slots=True)
 class _Step:
-    """What holds for one step, over all its attempts. An attempt is named by its quorum id and its round."""
+    """The state of one step across all its attempts. An attempt is identified by quorum id and round."""
 
     weight: float = 0.0
     top_up: tuple[int, ...] = ()
-    """Shards that it was given beside those of its plan."""
+    """Shards assigned to this group in addition to those of its plan."""
     fingerprint: pb.Fingerprint | None = None
     abstention: str | None = None
     finite: bool = True
     begun_on: int = 0
-    """The quorum on whose communicator something may have been posted; 0: none."""
+    """The id of the quorum on whose communicator something may have been posted; 0 if there is none."""
     posted: tuple[int, int] | None = None
     report: pb.RankPosted | None = None
-    """The last one."""
+    """The last report sent to the leader."""
     reported_broken: tuple[int, int] | None = None
     reposts: int | None = None
     reported_wait: pb.RankWaiting | None = None
     look_ms: int | None = None
-    """While the script or a joiner waits: when to look after it."""
+    """While the script or a joiner is waiting, the time of the next check."""
 
 
 class RankCore:
-    """See the module's docstring.
+    """The state machine of one rank; see the module docstring.
 
     Args:
-        patience_ms: a wait within a step that lasts so long is reported.
+        patience_ms: A wait within a step is reported after this many milliseconds.
     """
 
     def __init__(self, patience_ms: int) -> None:
         self.head = Head()
         self.phase = RankPhase.BETWEEN_STEPS
         self.quorum: pb.ConfigureCommand | None = None
-        """The adopted quorum, as far as this rank has been told."""
+        """The last quorum that this rank has received from its leader."""
         self.quorum_id = 0
         self.catching_up = False
         self.unverified = False
@@ -90,17 +90,17 @@ class RankCore:
         self.check_may_come = False
         """A joiner has recorded the step of the head, so this rank may be asked for digests of the head's state."""
         self.check_comes = False
-        """It will be asked for certain (rule M17)."""
+        """This rank will certainly be asked for those digests (rule M17)."""
         self.join_epoch = 0
         self.digest_slices = 0
-        """Into how many slices the state of the head is cut for its digest; 0: there is none."""
+        """The number of slices of the state for the head's digest; 0 if no digest is computed."""
         self.leaving = False
-        """The group has given up its quorum in order to leave, and does not know yet whether it may."""
+        """The group has fenced its quorum in order to leave, and does not yet know whether it may."""
         self.ended = False
-        """The leader's last command was taken, so nothing is left to wait for."""
+        """The leader's final command has been received, so there is nothing left to wait for."""
         self.batch = pb.BatchPolicy()
         self.shards: tuple[int, ...] = ()
-        """With a constant batch, those of this group in the step after the head (rule M13)."""
+        """With a constant batch, this group's shards for the step after the head (rule M13)."""
         self._patience_ms = patience_ms
         self._round = 0
         self._step = _Step()
@@ -115,11 +115,11 @@ class RankCore:
         return self._step.abstention
 
     def deadline_ms(self) -> int | None:
-        """When ``waits`` is due again."""
+        """Return when to call ``waits`` again, or None."""
         return self._step.look_ms if self.phase is RankPhase.COMPUTING else None
 
     def story(self) -> list[str]:
-        """The last commands, one sentence each."""
+        """Return the most recent commands, one line each."""
         return [f"was told '{body}' after step {step}" for body, step in self._story]
 
     def validate(self) -> None:
@@ -131,7 +131,7 @@ class RankCore:
         assert phase is RankPhase.COMPUTING or step.reported_wait is None, "a wait ends before the vote"
 
     def command(self, command: pb.Command) -> list[RankEffect]:
-        """The leader's next command."""
+        """Apply the leader's next command, and return the effects."""
         body = str(command.WhichOneof("body"))
         self._story.append((body, self.head.step))
         if body == "commit":
@@ -143,10 +143,10 @@ class RankCore:
             self.phase = RankPhase.BETWEEN_STEPS
         elif body == "configure":
             if self.quorum is None:
-                # Ranks take later quorums at different places, so those must not change what they compute (F45).
+                # Ranks receive later quorums at different points, so only the first may set the shards (F45).
                 self.shards = tuple(command.configure.shards)
             self.quorum, self.quorum_id, self._round = command.configure, command.configure.quorum_id, 0
-            self.leaving = False  # It is needed after all (F35).
+            self.leaving = False  # The group is still needed (F35).
             if self.head.step == 0:
                 # Only the leader knows the digest by which joiners ask for this head (F13).
                 self.head = to_head(command.configure.base)
@@ -154,7 +154,7 @@ class RankCore:
             self._round = command.retry.attempt.round
             if command.retry.rejected:
                 self.catching_up, self.unverified = True, False
-                # Its batch is not to blame for what a wrong state made of it.
+                # The gradients came from a wrong state, so the batch must not be dropped as non-finite.
                 self._step.weight, self._step.finite = 0.0, True
                 self.abstain("the state that it has replayed was rejected")
             if command.retry.abstains:
@@ -187,7 +187,7 @@ class RankCore:
     # --- between steps ---------------------------------------------------------------------------------------
 
     def at_boundary(self, fetch_ended: bool, report: pb.RankBoundary) -> list[RankEffect]:
-        """A joiner could go on to its next step. ``report`` says how its fetch stands; it is sent if that is news."""
+        """Report that a joiner is ready for its next step. ``report`` has the fetch status, sent only on a change."""
         if self._reported_fetch == (fetch_ended, report.fetched):
             return []
         self._reported_fetch = (fetch_ended, report.fetched)
@@ -195,19 +195,19 @@ class RankCore:
         return [pb.RankFrame(boundary=report)]
 
     def busy(self, activity: str) -> list[RankEffect]:
-        """This rank begins to do something other than steps; an empty ``activity`` ends that."""
+        """Report that this rank starts an activity other than training. An empty ``activity`` ends it."""
         self._was_busy = True
         return [pb.RankFrame(busy=pb.RankBusy(activity=activity))]
 
     def begin(self, weight: float, has_communicator: bool) -> list[RankEffect]:
-        """A step starts."""
+        """Start a step."""
         self.phase, self._step = RankPhase.COMPUTING, _Step()
         return self.weigh(weight, has_communicator)
 
     # --- while the script runs -------------------------------------------------------------------------------
 
     def weigh(self, weight: float, has_communicator: bool) -> list[RankEffect]:
-        """The weight of this group in the step is known; that of a window is known only at its end."""
+        """Set this group's weight in the step. For a window, the weight is known only at its end."""
         step = self._step
         is_spare = self.batch.shards and not (self.shards or step.top_up)
         step.weight = 0.0 if self.catching_up or is_spare or step.abstention is not None else weight
@@ -215,32 +215,32 @@ class RankCore:
         return [Begin(step.weight, has_communicator)]
 
     def abstain(self, reason: str, finite: bool = True) -> None:
-        """Something local went wrong in this step, so this group contributes zeros without weight.
+        """Contribute zeros with weight 0 to this step, after a local failure.
 
-        Its batch is given again, unless the trouble is that numbers are not ``finite``.
+        The batch will be read again, unless ``finite`` is False: a batch with non-finite gradients is dropped.
         """
         step = self._step
         step.abstention = step.abstention or reason
         step.finite = step.finite and (finite or self.catching_up)
 
     def audited(self, fingerprint: pb.Fingerprint) -> None:
-        """This step has an audit, and that is what this rank found."""
+        """Record this rank's gradient fingerprint for the step's audit."""
         self._step.fingerprint = fingerprint
 
     def reposted(self) -> None:
-        """The script's reductions were posted again, on the communicator of the adopted quorum."""
+        """Record that the script's reductions were posted again, on the adopted quorum's communicator."""
         self._step.begun_on = self.quorum_id
 
     def waits(self, ended: int | None, state_wanted: bool, now_ms: int) -> list[RankEffect]:
-        """A look at who waits within the step.
+        """Check on the waits within the step.
 
-        A long wait of the script is reported, so that whoever holds all up is named (P6). A joiner is served meanwhile,
-        because it may be the one that is waited for.
+        A long wait of the script is reported, so that the member that causes it can be named (P6). The state is
+        served to a waiting joiner meanwhile, because the script may be waiting for that joiner.
 
         Args:
-            ended: how many reductions have ended before the one that the script waits for; None: it does not wait.
-            state_wanted: a joiner waits for the state of the head.
-            now_ms: monotonic time.
+            ended: The number of reductions before the one that the script waits for; None if it is not waiting.
+            state_wanted: Whether a joiner is waiting for the head's state.
+            now_ms: Monotonic time.
         """
         step, serve = self._step, state_wanted and not self.catching_up
         effects = self._end_wait() if ended is None else []
@@ -259,7 +259,7 @@ class RankCore:
         return effects
 
     def start_over(self, has_posted: bool) -> list[RankEffect]:
-        """The script drops the step. What it has posted cannot be taken back, so then the quorum has to end."""
+        """Abandon the step for the script. Posted data cannot be withdrawn, so if there is any, the quorum ends."""
         self.phase = RankPhase.BETWEEN_STEPS
         effects = self._end_wait()
         if has_posted and self._step.begun_on:
@@ -269,7 +269,7 @@ class RankCore:
         return effects
 
     def communicator_broke(self, failure: str, peer_rank: int | None) -> list[RankEffect]:
-        """The communicator of the adopted quorum has failed. Once an attempt is posted, its operations report that."""
+        """Report a failure of the adopted quorum's communicator. A posted attempt's operations report it instead."""
         step, attempt = self._step, (self.quorum_id, self._round)
         if attempt in (step.posted, step.reported_broken):
             return []
@@ -279,13 +279,13 @@ class RankCore:
     # --- the vote --------------------------------------------------------------------------------------------
 
     def finish(self) -> list[RankEffect]:
-        """The script has computed everything."""
+        """Enter the voting phase, after the script has finished computing."""
         self.phase, was_busy, self._was_busy = RankPhase.VOTING, self._was_busy, False
         effects: list[RankEffect] = [pb.RankFrame(busy=pb.RankBusy(ready=True))] if was_busy else []
         return effects + self._end_wait()
 
     def communicator_ready(self) -> list[RankEffect]:
-        """All commands are taken, and the communicator of the adopted quorum works."""
+        """Post the attempt if needed. Call when all commands are applied and the quorum's communicator works."""
         step = self._step
         if step.posted == (self.quorum_id, self._round):
             return []
@@ -294,7 +294,7 @@ class RankCore:
         return [*self.weigh(step.weight, has_communicator=False), Post()]
 
     def posted(self, report: pb.RankPosted) -> list[RankEffect]:
-        """The answer to ``Post``. ``report`` has what the reductions and the script say, and is completed here."""
+        """Handle the result of ``Post``: complete ``report``, which the shell has filled in, and send it."""
         step = self._step
         if step.reposts is None:
             step.reposts = report.reposts  # The leader counts the later ones.
@@ -303,7 +303,7 @@ class RankCore:
         step.posted, step.begun_on = (self.quorum_id, self._round), self.quorum_id
         report.attempt.CopyFrom(self._attempt(self.quorum_id))
         report.abstains = step.abstention is not None
-        # Data that went out before an abstention makes the round stale, and the next one has zeros.
+        # Data posted before an abstention makes the round stale. The next round posts zeros.
         report.stale = report.stale or (report.abstains and step.weight > 0)
         report.weight, report.finite, report.reposts = step.weight, step.finite, step.reposts
         if self.batch.shards:
@@ -312,7 +312,7 @@ class RankCore:
         return [pb.RankFrame(posted=report)]
 
     def digested(self, digests: Mapping[str, int], with_names: bool) -> list[RankEffect]:
-        """The answer to a check command: the last report again, with the digests of the state by name."""
+        """Answer a check command: resend the last report with ``digests``, the state's digests by name."""
         frame = pb.RankFrame(posted=self._step.report)
         frame.posted.attempt.round = self._round
         frame.posted.state.digests.extend(digests.values())
@@ -331,7 +331,7 @@ class RankCore:
 
 
 def done(attempt: pb.Attempt, failure: str | None, peer_rank: int | None = None) -> pb.RankFrame:
-    """The report that the operations of an attempt have ended: well, or with a ``failure`` for which a peer may be blamed."""
+    """Build the report that an attempt's operations have ended. A ``failure`` may blame ``peer_rank``."""
     text = "" if failure is None else failure or "failed"
     return pb.RankFrame(
         done=pb.RankDone(attempt=attempt, failure=text, peer_rank=-1 if peer_rank is None else peer_rank)

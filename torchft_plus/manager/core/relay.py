@@ -1,8 +1,8 @@
-"""What a leader passes on in a tree of leaders, and when (rule M12). Pure.
+"""Decides what a leader forwards in a tree of leaders, and when (rule M12). Pure.
 
-A step costs four frames on each edge. Blocks go up as a tally, and the root's comes down. A neighbour is sent the yeses from
-this side of its edge when they are complete. That hides who is late, so a round that somebody *watches*, or that lasts too
-long, also spreads what is incomplete.
+A step costs four frames per edge. Blocks travel up as a tally, and the root's tally travels down. The yes votes from
+this side of an edge are sent to the neighbour once they are complete. That hides which member is late, so partial
+progress is also forwarded in a round that a member *watches*, or that takes too long.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torchft_plus.manager.core.topology import Topology, to_bitmap
 from torchft_plus.pb import peer_pb2 as pb
 
 WATCHED_MS = 10
-"""News of a watched round are collected for so long."""
+"""Updates of a watched round are batched for this many milliseconds."""
 
 
 class Write(NamedTuple):
@@ -28,14 +28,14 @@ class Write(NamedTuple):
 
 
 class Deliver(NamedTuple):
-    """Give the step core a frame of that member."""
+    """Deliver a frame from the member ``rank`` to the step core."""
 
     rank: int
     frame: pb.PeerFrame
 
 
 class Ready(NamedTuple):
-    """All members are connected; these are their hellos by rank."""
+    """All members are connected. ``hellos`` has their hellos by replica rank."""
 
     hellos: dict[int, pb.PeerHello]
 
@@ -48,22 +48,23 @@ Key = tuple[int, int]
 @dataclass(slots=True)
 class _Round:
     tallies: dict[int, pb.PeerTally] = field(default_factory=dict[int, pb.PeerTally])
-    """Of this member and its children."""
+    """The tallies of this member and its children, by replica rank."""
     posted: int = 0
     working: int = 0
     yes: int = 0
     yes_complete: set[int] = field(default_factory=set[int])
-    """Neighbours that have all yeses from this side."""
+    """Neighbours that have been sent all yes votes from this side."""
     told: dict[int, tuple[int, ...]] = field(default_factory=dict[int, tuple[int, ...]])
     watched: bool = False
     due_ms: int | None = None
 
 
 class Relay:
-    """Stands between the step core and the connections of one quorum. In a full mesh it only hands frames over.
+    """Routes frames between the step core and one quorum's connections. In a full mesh it passes them through.
 
     Args:
-        vote_ms: the shortest deadline of a round. After a quarter of it the round is watched, so that all know whom to blame.
+        vote_ms: The shortest deadline of a round. After a quarter of it the round becomes watched, so that all
+            members know which one is late.
     """
 
     def __init__(self, topology: Topology, vote_ms: int) -> None:
@@ -73,25 +74,25 @@ class Relay:
         self._rounds: defaultdict[Key, _Round] = defaultdict(_Round)
         self._oldest: Key = (0, 0)
         self._hellos: dict[int, pb.PeerHellos] = {}
-        """By the neighbour that they came from; the own one under the own rank."""
+        """Keyed by the neighbour that sent them. This member's own hello is under its own rank."""
         self._greeted: set[int] = set()
 
     def connected(self, hellos: dict[int, pb.PeerHello]) -> list[RelayEffect]:
-        """All neighbours are connected; ``hellos`` are theirs and the own one."""
+        """Start once all neighbours are connected. ``hellos`` has theirs and this member's."""
         if not self.topology.is_tree:
             return [Ready(hellos)]
         rank = self.topology.rank
         return self._spread_hellos(rank, pb.PeerHellos(by_rank={rank: hellos[rank]}))
 
     def send(self, frame: pb.PeerFrame, now_ms: int) -> list[RelayEffect]:
-        """This member has something to say to all."""
+        """Broadcast a frame from this member to all others."""
         topology = self.topology
         if not topology.is_tree:
             return [Write(topology.beyond, frame)]
         body, own = frame.WhichOneof("body"), 1 << topology.rank
         if body == "block":
             block = frame.block
-            # To come here this member has had all of the rounds before, and has passed it on.
+            # This member has received and forwarded everything of the earlier rounds, so they can be dropped.
             key = self._oldest = (block.step, block.round)
             for older in [other for other in self._rounds if other < key]:
                 del self._rounds[older]
@@ -109,7 +110,7 @@ class Relay:
         return [Write(topology.beyond, frame)]
 
     def received(self, neighbour: int, frame: pb.PeerFrame, now_ms: int) -> list[RelayEffect]:
-        """A frame has come. It is passed on before it is delivered: the core may answer with a fence."""
+        """Handle a received frame. It is forwarded before it is delivered, because the core may answer with a fence."""
         topology = self.topology
         if not topology.is_tree or (body := frame.WhichOneof("body")) == "fenced":
             return [Deliver(neighbour, frame)]
@@ -128,12 +129,12 @@ class Relay:
         return [Write(topology.beyond.keys() - {neighbour}, frame), Deliver(frame.origin, frame)]
 
     def deadline_ms(self) -> int | None:
-        """When ``tick`` has something to do."""
+        """Return when to call ``tick`` next, or None."""
         times = [one.due_ms for one in self._rounds.values() if one.due_ms is not None]
         return min(times) if times else None
 
     def story(self) -> list[str]:
-        """What is known of each round that is kept, one sentence each. A relay decides nothing, so it has no history."""
+        """Describe each retained round in one line. A relay makes no decisions, so it keeps no history."""
         return [
             f"step {step} round {round_}: tallies of {sorted(one.tallies)}, {one.yes.bit_count()} yeses"
             for (step, round_), one in self._rounds.items()
@@ -148,7 +149,7 @@ class Relay:
             assert one.yes <= self.topology.everybody, "only members vote"
 
     def tick(self, now_ms: int) -> list[RelayEffect]:
-        """Spread what is known of rounds that are watched, or are so from now on."""
+        """Forward the partial progress of every round that is due, and mark those rounds as watched."""
         due = [key for key, one in self._rounds.items() if one.due_ms is not None and one.due_ms <= now_ms]
         return [write for key in due for write in self._flush(key)]
 
@@ -202,7 +203,7 @@ class Relay:
         ]
 
     def _before_fence(self) -> list[RelayEffect]:
-        """A fence that no yes has come before is a no (rule M3), so a yes that was held back has to go first."""
+        """Flush the yes votes that were held back: a fence without a preceding yes counts as a no (rule M3)."""
         return [write for key, here in self._rounds.items() if here.yes for write in self._flush(key)]
 
     def _flush(self, key: Key) -> list[RelayEffect]:
@@ -220,7 +221,7 @@ class Relay:
         return writes
 
     def _spread_hellos(self, source: int, hellos: pb.PeerHellos) -> list[RelayEffect]:
-        """As yeses: a neighbour is sent those of this side when they are complete."""
+        """Forward hellos like yes votes: send a neighbour those from this side once they are complete."""
         self._hellos[source] = hellos
         missing = {self.topology.rank, *self._this_side} - self._hellos.keys()
         complete = [edge for edge in self._this_side if missing <= {edge} and edge not in self._greeted]

@@ -1,4 +1,4 @@
-"""Which state a group holds: its head, its vote, and how it comes to be in sync (rules M2, M6, M15, M17). Pure."""
+"""The state that a group holds: its head, its vote, and its recovery (rules M2, M6, M15, M17). Pure."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ class Sync(Enum):
 
     IN_SYNC = auto()
     FETCHING = auto()
-    """It fetches the state of a base, and records the steps since."""
+    """The group is fetching the state of a base, and recording the steps after it."""
     UNVERIFIED = auto()
-    """It has replayed recorded steps and computes a gradient, but is no holder until its state has been compared."""
+    """The group has replayed recorded steps and computes gradients, but is not a holder until its state is checked."""
     NEEDS_BASE = auto()
-    """It has no state and no fetch that can give one, so it begins anew at the next head."""
+    """The group has no state and no usable fetch, so it starts a new fetch at the next head."""
 
 
 class OpenVote(NamedTuple):
-    """A yes whose result is not known, with all that committing its step needs."""
+    """A yes vote whose outcome is unknown, with everything needed to commit its step."""
 
     vote: Vote
     summary: Summary
@@ -33,7 +33,7 @@ class OpenVote(NamedTuple):
 
 
 class Replica:
-    """What outlives every quorum."""
+    """The part of a group's state that persists across quorums."""
 
     def __init__(self, head: Head, disk_head: Head | None, has_state: bool, out: Outbox) -> None:
         self.head = head
@@ -41,7 +41,7 @@ class Replica:
         self.sync = Sync.IN_SYNC if has_state else Sync.NEEDS_BASE
         self.open_vote: OpenVote | None = None
         self.base: Head | None = None
-        """The head whose state a joiner was told to fetch."""
+        """The head whose state this group is fetching, while it is a joiner."""
         self.at_boundary: dict[int, pb.RankBoundary] = {}
         """The ranks of a joiner that wait before their next step."""
         self.exact_recovery = False
@@ -51,9 +51,9 @@ class Replica:
         self.returned_at: int | None = None
         """The step of an exact recovery, until the result of the group's first own update has been compared."""
         self._condemned = False
-        """The sentinel has found it to differ, and deals with a relapse itself."""
+        """The sentinel has found this group to diverge, and handles a repeated divergence itself."""
         self._rejected = False
-        """Its last replay was not accepted. The next one might not be either, even if no difference was found."""
+        """The last replay was rejected. The next one might be too, even if no difference was found."""
         self._joins = 0
         self._answered_visits = 0
         self._out = out
@@ -75,7 +75,7 @@ class Replica:
 
     @property
     def voted(self) -> Vote | None:
-        """The yes whose result is not known."""
+        """The yes vote whose outcome is unknown, or None."""
         return self.open_vote.vote if self.open_vote else None
 
     def join(self, base: Head) -> None:
@@ -88,13 +88,16 @@ class Replica:
         self._out.emit("catching_up", base_step=base.step)
 
     def fetch_failed(self, rank: int, report: pb.RankFetchFailed) -> None:
-        """A rank has not got the state. The failure of an earlier fetch is ignored."""
+        """Record that a rank failed to fetch the state. Reports about an earlier fetch are ignored."""
         if not self.computes and report.epoch == self._joins:
             self.sync = Sync.NEEDS_BASE
             self._out.note(f"rank {rank} could not fetch the state: {report.reason}")
 
     def take_verdict(self, condemned: bool) -> None:
-        """Replicas differ. A joiner begins anew like the condemned, because it may have fetched from them (P11)."""
+        """Apply the sentinel's verdict that replicas differ (P11).
+
+        A diverged (``condemned``) group fetches the state again. So does a joiner, whose donor may have diverged.
+        """
         if condemned:
             self._condemned = True
             self._out.note(f"condemned: it differs from the majority at step {self.head.step}")
@@ -102,7 +105,7 @@ class Replica:
             self.sync = Sync.NEEDS_BASE
 
     def reach_boundary(self, rank: int, report: pb.RankBoundary) -> None:
-        """A rank waits before its next step. A report that has crossed its answer is ignored."""
+        """Record that a rank waits before its next step. A report that was already answered is ignored."""
         here = (report.epoch, report.step) == (self._joins, self.head.step)
         if here and report.visit > self._answered_visits:
             self.at_boundary[rank] = report
@@ -112,10 +115,10 @@ class Replica:
         return self.sync is Sync.FETCHING and all(report.fetched for report in self.at_boundary.values())
 
     def waits_for_state(self, awaited: bool) -> bool:
-        """True if the ranks take no step without the state.
+        """Return True if the ranks must not take a step before they have the state.
 
-        A patient rank waits until other groups wait for it (``awaited``). A rank that cannot replay steps waits even then,
-        because each step would make it begin anew. So do all ranks once a replay has failed in this run.
+        A patient rank waits until other groups wait for it (``awaited``). A rank that cannot replay steps waits even
+        then, because each step would restart its fetch. So do all ranks once a replay has failed in this run.
         """
         return self.sync is not Sync.NEEDS_BASE and any(
             self.exact_recovery or self._rejected or report.whole or (report.patient and not awaited)
@@ -123,9 +126,10 @@ class Replica:
         )
 
     def leave_boundary(self, replay: bool) -> None:
-        """The ranks go on together. With ``replay`` they load the state.
+        """Release all ranks from the boundary. With ``replay`` they load the fetched state.
 
-        The fetch has checked the base against its donors' digest, so only a state that was moved on from there is unverified.
+        The fetch has checked the base against the donors' digest, so the state is unverified only if steps are
+        replayed on top of it.
         """
         self._answered_visits = max(report.visit for report in self.at_boundary.values())
         self.at_boundary = {}
@@ -140,7 +144,7 @@ class Replica:
             self._out.note(f"has replayed up to step {self.head.step}")
 
     def accept(self) -> None:
-        """The state is known to be that of the head."""
+        """Mark the group as in sync: its state is known to match the head."""
         self.sync, self.suspect, self._rejected = Sync.IN_SYNC, None, False
         self._out.note(f"in sync at step {self.head.step}")
         self._out.emit("in_sync", step=self.head.step)

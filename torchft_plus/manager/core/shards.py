@@ -1,6 +1,6 @@
-"""Who computes which micro-batches of a constant global batch (rule M13). Pure, and the same on every member.
+"""Assigns the micro-batches of a constant global batch (rule M13). Pure, and the same on every member.
 
-The data is cut into a fixed number of *shards*, and a step takes one micro-batch of each.
+The data is split into a fixed number of *shards*, and a step takes one micro-batch from each.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from torchft_plus.pb import peer_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class Coverage:
-    """What the blocks of a round say about the shards. Members are named by replica rank."""
+    """How the blocks of a round cover the shards. Members are identified by replica rank."""
 
     excluded: frozenset[int]
-    """Members that have to take their contribution back."""
+    """Members that must withdraw their contribution."""
     top_ups: dict[int, list[int]]
     """Shards that members have to compute before the step is reduced again."""
     covered: int
-    """So many shards are in the sum."""
+    """The number of shards in the sum."""
     next_step: dict[int, list[int]]
     """The shards of each in-sync member in the step after this one."""
 
@@ -33,12 +33,12 @@ class Coverage:
 def assign(
     policy: pb.BatchPolicy, held: Mapping[int, Sequence[int]], without: Collection[int] = ()
 ) -> dict[int, list[int]]:
-    """Spread the shards evenly, and move as few as possible, because a shard that moves needs a new data reader.
+    """Spread the shards evenly, moving as few as possible, because a moved shard needs a new data reader.
 
     Args:
-        policy: the number of shards, and the limits on groups.
-        held: the members that can compute, each with the shards that it has now.
-        without: shards that nobody is to get.
+        policy: The number of shards, and the limits on groups.
+        held: The members that can compute, each with its current shards.
+        without: Shards to leave unassigned.
     """
     free = set(range(policy.shards)).difference(without)
     active = sorted(held, key=lambda rank: (-len(held[rank]), rank))[: policy.active_groups or None]
@@ -57,12 +57,13 @@ def assign(
 
 
 def cover(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], distrusted: Collection[int] = ()) -> Coverage:
-    """Compare what the members have computed with the whole batch.
+    """Compare the shards that the members have computed with the whole batch.
 
     Args:
-        policy: of the run.
-        work: of all in-sync members, in rank order. Of two that have the same shard the later one is excluded (F44).
-        distrusted: members that are excluded whatever they have.
+        policy: The run's batch policy.
+        work: The work of all in-sync members, in rank order. If two have the same shard, the later one is
+            excluded (F44).
+        distrusted: Members to exclude regardless of their shards.
     """
     counted: dict[int, Sequence[int]] = {}
     taken, excluded, dropped = set[int](), set[int](), set[int]()

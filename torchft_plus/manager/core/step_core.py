@@ -1,14 +1,14 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
 It follows rules M1-M17 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
-``now_ms`` is monotonic time. The state lies in four parts, of which each uses only those below it:
+``now_ms`` is monotonic time. The state has four parts, each of which uses only those listed below it:
 
     Voting        the attempt in flight, and its ``Phase``
     Membership    the adopted quorum, and the group's ``Standing`` in it
     Replica       head and vote, and whether the group is in ``Sync``
     Attendance    busy ranks, and the ``Intent`` to leave
 
-This module hands events to them, and holds the rules that look at several: deadlines, M8 to M10, and M16.
+This module dispatches events to them, and holds the rules that span several: deadlines, M8 to M10, and M16.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from torchft_plus.sentinel.watch import Watch
 
 
 class StepCore:
-    """Decides for one replica group, which starts at ``head`` and has a checkpoint of ``disk_head``."""
+    """Makes the decisions for one replica group, which starts at ``head`` with a checkpoint at ``disk_head``."""
 
     def __init__(
         self, group: GroupInfo, timeouts: Timeouts, head: Head, disk_head: Head | None = None
@@ -60,8 +60,10 @@ class StepCore:
         self.group = group
         self.timeouts = timeouts
         self.last_heard_ms: int | None = None
-        """When the newest acknowledged heartbeat was sent; the shell sets it. The time of the answer would not do, because
-        an answer may have lain in a socket through a pause."""
+        """When the newest acknowledged heartbeat was sent; set by the shell.
+
+        The time of the acknowledgement would be unsafe, because it may have waited in a socket during a pause.
+        """
         self._out, watch = Outbox(), Watch()
         self._pins = Pins(self._out)
         self._attendance = Attendance(group.group_world_size)
@@ -71,7 +73,7 @@ class StepCore:
         self._polls: dict[int, pb.RankPoll] = {}
         self._standing_still, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
         self._look_ms: int | None = None
-        """When to look next whether a group that was told to leave only waits."""
+        """When to check next whether a group that was asked to leave is only waiting."""
         self._declined_a_quorum = False
 
     # --- what the shell reads ---
@@ -98,12 +100,12 @@ class StepCore:
 
     @property
     def awaits_trial(self) -> bool:
-        """True from an exact recovery until the group's first own update has been checked. For the hellos, too."""
+        """True from an exact recovery until the group's first own update is checked. Also sent in the hellos."""
         return self._replica.returned_at is not None
 
     @property
     def voted(self) -> Vote | None:
-        """The yes whose result is not known."""
+        """The yes vote whose outcome is unknown, or None."""
         return self._replica.voted
 
     @property
@@ -118,17 +120,17 @@ class StepCore:
 
     @property
     def replica_rank(self) -> int:
-        """The group's place in that quorum; -1 before the first."""
+        """The group's rank in the last adopted quorum; -1 before the first."""
         return self._member.rank
 
     @property
     def ended(self) -> str | None:
-        """Why this process is out, once it is."""
+        """The reason why this process has ended; None while it has not."""
         return self._member.end_reason
 
     @property
     def progress(self) -> Progress:
-        """What the training thread was last seen to do; the shell sets it."""
+        """The last observed progress of the training thread; set by the shell."""
         return self._attendance.training
 
     @progress.setter
@@ -136,11 +138,11 @@ class StepCore:
         self._attendance.training = training
 
     def progress_from(self, training: Progress) -> Progress:
-        """What the Lighthouse is told of the group, given what its leader's training thread does."""
+        """Return the progress to report to the Lighthouse, given that of the leader's training thread."""
         return self._attendance.progress_from(training)
 
     def position(self) -> Position:
-        """What hello and quorum request say of this group."""
+        """Return the position to report in a hello or quorum request."""
         return self._member.position()
 
     def greet(self) -> list[Up]:
@@ -154,7 +156,7 @@ class StepCore:
         return self._member.in_force()
 
     def story(self) -> list[str]:
-        """The last decisions, one sentence each."""
+        """Return the most recent decisions, one line each."""
         return list(self._out.story)
 
     def validate(self) -> None:
@@ -172,12 +174,12 @@ class StepCore:
     # --- the Lighthouse ---
 
     def start(self) -> list[Effect]:
-        """Everything is registered: ask for the first quorum."""
+        """Request the first quorum. Call once all state is registered."""
         self._member.request()
         return self._out.take()
 
     def heard(self, now_ms: int) -> list[Effect]:
-        """Something came from the Lighthouse: votes that rule M8 held back may be due."""
+        """Handle contact with the Lighthouse, which may release votes that rule M8 held back."""
         return self._advance(now_ms)
 
     def form(self, quorum: Quorum, now_ms: int) -> list[Effect]:
@@ -208,22 +210,23 @@ class StepCore:
         return self._out.take()
 
     def _decline(self) -> None:
-        """A group that has finished is in a quorum. The first time its request came too late, so it asks again.
+        """Decline a quorum that includes this group although it has finished.
 
-        The second time it is kept as the only holder of the state. It goes, because without steps it brings nobody in sync.
+        The first time, its request to leave arrived too late, so it asks again. The second time, it was kept as the
+        only holder of the state. It leaves anyway, because joiners cannot get in sync unless it takes steps.
         """
         (self._member.leave if self._declined_a_quorum else self._member.fence)("this group has finished")
         self._declined_a_quorum = True
 
     def revoke(self, quorum_id: int, now: bool, reason: str) -> list[Effect]:
-        """The Lighthouse wants a quorum to end, ``now`` or at the next boundary (rule M4)."""
+        """Handle the Lighthouse's request to end a quorum, ``now`` or at the next boundary (rule M4)."""
         member, attempt = self._member, self._voting.attempt
         if quorum_id <= member.fenced_id:
             if member.quorum.id <= member.fenced_id:
                 member.request()  # The Lighthouse may have lost the request.
             return self._out.take()
         self._out.emit("revoked", quorum_id=quorum_id, now=now, reason=reason)
-        within_window = self.group.windowed and not attempt.posted  # There a change costs nothing (F36).
+        within_window = self.group.windowed and not attempt.posted  # A change within a window is free (F36).
         if now or within_window or member.standing is Standing.TOO_FEW or member.quorum.id != quorum_id:
             member.fence(f"revoked: {reason}", quorum_id)
         else:
@@ -233,7 +236,7 @@ class StepCore:
         return self._out.take()
 
     def retired(self, reason: str, left: bool) -> list[Effect]:
-        """The Lighthouse counts this process out for good; with ``left``, at its own wish."""
+        """Handle this process's permanent removal by the Lighthouse. ``left`` means that it had asked to leave."""
         if self.ended is None:
             self._member.end(reason)
             self._out.tell(
@@ -247,25 +250,25 @@ class StepCore:
     def mesh_ready(
         self, quorum_id: int, hellos: Mapping[int, pb.PeerHello], layout_digest: str
     ) -> list[Effect]:
-        """All leaders are connected. ``hellos`` are by replica rank, and include this group's."""
+        """Configure the quorum once all leaders are connected. ``hellos`` is by replica rank, and includes ours."""
         if self._member.acts_under(quorum_id):
             self._voting.scale_exponent = first_exponent(hello.weight for hello in hellos.values())
             self._member.configure(hellos, layout_digest, self._voting.scale_exponent)
         return self._out.take()
 
     def mesh_failed(self, quorum_id: int, reason: str, peer_rank: int | None) -> list[Effect]:
-        """The mesh of a quorum could not be built in time."""
+        """Fail a quorum whose mesh could not be built in time."""
         if self._member.acts_under(quorum_id):
             self._member.fail(f"leaders' mesh: {reason}", peer_rank)
         return self._out.take()
 
     def peer_frame(self, quorum_id: int, rank: int, frame: pb.PeerFrame, now_ms: int) -> list[Effect]:
-        """A frame has come from the leader of replica ``rank``."""
+        """Handle a frame from the leader of replica ``rank``."""
         member, body = self._member, frame.WhichOneof("body")
         if quorum_id != member.quorum.id:
             return []
         if body == "fenced":
-            member.gone.add(rank)  # It is not to blame when it disconnects.
+            member.gone.add(rank)  # Do not blame this peer when it disconnects.
             self._voting.hear_verdict(frame.fenced)
             if member.in_force():
                 self._voting.peer_gone(rank, None)
@@ -275,36 +278,37 @@ class StepCore:
         return self._advance(now_ms)
 
     def peer_lost(self, quorum_id: int, rank: int, reason: str) -> list[Effect]:
-        """The connection to a leader broke."""
+        """Handle a broken connection to the leader of replica ``rank``."""
         member = self._member
         if quorum_id == member.quorum.id and rank not in member.gone:
             member.gone.add(rank)
             if member.in_force():
                 self._voting.peer_gone(rank, reason)
             else:
-                # A failed reduction came first and could name nobody; now the Lighthouse need not wait for its grace.
+                # The reduction failed first and could not name a peer. Naming it now saves the Lighthouse its
+                # reconnect grace period.
                 self._out.add(SendUp(Fault(quorum_id, member.names[rank], f"its connection broke: {reason}")))
         return self._out.take()
 
     # --- the ranks of this group ---
 
     def rank_configured(self, rank: int, report: pb.RankConfigured) -> list[Effect]:
-        """A rank has built its communicator, or could not, or has lost it since."""
+        """Handle a rank's report that its communicator is built, could not be built, or has since failed."""
         if self._member.acts_under(report.quorum_id):
             self._member.rank_configured(rank, report)
         return self._out.take()
 
     def rank_posted(self, rank: int, report: pb.RankPosted, now_ms: int) -> list[Effect]:
-        """A rank has posted all that it had to post in this attempt."""
+        """Handle a rank's report that it has posted everything for this attempt."""
         if self._voting.is_current(report.attempt):
             self._voting.attempt.posted[rank] = report
         return self._advance(now_ms)
 
     def rank_waiting(self, rank: int, report: pb.RankWaiting, now_ms: int) -> list[Effect]:
-        """The script of a rank waits for a result before it has posted all, or waits no more."""
+        """Handle a report that a rank's script has started or stopped waiting for a result within the step."""
         self._attendance.set_waiting(rank, not report.over)
         if not report.over:
-            # The other ranks may sit in a collective with this one, and never come to the end of their step.
+            # The other ranks may be blocked in a collective with this one, and never reach the end of their step.
             for one in [rank] if self._attendance.activities else range(self.group.group_world_size):
                 self._set_ready(one)
         attempt, ended = self._voting.attempt, None if report.over else report.operations
@@ -322,7 +326,7 @@ class StepCore:
         return self._out.take()
 
     def rank_done(self, rank: int, report: pb.RankDone, now_ms: int) -> list[Effect]:
-        """All operations of a rank have ended, well or not."""
+        """Handle a report that all operations of a rank have succeeded, or that one has failed."""
         if not self._voting.is_current(report.attempt):
             return []
         if report.failure:
@@ -332,7 +336,7 @@ class StepCore:
         return self._advance(now_ms)
 
     def rank_boundary(self, rank: int, report: pb.RankBoundary) -> list[Effect]:
-        """A rank of a joiner stands before its next step; all go on together."""
+        """Handle a joiner's rank that waits before its next step. All ranks are released together."""
         self._set_ready(rank)
         self._replica.reach_boundary(rank, report)
         self._answer_boundary()
@@ -345,7 +349,7 @@ class StepCore:
         return self._out.take()
 
     def _answer_boundary(self) -> None:
-        """Send the ranks of a joiner on, all together: to replay, or into a step without the state."""
+        """Release all ranks of a joiner together, either to replay or to take a step without the state."""
         replica = self._replica
         if len(replica.at_boundary) < self.group.group_world_size:
             return
@@ -358,7 +362,7 @@ class StepCore:
             self._out.tell(pb.Command(boundary=boundary))
 
     def rank_recovery(self, rank: int, report: pb.RankRecovery) -> list[Effect]:
-        """A rank of a joiner says what it does between two steps (rule M16)."""
+        """Record what a joiner's rank is doing between two steps (rule M16)."""
         self._attendance.set_recovery(rank, report)
         return []
 
@@ -381,7 +385,7 @@ class StepCore:
         return self._out.take()
 
     def rank_busy(self, rank: int, report: pb.RankBusy, now_ms: int) -> list[Effect]:
-        """A rank begins or ends to save or validate, or is ready for a quorum after that (rule M9)."""
+        """Handle a rank that starts or finishes saving or validating, or then needs a quorum again (rule M9)."""
         before = self._attendance.activity
         self._attendance.set_activity(rank, report.activity)
         if self._attendance.activity != before:
@@ -391,7 +395,7 @@ class StepCore:
         return self._advance(now_ms)
 
     def leave_wanted(self, idle: bool) -> list[Effect]:
-        """Leave in good order: at the next boundary, or at once if the group is ``idle`` and will take no more steps."""
+        """Leave gracefully: at the next boundary, or immediately if the group is ``idle`` and takes no more steps."""
         self._attendance.want_to_leave(finished=idle)
         if not idle and self._look_ms is None:
             self._look_ms = 0
@@ -402,7 +406,7 @@ class StepCore:
         return self._out.take()
 
     def disk_saved(self, head: Head) -> list[Effect]:
-        """A checkpoint of ``head`` is complete on disk."""
+        """Record that a checkpoint of ``head`` is complete on disk."""
         if head != self._replica.suspect:
             self._replica.disk_head = head
             self._member.update_request()
@@ -411,7 +415,7 @@ class StepCore:
     # --- time ---
 
     def deadline_ms(self) -> int | None:
-        """When ``tick`` has something to do, if nothing else happens."""
+        """Return when to call ``tick`` if no event arrives first, or None."""
         if not self._member.in_force():
             return self._look_ms if self.ended is None else None
         times = (
@@ -441,7 +445,7 @@ class StepCore:
         return self._out.take()
 
     def heartbeat(self, training: Progress, now_ms: int) -> list[Effect]:
-        """A look at the training thread: a group that hangs ends, so that a new one can take its place (rule M9)."""
+        """Check the training thread's progress. A hung group exits, so that it can be replaced (rule M9)."""
         self.progress = training
         self._step_aside(now_ms)
         self._watch_replay(now_ms)
@@ -453,7 +457,7 @@ class StepCore:
         )
         awaited = rank_missing or self._attendance.change_wanted or not self.in_force()
         limit_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
-        # This holds for a group that has left, too: a hung training thread never takes its last command.
+        # This also applies to a group that has left: a hung training thread never reads its final command.
         if awaited and still_ms >= limit_ms:
             self._standing_still = Stopwatch()
             reason = (
@@ -467,7 +471,7 @@ class StepCore:
     def _watch_replay(self, now_ms: int) -> None:
         """End a group whose replay of one step hangs, and make later recoveries exact (rule M16).
 
-        The limit is below the deadline of the other groups, so that they are still connected to hear of it.
+        The limit is below the other groups' deadline, so that they are still connected when the fence arrives.
         """
         replaying, limit_ms = self._attendance.replaying, self.timeouts.timeout_ms * 3 // 4
         oldest = min(replaying.values(), default=None)
@@ -491,14 +495,14 @@ class StepCore:
         return self._out.take()
 
     def _in_outage(self, now_ms: int) -> bool:
-        """True if the Lighthouse may have counted this process out (rule M8)."""
+        """Return True if the Lighthouse may consider this process certainly gone (rule M8)."""
         return self.last_heard_ms is not None and now_ms - self.last_heard_ms > self.timeouts.outage_limit_ms
 
     def _step_aside(self, now_ms: int) -> None:
-        """A busy group leaves its quorum once another one has waited for it for the grace time (rule M9).
+        """Leave the quorum if this group is busy and another has waited for it for the grace time (rule M9).
 
-        Until it has caught up again the run has one holder less, so a short save must not make it leave. A joiner has
-        nothing else to do, so it may wait for half of its deadline.
+        The run has one holder fewer until the group has caught up again, so a short save must not trigger this. A
+        waiting joiner has nothing else to do, so it may be kept waiting for half of its deadline.
         """
         if not self._attendance.activities or not self.in_force():
             return
@@ -525,12 +529,17 @@ class StepCore:
             self._member.update_request()
 
     def _is_donor(self) -> bool:
-        """In a quorum that is too small to connect, nobody can fetch its state."""
+        """Return True if joiners need this group's state. A quorum below the minimum size never connects to
+        fetch it.
+        """
         needed = bool(self._pins) or self._attendance.kept_back
         return self.in_sync and needed and self._member.standing is not Standing.TOO_FEW
 
     def _only_waits(self) -> bool:
-        """Waiting is a boundary too (rule M10), but not within a step for a donor, which may be the last holder (F35)."""
+        """Return True if the group is only waiting, which counts as a boundary at which it may leave (rule M10).
+
+        A donor's wait within a step does not count, because the donor may be the last holder of the state (F35).
+        """
         if self._member.standing in (Standing.FENCED, Standing.TOO_FEW):
             return True
         return not self._is_donor() and (

@@ -1,7 +1,7 @@
-"""Control blocks, added up on their way to the root of the tree. Pure.
+"""Sums control blocks on their way to the root of the tree. Pure.
 
-In a normal step all blocks say the same but for weight, scalars and positions. Such blocks become one *cohort*, so a tally
-has as many entries as there are different things to say. Only the root's sums come back down, so all members have the same bits.
+In a normal step, blocks differ only in weight, scalars and positions. Such blocks merge into one *cohort*, so a tally
+has one entry per distinct kind of block. Only the root's sums are sent back down, so all members get identical bits.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def tally_of(block: pb.ControlBlock, rank: int) -> pb.PeerTally:
         common.ClearField(name)
     common.weight = float(
         block.weight > 0
-    )  # What a member without weight says is not summed with the others.
+    )  # Members without weight form a separate cohort, so their values stay out of the sums.
     cohort.common = common.SerializeToString(deterministic=True)
     total = cohort.total
     total.weight = total.heaviest = block.weight
@@ -56,7 +56,7 @@ def add(tally: pb.PeerTally, others: Sequence[pb.PeerTally]) -> None:
 
 
 def blocks_of(tally: pb.PeerTally) -> list[pb.ControlBlock]:
-    """One block for each cohort; its ``ranks`` say for whom it stands."""
+    """Return one block per cohort. Its ``ranks`` field lists the members that it represents."""
     return [
         pb.ControlBlock.FromString(cohort.common + cohort.own + cohort.total.SerializeToString())
         for cohort in tally.cohorts

@@ -1,6 +1,6 @@
-"""Which leaders of a quorum are connected: all with all in a small one, as a tree in a large one (rule M12). Pure.
+"""The connections between a quorum's leaders: a full mesh if it is small, else a tree (rule M12). Pure.
 
-Sets of replica ranks are integers with one bit for each rank.
+Sets of replica ranks are integers with one bit per rank.
 """
 
 from __future__ import annotations
@@ -10,14 +10,17 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class TreeShape:
-    """The same on all members. Only the simulator and benchmarks use another one than the default."""
+    """The shape of the tree, equal on all members. Only the simulator and benchmarks change the default."""
 
     above: int = 8
-    """Up to so many members one hop to everybody is faster than a tree."""
+    """Use a tree above this many members. Up to it, a full mesh is faster."""
     fan_out: int = 4
 
     def ranks_in_a_frame(self, ranks: int, members: int) -> int:
-        """For how many ranks one frame may speak: a block for a group, a commit for a rank of each, and a tally for all."""
+        """Return the most ranks whose data one frame can carry.
+
+        A block covers the ranks of one group, a commit one rank of each group, and a tally all ranks.
+        """
         return ranks * members if members > self.above else max(ranks, members)
 
 
@@ -44,7 +47,10 @@ class Topology:
         self.beyond |= {child: self._subtree(child) for child in self.children}
 
     def nearest_first(self, ranks: int) -> list[int]:
-        """The other members among ``ranks``. A silent member hides all beyond it, so the nearest is the one to blame."""
+        """Return the other members in ``ranks``, nearest first.
+
+        A silent member hides all members behind it, so the nearest is the one to blame.
+        """
         others = [rank for rank in range(self.members) if ranks >> rank & 1 and rank != self.rank]
         return sorted(others, key=self._hops) if self.is_tree else others
 

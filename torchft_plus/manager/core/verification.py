@@ -23,7 +23,7 @@ class Verification(NamedTuple):
     rejected: frozenset[int]
     """Replica ranks of the unverified members that match no holder, and of those that have failed their trial."""
     differs: bool
-    """One of them was compared and differs. Otherwise they were rejected only because digests were missing."""
+    """True if a rejected member's digests differ. False if members were rejected only for missing digests."""
 
 
 def verify(blocks: Sequence[pb.ControlBlock]) -> Verification:
@@ -54,7 +54,7 @@ def differing_items(reports: Sequence[pb.RankPosted], blocks: Sequence[pb.Contro
 
 
 def explain(items: Sequence[str], step: int) -> str:
-    """The log line of a rejected group."""
+    """Return the log message for a group whose replay was rejected."""
     if not items:
         return (
             f"the state that this group replayed up to step {step} could not be verified against another group's,"
@@ -71,7 +71,7 @@ def explain(items: Sequence[str], step: int) -> str:
 
 
 def explain_trial(items: Sequence[str], step: int) -> str:
-    """Why a group that has failed its trial ends."""
+    """Return the error message for a group that failed its trial."""
     return (
         f"this group received the exact state of step {step - 1}, and one step later it differs from the others in"
         f" {_listed(items)}. The update depends on something that a restarted process does not have, so this group ends"

@@ -42,7 +42,7 @@ from torchft_plus.sentinel.watch import Watch
 
 
 class Voting:
-    """Takes one attempt after the other through its phases, and moves the head."""
+    """Drives each attempt through its phases, and advances the head."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class Voting:
         """By step and round. Peers may be ahead of this group."""
         self._retries = 0
         self._nonfinite_steps = self._nonfinite_skips = 0
-        """Steps in a row in which this group's gradients were not finite, and in which nobody's were."""
+        """Consecutive steps in which this group's gradients were not finite, and in which no group's were finite."""
         self._begin()
 
     def _begin(self, round_: int = 0) -> None:
@@ -74,12 +74,12 @@ class Voting:
         self.attempt = Attempt(step, round_, self._rounds[step, round_])
 
     def is_current(self, attempt: pb.Attempt) -> bool:
-        """True if a rank speaks of the attempt in flight."""
+        """Return True if ``attempt``, from a rank's report, is the attempt in flight."""
         here = (attempt.step, attempt.round) == (self.attempt.step, self.attempt.round)
         return here and self._member.acts_under(attempt.quorum_id)
 
     def move_to(self, base: Head) -> None:
-        """The base of the next quorum decides the step in flight: it is repeated, committed or given up (rule M5)."""
+        """Resolve the step in flight by the next quorum's base: repeat, commit or abandon it (rule M5)."""
         replica, open_vote = self._replica, self._replica.open_vote
         if replica.sync is Sync.NEEDS_BASE:
             self._join(base)
@@ -101,10 +101,10 @@ class Voting:
         self._retries = 0
         self._replica.join(base)
 
-    # --- what other leaders say ---
+    # --- messages from other leaders ---
 
     def receive(self, rank: int, body: str | None, frame: pb.PeerFrame, now_ms: int) -> None:
-        """Note what a frame of replica ``rank`` says of a round. ``body`` names the field that is set."""
+        """Record a frame from replica ``rank`` in its round. ``body`` names the field that is set."""
         topology = self._member.topology
         if body == "block":
             block = frame.block
@@ -131,25 +131,28 @@ class Voting:
             self._rounds[waiting.step, waiting.round].ended[rank, waiting.group_rank] = waiting.operations
 
     def peer_gone(self, rank: int, lost: str | None) -> None:
-        """A neighbour has fenced, or its connection broke for the reason ``lost``."""
+        """Handle a neighbour that has fenced (``lost`` is None), or whose connection broke for the reason ``lost``."""
         member, yes = self._member, self.attempt.heard.yes
         if self.attempt.phase is Phase.VOTED and not member.topology.beyond[rank] & ~yes:
-            return  # Nothing more is needed from there; the yeses of the others may still complete the step.
+            # All votes from behind that neighbour are here, and the remaining ones may still commit the step.
+            return
         if lost is not None:
             member.fail(f"connection to {member.names[rank]} broke: {lost}", rank)
             return
         if not yes >> rank & 1:
-            self._replica.open_vote = None  # This is a no, so nobody can commit.
+            self._replica.open_vote = None  # A fence without a yes is a no, so no member can commit.
         member.fence(f"{member.names[rank]} stopped")
 
     def hear_verdict(self, fenced: pb.PeerFenced) -> None:
-        """A peer had all blocks of a round before this group did, and its fence tells that replicas differ."""
+        """Apply the verdicts in a peer's fence. The peer may have found a divergence before this group had all
+        blocks.
+        """
         member, watch = self._member, self._watch
         self._replica.exact_recovery |= fenced.exact_recovery
         ends = fenced.ends and member.standing is not Standing.ENDED
         news = ends or (fenced.condemned and not watch.condemned)
         if news and member.topology.is_tree and not member.in_force():
-            member.send(pb.PeerFrame(fenced=fenced))  # This group's own fence has gone without the verdict.
+            member.send(pb.PeerFrame(fenced=fenced))  # This group's own fence was sent without the verdict.
         if ends:
             watch.ends = fenced.ends
             member.end_fatally(fenced.ends, exit_status.REPLICAS_DIFFER)
@@ -160,7 +163,7 @@ class Voting:
                 member.update_request()
 
     def watch_round(self) -> None:
-        """Ask to hear at once who has posted, which a tree tells only on request (rule M12)."""
+        """Request immediate updates on which members have posted. A tree sends them only on request (rule M12)."""
         attempt, member = self.attempt, self._member
         if member.topology.is_tree and member.hellos and not attempt.watched:
             attempt.watched = True
@@ -171,7 +174,7 @@ class Voting:
     # --- from phase to phase ---
 
     def advance(self, now_ms: int, may_decide: bool) -> None:
-        """Do what has become possible under the quorum in force. Votes and commits need ``may_decide``."""
+        """Advance the attempt as far as possible. Votes and commits happen only if ``may_decide`` is set."""
         attempt, ranks = self.attempt, self._group.group_world_size
         if len(attempt.posted) == ranks and attempt.phase is Phase.COMPUTING:
             self._send_block(now_ms)
@@ -184,7 +187,7 @@ class Voting:
             self._finish(self._replica.open_vote)
 
     def _send_block(self, now_ms: int) -> None:
-        """All ranks have posted (rule M1)."""
+        """Send the group's control block, once all ranks have posted (rule M1)."""
         attempt, replica, member = self.attempt, self._replica, self._member
         reports = [attempt.posted[rank] for rank in sorted(attempt.posted)]
         if not any((one.digest_slices or one.evidence.options) and not one.warns for one in reports):
@@ -218,7 +221,7 @@ class Voting:
         )
         if attempt.checks and replica.computes:
             block.state.extend(report.state for report in reports)
-        # Before its trial, a difference in this group's options must not count as one without a majority.
+        # Until this group's trial, a difference in its options must not count as a divergence without a majority.
         if replica.in_sync and (attempt.inspects or not returned):
             self._watch.fill(block, reports, attempt.inspects)
         if replica.computes and self._group.batch.shards:
@@ -236,7 +239,7 @@ class Voting:
             self.watch_round()
 
     def _vote(self, blocks: list[pb.ControlBlock], now_ms: int) -> None:
-        """All data is here: check it, note the vote, then send the yes (rule M2)."""
+        """Check the complete round, record the vote, and only then send the yes (rule M2)."""
         attempt, member = self.attempt, self._member
         stranger = wrong_head(blocks, self._replica.head)
         if stranger is not None:
@@ -300,7 +303,7 @@ class Voting:
         return not result.rejected
 
     def _cover(self, blocks: list[pb.ControlBlock]) -> Coverage:
-        """Which shards a complete round holds, after the verdict of its audit if it has one (rules M13, M14)."""
+        """Return the shard coverage of a complete round, after applying its audit, if any (rules M13, M14)."""
         member, policy, step = self._member, self._group.batch, self.attempt.step
         work = sorted((one for block in blocks for one in block.work), key=lambda one: one.replica_rank)
         verdict = judge(work, policy.audit_tolerance)
@@ -336,10 +339,10 @@ class Voting:
         coverage: Coverage | None = None,
         rejected: bool = False,
     ) -> None:
-        """Reduce the gradients once more, in the same step and quorum.
+        """Reduce the gradients again, in the same step and quorum.
 
-        Recorded reductions have all ended well here, from inputs that are still the same. Their results may have been shown,
-        so they stay (P1) unless somebody takes a contribution back.
+        All recorded reductions have succeeded by now, and their inputs are unchanged. Scripts may have seen their
+        results, so these are kept (P1) unless a member withdraws its contribution.
         """
         abstains = self.attempt.heard.blocks[self._member.rank].abstains
         retry = pb.RetryCommand(
@@ -375,7 +378,7 @@ class Voting:
         return finding.action
 
     def _finish(self, open_vote: OpenVote) -> None:
-        """Every member has said yes: commit, and do what was waiting for this boundary (rules M3, M11)."""
+        """Commit after every member has voted yes, and apply the changes deferred to this boundary (rules M3, M11)."""
         self._commit(open_vote)
         member, summary, head = self._member, open_vote.summary, self._replica.head
         if summary.hopeless:
@@ -457,7 +460,9 @@ class Voting:
         self._begin()
 
     def _follow_fetches(self, head: Head, summary: Summary) -> None:
-        """The ranks hear of pins before the commit, so that they keep its head from its boundary on (rule M6)."""
+        """Update the pins before the commit is sent, so that the ranks keep the new head from its boundary
+        (rule M6).
+        """
         self._pins.keep_only(summary.bases)
         if summary.refetching and self._replica.in_sync and not summary.change_wanted:
             self._pins.keep(head, len(summary.refetching))
