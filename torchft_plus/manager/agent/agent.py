@@ -1,6 +1,7 @@
-"""The agent thread of a rank: one asyncio loop that does everything but training.
+"""The agent thread of a rank: one asyncio loop that handles all coordination.
 
-The leader's agent is in ``leader``; that of another rank holds the link to its leader. An agent never touches a tensor.
+The leader's agent is in ``leader``. The agent of any other rank only maintains the link to its leader. An agent never
+touches a tensor.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ from torchft_plus.pb import peer_pb2 as pb
 logger = logging.getLogger(__name__)
 
 RENDEZVOUS_MS = 100
-"""So often the leader writes its address into the group's store, and a rank that has not reached it looks there."""
+"""The interval at which the leader writes its address to the group's store, and unconnected ranks read it."""
 
 
 class Agent(ABC):
-    """What the training thread needs of its agent, on any rank."""
+    """The training thread's interface to its agent, on any rank."""
 
     def __init__(self, settings: Settings, dispatcher: Dispatcher, events: EventLog, system: System) -> None:
         self._system = system
@@ -47,12 +48,12 @@ class Agent(ABC):
         self._in_good_order = True
         self._ready = system.event()
         self.failure: BaseException | None = None
-        """What ended the thread, if it was not ``close``."""
+        """The exception that ended the thread, or None."""
         self._unsent = UnsentEvents()
         self.lost = ""
-        """Why the group has ended, in a process that outlives it."""
+        """Why the group ended, in a process that survives it; empty until then."""
         self.weight = 1.0
-        """Contribution weight in force: the others choose with it by how much all scale (set by the training thread)."""
+        """The current contribution weight, set by the training thread. Members choose their common scale from it."""
         self.shutting_down = False
         """Set by the training thread when ``Manager.shutdown`` begins. Until it leaves, a leader joins no new quorum."""
         self._thread: threading.Thread | None = None
@@ -61,7 +62,7 @@ class Agent(ABC):
         """Start the thread and wait until the ranks of the group are connected.
 
         Raises:
-            RuntimeError: they were not within ``timeout_ms``.
+            RuntimeError: If they do not connect within ``timeout_ms``.
         """
         self._thread = self._system.spawn("torchft_plus-agent", self._thread_main)
         if not self._ready.wait(timeout_ms / 1000):
@@ -72,11 +73,11 @@ class Agent(ABC):
             ) from self.failure
 
     def report(self, frame: pb.RankFrame) -> None:
-        """Tell the leader something (any thread)."""
+        """Send a report to the leader (any thread)."""
         self._call(self._report, frame)
 
     def relay_events(self, unsent: UnsentEvents) -> None:
-        """From now on pass these events on to the Lighthouse, a few times a second. After ``start``."""
+        """Start forwarding these events to the Lighthouse, a few times per second. Call after ``start``."""
         assert self._loop is not None
         self._unsent = unsent
         unsent.on_first = partial(self._call, self._loop.call_later, FLUSH_S, self._flush_events)
@@ -84,7 +85,7 @@ class Agent(ABC):
             unsent.on_first()
 
     def flush_events(self) -> None:
-        """Pass on at once the events that wait (any thread)."""
+        """Forward the pending events immediately (any thread)."""
         if self._unsent:
             self._call(self._flush_events)
 
@@ -93,12 +94,12 @@ class Agent(ABC):
             self._report(pb.RankFrame(events=pb.RankEvents(lines=lines)))
 
     def close(self, timeout_ms: int, *, in_good_order: bool = True) -> None:
-        """End the thread.
+        """Stop the thread.
 
         Args:
-            timeout_ms: how long at most.
-            in_good_order: the group's other ranks are told that all is done; else they lose their leader, and end to be
-                started again.
+            timeout_ms: The longest time to wait for the thread.
+            in_good_order: If True, notify the group's other ranks that the group has left gracefully. Otherwise they
+                see the leader as lost, and exit to be restarted.
         """
         self._in_good_order = self._in_good_order and in_good_order
         if self._stop is not None:
@@ -143,7 +144,7 @@ class Agent(ABC):
             raise self.failure
 
     def _loop_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-        """A callback raised: this agent's decisions can be trusted no more."""
+        """Stop the agent after a callback raised, because its state can no longer be trusted."""
         loop.default_exception_handler(context)
         error = context.get("exception")
         if isinstance(error, Exception) and self._stop is not None and not self._stop.is_set():
@@ -151,7 +152,10 @@ class Agent(ABC):
             self._stop.set()
 
     def rank_lost(self, sentence: str) -> None:
-        """Another rank is gone, so this incarnation is (rule M7). A process that is to outlive it only stops acting."""
+        """End this incarnation because another rank is gone (rule M7).
+
+        The process exits, unless it is set to survive its group. In that case only the agent stops.
+        """
         if not self._system.outlives_group(sentence):
             self.group_lost(sentence)
         assert self._stop is not None
@@ -161,11 +165,11 @@ class Agent(ABC):
         self._dispatcher.deliver(pb.Command(fatal=pb.FatalCommand(reason=sentence)))
 
     def group_lost(self, sentence: str) -> NoReturn:
-        """This group cannot go on, so the process ends; the training thread may hang in a collective."""
+        """Exit the process so that the group is restarted. The training thread may be stuck in a collective."""
         self._end(f"{sentence}; the group ends, its launcher restarts it", exit_status.TRY_AGAIN)
 
     def refused(self, sentence: str) -> NoReturn:
-        """Nobody lets this process in, and trying again cannot help."""
+        """Exit the process because it was refused, and a restart would not help."""
         self._end(sentence, exit_status.REFUSED)
 
     def _end(self, sentence: str, status: int) -> NoReturn:
@@ -216,7 +220,7 @@ class RankAgent(Agent):
 
     def _deliver(self, command: pb.Command) -> None:
         if command.WhichOneof("body") == "left":
-            self._closing = True  # the leader may be gone before this rank is
+            self._closing = True  # the leader may exit before this rank does
         self._dispatcher.deliver(command)
 
     def _report(self, frame: pb.RankFrame) -> None:
@@ -225,7 +229,7 @@ class RankAgent(Agent):
         self._link.send(frame)
 
     async def _open(self) -> None:
-        """Find the leader. The store may still name the one of the group's last life, or whom a stranger wrote there."""
+        """Connect to the leader. The store may hold the previous incarnation's address, or one an outsider wrote."""
         loop, timeout_ms = asyncio.get_running_loop(), self._settings.timeouts.timeout_ms
         end_s, refusals = loop.time() + timeout_ms / 1000, Refusals(logger, "a leader")
         while True:

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 
 class Alarm:
-    """Calls ``tick`` on the running loop, at the latest when a deadline is over.
+    """Calls ``tick`` on the running loop, no later than the deadline.
 
-    A timer that will ring too early is left alone, because its tick sets the next one: deadlines move in each step, but they
-    hardly ever come.
+    A timer that will fire too early is not rescheduled, because its tick sets the next one. Deadlines move in every
+    step, but rarely expire.
     """
 
     def __init__(self, tick: Callable[[], None]) -> None:
@@ -19,14 +19,14 @@ class Alarm:
         self._due_ms = 0
 
     def set(self, deadline_ms: int | None) -> None:
-        """``deadline_ms`` is in the loop's time; None changes nothing."""
+        """Schedule a tick no later than ``deadline_ms``, in the loop's time. None changes nothing."""
         if deadline_ms is not None and (self._timer is None or deadline_ms < self._due_ms):
             self.cancel()
             self._timer = asyncio.get_running_loop().call_at(deadline_ms / 1000, self._ring)
             self._due_ms = deadline_ms
 
     def cancel(self) -> None:
-        """It does not ring until it is set again."""
+        """Cancel the timer until ``set`` is called again."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

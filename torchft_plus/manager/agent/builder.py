@@ -1,4 +1,4 @@
-"""Builds the communicator of each new quorum, away from the training thread, and knows which communicator may be used."""
+"""Builds the communicator of each new quorum off the training thread, and tracks which one may be used."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ logger = logging.getLogger(__name__)
 
 
 def serve_store(host: str, timeout_ms: int) -> tuple[TCPStore, str]:
-    """A leader's store, in which communicators find each other, and what the other leaders are told of it: "host:port/secret".
+    """Start the leader's store for communicator rendezvous. Return it and its address, "host:port/secret".
 
-    torch would listen on all interfaces, so it is handed a socket. Keys lie under prefixes made from the secret.
+    torch would listen on all interfaces, so it is given a bound socket. Key prefixes are derived from the secret.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
@@ -48,13 +48,13 @@ def serve_store(host: str, timeout_ms: int) -> tuple[TCPStore, str]:
 class CommunicatorBuilder:
     """Owns the communicators of one rank.
 
-    A build runs on a thread of its own: a newer quorum never waits for an older one's dead peers, and the training
-    thread, which may sit in an FSDP collective with ranks that wait for the communicator, is not involved.
+    Each build runs on its own thread. So a newer quorum never waits for an older one's dead peers, and a build does
+    not need the training thread, which may be in an FSDP collective with ranks that wait for the communicator.
 
     Args:
-        report: tells the leader the outcome of each build, and what its peers are to know (any thread).
-        wake: called when a communicator is ready (any thread).
-        end_process: see ``CommunicatorSpec``.
+        report: Sends the leader each build's outcome, and rendezvous values for peers (any thread).
+        wake: Called when a communicator is ready (any thread).
+        end_process: See ``CommunicatorSpec``.
     """
 
     def __init__(
@@ -77,10 +77,10 @@ class CommunicatorBuilder:
         self._wake = wake
         self._end_process = end_process
         self._cancelled = threading.Event()
-        """Of the newest build."""
+        """The cancellation flag of the newest build."""
         self._closed = threading.Event()
         self._rendezvous: dict[int, MeshRendezvous] = {}
-        """By quorum: a peer's value may come before the command to build."""
+        """Keyed by quorum id, because a peer's value may arrive before the command to build."""
         self._lock = threading.Lock()
         self._communicator: Communicator | None = None
         self._wanted = 0
@@ -89,7 +89,7 @@ class CommunicatorBuilder:
         """The last quorum whose communicator could not be built."""
         self._threads: list[threading.Thread] = []
         self._hosted: dict[int, pb.ConfigureCommand] = {}
-        """Quorums whose communicators have met in this group's own store."""
+        """The quorums whose communicators used this group's own store for their rendezvous."""
 
     def configure(self, command: pb.ConfigureCommand) -> None:
         """Build the communicator of a quorum in the background; the communicator before it is retired."""
@@ -108,7 +108,7 @@ class CommunicatorBuilder:
         self._threads.append(self._system.spawn(f"communicator-{command.quorum_id}", build))
 
     def abort(self, quorum_id: int, reason: str) -> None:
-        """Operations of this and older quorums end as failures, now and in future (any thread)."""
+        """Fail all current and future operations of this quorum and older ones (any thread)."""
         with self._lock:
             self._fenced = max(self._fenced, quorum_id)
             if self._wanted <= quorum_id:
@@ -119,12 +119,12 @@ class CommunicatorBuilder:
         self._wake()
 
     def received(self, value: pb.RendezvousValue) -> None:
-        """A member of a communicator, maybe this one, has something to tell its build."""
+        """Pass a rendezvous value from a member, possibly this one, to the build of its quorum."""
         with self._lock:
             self._rendezvous_of(value.quorum_id).received(value.topic, value.replica_rank, value.value)
 
     def current(self) -> Communicator | None:
-        """The communicator of the newest quorum, if it is built and not given up."""
+        """Return the newest quorum's communicator, or None if it is not built, was aborted or has failed."""
         with self._lock:
             communicator = self._communicator
             usable = (
@@ -135,14 +135,14 @@ class CommunicatorBuilder:
             return communicator if usable else None
 
     def broken(self, quorum_id: int) -> CommunicatorError | None:
-        """Why the communicator of this quorum does not work any more, though nobody here has given it up."""
+        """Return the error of this quorum's communicator if it has failed without a local abort, else None."""
         with self._lock:
             communicator = self._communicator
             kept = communicator is not None and communicator.spec.quorum_id == quorum_id > self._fenced
             return communicator.error if communicator is not None and kept else None
 
     def is_building(self, quorum_id: int) -> bool:
-        """The communicator of this quorum is not there yet, and may still come."""
+        """Return True if this quorum's communicator is still being built."""
         with self._lock:
             wanted = quorum_id == self._wanted and quorum_id > self._fenced
             return wanted and self._communicator is None and quorum_id != self._failed
@@ -192,7 +192,7 @@ class CommunicatorBuilder:
             # The store's host may have died between the quorum and now: an ordinary fault of this quorum.
             failure = f"store at {command.store_address.partition('/')[0]}: {error}"
         if failure and cancelled.is_set():
-            return  # Its quorum has ended, so this is no fault.
+            return  # Its quorum has ended, so this is not a fault.
         if failure:
             logger.warning("communicator of quorum %d was not built: %s", command.quorum_id, failure)
             with self._lock:
@@ -203,7 +203,7 @@ class CommunicatorBuilder:
         self._delete_keys_before(command.quorum_id)
 
     def _delete_keys_before(self, quorum_id: int) -> None:
-        """A store keeps every key for ever, and a month has thousands of quorums."""
+        """Delete the keys of older quorums. A store never drops keys, and a month-long run has thousands of quorums."""
         with self._lock:
             old = [self._hosted.pop(number) for number in list(self._hosted) if number < quorum_id]
         for command in old:
@@ -214,7 +214,7 @@ class CommunicatorBuilder:
 
     def _spec(self, command: pb.ConfigureCommand, cancelled: threading.Event) -> CommunicatorSpec:
         address, _, secret = command.store_address.partition("/")
-        # Anybody can list the keys of a store, so those of one communicator must not tell those of the next.
+        # Any client can list a store's keys, so one communicator's prefix must not reveal the next one's.
         communicator = f"{self._job_id}/{command.quorum_id}/{self._group_rank}"
         prefix = hmac.digest(secret.encode(), communicator.encode(), "sha256").hex()[:32]
         return CommunicatorSpec(

@@ -1,4 +1,4 @@
-"""One rank's dispatcher in the agent thread: takes the leader's commands to whoever acts on them."""
+"""Routes the leader's commands to the components of one rank. Runs in the agent thread."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torchft_plus.state.donor.server import StateServer
 
 
 class Dispatcher:
-    """Delivers commands of the leader on one rank. What changes what the training thread does goes to its mailbox."""
+    """Delivers the leader's commands on one rank. Commands for the training thread go to its mailbox."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Takes the events of a group's ranks to the Lighthouse, over the connections that they have. It never waits."""
+"""Forwards the events of a group's ranks to the Lighthouse over existing connections, without blocking."""
 
 from __future__ import annotations
 
@@ -10,44 +10,46 @@ from lighthouse.common import wire
 
 FLUSH_S = 0.2
 KEPT_LINES = 2_000
-"""So many wait for a Lighthouse that is away. Older ones are dropped, which the Lighthouse counts by their numbers."""
+"""The most lines kept while the Lighthouse is unreachable. Older ones are dropped, which it detects by
+their numbers.
+"""
 
 
 class UnsentEvents:
-    """The lines of one rank on their way from the threads that emit them to its agent."""
+    """The queue of one rank's event lines, from the threads that emit them to its agent."""
 
     def __init__(self) -> None:
         self._lines: deque[bytes] = deque(maxlen=KEPT_LINES)
         self._is_due = False
         self.on_first: Callable[[], None] = lambda: None
-        """Called for the first line after each ``take``, so that a step wakes the agent no more often than before."""
+        """Called only for the first line after each ``take``, so that events do not wake the agent in every step."""
 
     def __len__(self) -> int:
         return len(self._lines)
 
     def put(self, line: bytes) -> None:
-        """Any thread."""
+        """Queue a line (any thread)."""
         self._lines.append(line)
         if not self._is_due:
             self._is_due = True
             self.on_first()
 
     def take(self) -> list[bytes]:
-        """Agent thread."""
+        """Remove and return the queued lines, dropping any that are too long (agent thread)."""
         self._is_due = False
         lines = [self._lines.popleft() for _ in range(len(self._lines))]
         return [line for line in lines if len(line) <= wire.MAX_EVENT_BYTES]
 
 
 class EventRelay:
-    """The leader's side: it numbers the lines of all ranks, and keeps them while the Lighthouse is away."""
+    """Numbers the event lines of all ranks in the leader, and buffers them while the Lighthouse is unreachable."""
 
     def __init__(self) -> None:
         self._lines: deque[tuple[int, bytes]] = deque(maxlen=KEPT_LINES)
         self._added = 0
 
     def add(self, group_rank: int, lines: Sequence[bytes]) -> None:
-        """Lines of the event log of one rank."""
+        """Queue lines from one rank's event log."""
         self._lines.extend((group_rank, line[: wire.MAX_EVENT_BYTES]) for line in lines)
         self._added += len(lines)
 
@@ -58,7 +60,7 @@ class EventRelay:
         return rest
 
     def flush(self, client: LighthouseClient | None) -> None:
-        """Send what can be sent."""
+        """Send queued lines until none are left or the client accepts no more."""
         while client is not None and (batch := wire.take_batch(self._lines)):
             if not client.send_events(wire.Events(self._added - len(self._lines), batch)):
                 return

@@ -1,7 +1,7 @@
-"""Between the leader of a group and its other ranks: one TCP connection a rank, reports up, commands down.
+"""The links between a group's leader and its other ranks: one TCP connection per rank, for reports and commands.
 
-Both sides send heartbeats. A rank whose connection breaks, or that is silent for the heartbeat limit, is lost, and a
-lost rank loses its group (rule M7).
+Both sides send heartbeats. A rank is lost if its connection breaks or it is silent for the heartbeat timeout. The
+loss of a rank ends its group's incarnation (rule M7).
 """
 
 from __future__ import annotations
@@ -59,12 +59,12 @@ class _Watch:
 
 
 class LeaderHub:
-    """The leader's side.
+    """The leader's end of the links.
 
     Args:
-        on_report: ``(group_rank, frame)`` of another rank.
-        on_lost: ``(group_rank, reason)``.
-        security: what ranks must show.
+        on_report: Called with ``(group_rank, frame)`` for each report from another rank.
+        on_lost: Called with ``(group_rank, reason)`` when a rank is lost.
+        security: The credentials that ranks must present.
     """
 
     def __init__(
@@ -110,12 +110,12 @@ class LeaderHub:
         return []
 
     def send(self, group_rank: int, command: pb.Command) -> None:
-        """To one rank, not the leader's own."""
+        """Send a command to one rank other than the leader's own."""
         if group_rank in self._ranks:
             self._ranks[group_rank].send(command)
 
     def close(self) -> None:
-        """End everything; what is queued is sent."""
+        """Stop listening, and close all links after sending what is queued."""
         for watch in self._watches.values():
             watch.close()
         if self._server is not None:
@@ -173,12 +173,12 @@ class LeaderHub:
 
 
 class RankLink:
-    """The side of a rank that is not the leader.
+    """The end of the link on a rank other than the leader.
 
     Args:
-        on_command: every command of the leader.
-        on_lost: the connection broke or the leader is silent.
-        security: what this rank shows.
+        on_command: Called with each command from the leader.
+        on_lost: Called with the reason when the connection breaks or the leader is silent.
+        security: The credentials that this rank presents.
     """
 
     def __init__(
@@ -205,8 +205,8 @@ class RankLink:
         """Connect to the leader.
 
         Raises:
-            PeerRefused: token or TLS settings of the two sides do not fit.
-            OSError or TimeoutError: nobody answers at ``address``.
+            PeerRefused: If the token or TLS settings of the two sides do not match.
+            OSError or TimeoutError: If nothing answers at ``address``.
         """
         connection = FrameConnection(
             pb.Command.FromString, self._frame, lambda _, reason: self._on_lost(reason)
@@ -225,7 +225,7 @@ class RankLink:
             self._connection.send(frame)
 
     def close(self) -> None:
-        """End the link; what is queued is sent."""
+        """Close the link after sending what is queued."""
         if self._watch is not None:
             self._watch.close()
         if self._connection is not None:

@@ -1,6 +1,6 @@
-"""Framed connections whose two ends have proved that they belong to the run (``lighthouse.common.challenge``).
+"""Framed connections on which both ends prove that they belong to the run (``lighthouse.common.challenge``).
 
-The proof names the address that was dialled, so whoever makes a process call him cannot pass its answer on to the real one.
+The proof includes the dialled address, so a rogue server cannot relay a client's proof to the real server.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ _ACCEPT_PAUSE_S = 0.05
 
 
 class FrameServer:
-    """Listens on a free port. A connection's callbacks hear nothing of it before its caller has proved itself.
+    """Listens on a free port. A connection's callbacks run only after its client has authenticated.
 
     Args:
-        factory: makes the protocol of each connection.
-        host: numeric address to listen on.
-        security: what callers must prove.
+        factory: Creates the protocol object for each connection.
+        host: The numeric address to listen on.
+        security: The credentials that clients must present.
     """
 
     def __init__(self, factory: Callable[[], FrameConnection], host: str, security: Security) -> None:
@@ -56,12 +56,12 @@ class FrameServer:
         self._refusals = Refusals(logger, "a caller")
         self._tls = None if security.tls is None else talking_server_context(security.tls, self._refusals)
         self._unproved: dict[asyncio.Task[None], None] = {}
-        """The oldest first."""
+        """The handshakes in progress, oldest first."""
         self._accepting = asyncio.create_task(self._accept())
         self._accepting.add_done_callback(lambda _: self._socket.close())
 
     def close(self) -> None:
-        """Stop listening, and drop who has not proved itself."""
+        """Stop listening, and drop the clients that have not authenticated yet."""
         for task in (self._accepting, *self._unproved):
             task.cancel()
 
@@ -81,7 +81,7 @@ class FrameServer:
             task = asyncio.create_task(self._admit(caller, address[0]))
             self._unproved[task] = None
             task.add_done_callback(lambda ended: self._unproved.pop(ended, None))
-            await asyncio.sleep(0)  # A flood of callers must not keep the loop from votes and heartbeats.
+            await asyncio.sleep(0)  # A flood of clients must not delay votes and heartbeats.
 
     async def _admit(self, caller: socket.socket, host: str) -> None:
         loop, connection, proof = asyncio.get_running_loop(), self._factory(), None
@@ -106,12 +106,12 @@ class FrameServer:
 
 
 async def connect(connection: FrameConnection, address: str, security: Security) -> None:
-    """Connect to a ``FrameServer`` at "host:port". The caller brings the deadline.
+    """Connect to a ``FrameServer`` at "host:port". The caller must apply a timeout.
 
     Raises:
-        PeerRefused: token, TLS settings or versions of the two sides do not fit.
-        OSError: nobody answers there.
-        ValueError: bad address.
+        PeerRefused: If the token, TLS settings or versions of the two sides do not match.
+        OSError: If nothing answers at ``address``.
+        ValueError: If ``address`` is malformed.
     """
     host, port = parse_address(address)
     tls = security.tls

@@ -90,7 +90,7 @@ class LeaderAgent(Agent):
         self.has_state = True
         """See ``GroupInfo``; set by the training thread before any report."""
         self.stands_by = False
-        """The place of this group is still its predecessor's (rule L9); set like ``has_state``."""
+        """True while this group is a standby for its predecessor (rule L9). Set like ``has_state``."""
         self._min_replicas: int | None = None
         self._gone_ranks: set[int] = set()
         self.core: StepCore | None = None
@@ -103,7 +103,7 @@ class LeaderAgent(Agent):
         self._had_mesh = False
         self._relay = EventRelay()
         self._posted_s: dict[int, float] = {}
-        """When each rank had computed its part of the present step."""
+        """When each rank first posted its part of the current step."""
         timeouts = settings.timeouts
         self._service = PeerService(
             settings.job_id, timeouts.configure_ms, timeouts.heartbeat_timeout_ms, settings.security, system
@@ -121,15 +121,15 @@ class LeaderAgent(Agent):
         )
 
     def set_head(self, head: Head, disk_head: Head | None) -> None:
-        """Where this group stands before its first step (training thread, before any report)."""
+        """Set the group's head and checkpoint before its first step (training thread, before any report)."""
         self._head, self._disk_head = head, disk_head
 
     def take_over(self) -> None:
-        """The predecessor of this standby has died: ask for a quorum (any thread)."""
+        """Request a quorum for this standby, after its predecessor has died (any thread)."""
         self._call(self._take_over)
 
     def disk_saved(self, head: Head) -> None:
-        """A checkpoint is complete on disk (any thread)."""
+        """Record that a checkpoint is complete on disk (any thread)."""
         self._call(self._with_core, lambda core: core.disk_saved(head))
 
     def leave_idle(self) -> None:
@@ -150,7 +150,9 @@ class LeaderAgent(Agent):
             logger.debug("the last events did not reach the Lighthouse: %s", error)
 
     def report_end(self, timeout_ms: int) -> None:
-        """After ``close``: tell the Lighthouse that this process will never act again. It may be away."""
+        """Report to the Lighthouse, if it is reachable, that this process will never act again. Call after
+        ``close``.
+        """
         if self.alive or self._client is None:
             return
         settings = self._settings
@@ -185,7 +187,7 @@ class LeaderAgent(Agent):
         address, timeout_ms = await self._hub.listen(settings.bind_host), settings.timeouts.timeout_ms
         missing: list[int] = []
         for _ in range(timeout_ms // RENDEZVOUS_MS):
-            self._store.set(settings.leader_key, address)  # Anybody who reaches the store can overwrite it.
+            self._store.set(settings.leader_key, address)  # Any client of the store can overwrite it.
             if not (missing := await self._hub.wait_complete(RENDEZVOUS_MS)):
                 return
         raise TimeoutError(f"group ranks {missing} did not connect within {timeout_ms} ms")
@@ -221,13 +223,13 @@ class LeaderAgent(Agent):
         self._hub.close()
 
     def _tell_left(self) -> None:
-        """This ends in good order: ranks that have not said their own good-bye lose no leader."""
+        """Notify the remaining ranks of a graceful end, so that they do not treat the leader as lost."""
         for rank in range(1, self._settings.group_world_size):
             if rank not in self._gone_ranks:
                 self._hub.send(rank, pb.Command(left=pb.LeftCommand()))
 
     def _all_ready(self) -> None:
-        """Every rank has registered everything: meet the Lighthouse."""
+        """Connect to the Lighthouse, once every rank has registered its state."""
         settings = self._settings
         self._client = LighthouseClient(
             settings.lighthouse_address,
@@ -286,7 +288,7 @@ class LeaderAgent(Agent):
         return self.core.position().progress
 
     def _adopt(self, limits: Limits) -> None:
-        """The Lighthouse judges by its own numbers, so they hold for all."""
+        """Adopt the Lighthouse's timeouts. It judges all members by them, so they override the local settings."""
         given, timeouts = self._settings, limits.timeouts
         for name in ("timeout_ms", "outage_limit_ms"):
             own, theirs = getattr(given.timeouts, name), getattr(timeouts, name)
@@ -342,7 +344,7 @@ class LeaderAgent(Agent):
             self.refused(message.reason)
         core = self.core
         if core is None:
-            return  # The Lighthouse tells a standby nothing else.
+            return  # The Lighthouse sends a standby nothing else.
         now = self._now_ms()
         self._carry_out(core.heard(now))
         if isinstance(message, QuorumFormed):
@@ -410,7 +412,7 @@ class LeaderAgent(Agent):
             self._with_core(lambda core: core.peer_frame(quorum_id, rank, frame, self._now_ms()))
 
     def _share(self, group_rank: int, value: pb.RendezvousValue) -> None:
-        """Such values decide nothing in the protocol, so they go past the core."""
+        """Send a rendezvous value to all members. It does not affect the protocol, so it bypasses the core."""
         if self._mesh is not None and self._mesh.quorum.id == value.quorum_id:
             value.group_rank = group_rank
             self._mesh.send(pb.PeerFrame(rendezvous=value))
@@ -505,7 +507,7 @@ class LeaderAgent(Agent):
         try:
             hellos = await mesh.connect(self._service, hello, self._mesh_timeout_ms())
         except MeshError as error:
-            if error.refused and not self._had_mesh:  # later it is the other one that must go
+            if error.refused and not self._had_mesh:  # after a first mesh, the peer is at fault
                 self.refused(str(error))
             self._carry_out(core.mesh_failed(quorum.id, str(error), error.peer_rank))
             return
@@ -513,7 +515,11 @@ class LeaderAgent(Agent):
         self._carry_out(core.mesh_ready(quorum.id, hellos, layout))
 
     def _mesh_timeout_ms(self) -> int:
-        """Shorter than the core's deadline for communicators and mesh together, which cannot name who is missing."""
+        """Return the timeout for the mesh.
+
+        It is shorter than the core's deadline for mesh and communicators together, which cannot name the missing
+        member.
+        """
         return self._settings.timeouts.configure_ms * 3 // 4
 
     def _now_ms(self) -> int:

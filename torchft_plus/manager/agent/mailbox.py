@@ -1,4 +1,4 @@
-"""Where the training thread waits for commands and communicators, and the retrier for a chance to repeat reductions."""
+"""The queue on which the training thread waits for commands and communicators, and the retrier for failures."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.pb import peer_pb2 as pb
 
 _ENDS = ("retry", "commit", "boundary", "poll")
-"""Commands that come in an ordinary step, and turn nothing: whoever waits for a turn sleeps on."""
+"""The commands of an ordinary step. They are not turns, so they do not wake ``wait_turn``."""
 
 
 class Mailbox:
-    """Commands for the training thread, and one place to wait for anything that concerns it.
+    """The training thread's command queue, and the single place where it waits for any change.
 
-    A *turn* is what may let a failed operation be repeated, or shows that it will not be: a communicator is ready or given up, a
-    command that is no end of an ordinary step has come, an operation has failed.
+    A *turn* is a change that may allow a failed operation to be retried, or rules that out: a communicator becomes
+    ready or is aborted, a command other than those in ``_ENDS`` arrives, or an operation fails.
     """
 
     def __init__(self, system: System = SYSTEM) -> None:
         self.save_is_wanted = False
-        """An operator stops the run. It is set before the command to leave comes."""
+        """True if an operator is stopping the run. Set before the command to leave arrives."""
         lock = threading.Lock()
         self._condition = system.condition(lock)
         self._turned = system.condition(lock)
@@ -39,14 +39,14 @@ class Mailbox:
                 self._turn()
 
     def wake(self) -> None:
-        """Something that is not a command has changed: a communicator is ready or given up (any thread)."""
+        """Wake all waiters without a command, for example when a communicator is ready or aborted (any thread)."""
         with self._condition:
             self._signals += 1
             self._condition.notify_all()
             self._turn()
 
     def turn(self) -> None:
-        """An operation has failed, or waits for a communicator: a turn, of which the training thread need not know (any thread)."""
+        """Signal a turn without waking ``wait``: an operation has failed, or needs a communicator (any thread)."""
         with self._turned:
             self._turn()
 
@@ -55,24 +55,24 @@ class Mailbox:
         self._turned.notify_all()
 
     def take(self) -> pb.Command | None:
-        """The oldest command, or None."""
+        """Remove and return the oldest command, or return None."""
         with self._condition:
             return self._commands.popleft() if self._commands else None
 
     def take_if(self, *bodies: str) -> pb.Command | None:
-        """The oldest command if it is of one of these kinds, or None."""
+        """Remove and return the oldest command if it is of one of these kinds, or return None."""
         with self._condition:
             if self._commands and self._commands[0].WhichOneof("body") in bodies:
                 return self._commands.popleft()
             return None
 
     def first(self) -> str | None:
-        """The kind of the oldest command, which stays, or None."""
+        """Return the kind of the oldest command without removing it, or None."""
         with self._condition:
             return self._commands[0].WhichOneof("body") if self._commands else None
 
     def take_first(self, body: str) -> pb.Command | None:
-        """The oldest command of this kind, before all others, or None."""
+        """Remove and return the oldest command of this kind, wherever it is in the queue, or return None."""
         with self._condition:
             for command in self._commands:
                 if command.WhichOneof("body") == body:
@@ -81,7 +81,7 @@ class Mailbox:
             return None
 
     def mark(self) -> int:
-        """A mark for ``wait``: read it before looking at what is waited for."""
+        """Return a mark for ``wait``. Take it before checking the awaited condition."""
         with self._condition:
             return self._signals
 
@@ -91,7 +91,7 @@ class Mailbox:
             return self._condition.wait_for(lambda: self._signals != mark, timeout_ms / 1000)
 
     def mark_turn(self) -> int:
-        """A mark for ``wait_turn``: read it before looking at what is waited for."""
+        """Return a mark for ``wait_turn``. Take it before checking the awaited condition."""
         with self._turned:
             return self._turns
 

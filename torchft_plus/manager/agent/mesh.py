@@ -1,7 +1,7 @@
 """The leaders' mesh: TCP connections between the leaders of a quorum (``topology``), for control blocks and votes.
 
-0.1 ms for 2-4 members against 0.6-2.4 ms for a gloo operation of a few bytes; it says who is missing, and a broken connection
-is news at once. A mesh lives as long as its quorum.
+With 2-4 members an exchange takes 0.1 ms, against 0.6-2.4 ms for a gloo operation of a few bytes. A mesh also
+identifies a missing member, and detects a broken connection immediately. It lives as long as its quorum.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from torchft_plus.pb import peer_pb2 as pb
 
 
 class MeshError(RuntimeError):
-    """The mesh of a quorum could not be built; ``peer_rank`` is who was missing, where known.
+    """The mesh of a quorum could not be built.
 
-    ``refused``: token or TLS settings do not fit, so that trying again cannot help.
+    ``peer_rank`` is the missing member, if known. ``refused`` means that the token or TLS settings do not match, so a
+    retry cannot help.
     """
 
     def __init__(self, message: str, peer_rank: int | None, refused: bool = False) -> None:
@@ -49,13 +50,13 @@ async def can_reach(address: str, timeout_ms: int, security: Security, system: S
 
 
 class PeerService:
-    """Accepts connections of other leaders and keeps them until their quorum is adopted here.
+    """Accepts connections from other leaders, and keeps them until this leader adopts their quorum.
 
     Args:
-        job_id: hellos of other jobs are refused.
-        keep_ms: so long.
-        silence_limit_ms: see ``FrameConnection``.
-        security: what other leaders must show.
+        job_id: Hellos from other jobs are refused.
+        keep_ms: How long to keep an unclaimed connection.
+        silence_limit_ms: See ``FrameConnection``.
+        security: The credentials that other leaders must present.
     """
 
     def __init__(
@@ -82,7 +83,7 @@ class PeerService:
         return self._server.address
 
     async def take(self, quorum_id: int, process: Process) -> tuple[FrameConnection, pb.PeerHello]:
-        """Wait for ``process`` to connect for ``quorum_id``. The caller brings the deadline."""
+        """Wait for ``process`` to connect for ``quorum_id``. The caller must apply a timeout."""
         key = (quorum_id, process)
         if key not in self._waiting:
             self._arrivals[key] = asyncio.get_running_loop().create_future()
@@ -95,7 +96,7 @@ class PeerService:
         return self._waiting.pop(key), self._hellos.pop(key)
 
     def close(self) -> None:
-        """Stop listening and drop who waits."""
+        """Stop listening, and close the unclaimed connections."""
         if self._server is not None:
             self._server.close()
         for connection in self._waiting.values():
@@ -130,13 +131,13 @@ class PeerService:
 
 
 class Mesh:
-    """Connections of this leader to the others of one quorum.
+    """This leader's connections to the other leaders of one quorum.
 
     Args:
-        on_frame: ``(quorum_id, replica_rank, frame)``.
-        on_lost: ``(quorum_id, replica_rank, reason)``: a connection broke.
-        silence_limit_ms: see ``FrameConnection``.
-        security: as that of the ``PeerService``.
+        on_frame: Called with ``(quorum_id, replica_rank, frame)`` for each received frame.
+        on_lost: Called with ``(quorum_id, replica_rank, reason)`` when a connection breaks.
+        silence_limit_ms: See ``FrameConnection``.
+        security: The same credentials as for the ``PeerService``.
     """
 
     def __init__(
@@ -169,10 +170,10 @@ class Mesh:
     async def connect(
         self, service: PeerService, hello: pb.PeerHello, timeout_ms: int
     ) -> dict[int, pb.PeerHello]:
-        """Connect to the neighbours: lower ranks are called, and higher ones call. Returns all hellos by rank.
+        """Connect to the neighbours: dial the lower ranks, and accept the higher ones. Return all hellos by rank.
 
         Raises:
-            MeshError: somebody refused or did not come within ``timeout_ms``.
+            MeshError: If a member refuses the connection, or does not connect within ``timeout_ms``.
         """
         self._border = Border(self._relay.topology, hello)
         hellos, end_s = {self.rank: hello}, self._loop.time() + timeout_ms / 1000
@@ -188,7 +189,7 @@ class Mesh:
                     tasks.values(), timeout=timeout_ms / 1000, return_when=asyncio.FIRST_EXCEPTION
                 )
             finally:
-                # Also when the agent closes meanwhile: an exception that nobody retrieves is logged, and ends the agent.
+                # Also needed if the agent closes meanwhile: an unretrieved exception is logged, and ends the agent.
                 for task in tasks.values():
                     task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
                     task.cancel()
@@ -209,7 +210,7 @@ class Mesh:
         return self._hellos.result()
 
     def send(self, frame: pb.PeerFrame) -> None:
-        """To all others."""
+        """Send a frame to all other leaders."""
         self._carry_out(self._relay.send(frame, self._now_ms()), for_core=True)
 
     def close(self) -> None:
@@ -223,7 +224,7 @@ class Mesh:
         answer: asyncio.Future[pb.PeerHello] = asyncio.get_running_loop().create_future()
 
         def first(connection: FrameConnection, message: Message) -> None:
-            if answer.cancelled():  # The mesh was given up while this hello was on its way.
+            if answer.cancelled():  # The mesh was abandoned while this hello was in flight.
                 connection.close()
                 return
             self._check_hello(rank, cast(pb.PeerFrame, message), answer)
@@ -283,7 +284,7 @@ class Mesh:
             self._carry_out(self._relay.received(rank, frame, self._now_ms()))
 
     def _carry_out(self, effects: list[RelayEffect], for_core: bool = False) -> None:
-        """``for_core``: effects of the core are being carried out, so it must not be given an event now."""
+        """Carry out the relay's effects. ``for_core`` defers deliveries, because the core must not be re-entered."""
         for effect in effects:
             if isinstance(effect, Write):
                 data = effect.frame.SerializeToString()

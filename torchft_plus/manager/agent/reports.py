@@ -1,4 +1,4 @@
-"""From the reports of a group's ranks to the events of its step core, and from the core's events to the log."""
+"""Routes the ranks' reports to the step core, and writes the core's events to the log."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _LOGGED = ("quorum", "fault", "revoked", "refused", "catching_up", "in_sync", "a
 
 
 def give_report(core: StepCore, rank: int, frame: pb.RankFrame, now_ms: int) -> list[Effect]:
-    """Give the core what group rank ``rank`` has reported."""
+    """Pass a report from group rank ``rank`` to the core, and return the effects."""
     match frame.WhichOneof("body"):
         case "posted":
             return core.rank_posted(rank, frame.posted, now_ms)
@@ -39,7 +39,7 @@ def give_report(core: StepCore, rank: int, frame: pb.RankFrame, now_ms: int) -> 
 
 
 def log_event(effect: Emit) -> None:
-    """Write those events of the core to the log that people look for there."""
+    """Write an event of the core to the log, if it is of interest to users."""
     if effect.kind in _LOGGED:
         logger.info("%s: %s", effect.kind, ", ".join(f"{k}={v}" for k, v in effect.fields.items()))
     elif effect.kind == "nonfinite":

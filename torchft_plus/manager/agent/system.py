@@ -1,7 +1,7 @@
-"""The ports of a rank: its clock, its threads, the network and the end of its process.
+"""The ports of a rank: its clock, its threads, the network and process exit.
 
-The agent and the step loop reach the operating system only through a ``System`` and the running event loop. The simulator
-brings its own of both, and so it plays this very code.
+The agent and the step loop reach the operating system only through a ``System`` and the running event loop. The
+simulator replaces both, so it can run this code unchanged.
 """
 
 from __future__ import annotations
@@ -49,17 +49,18 @@ class System:
         asyncio.run(main)
 
     def open_store(self, address: str, prefix: str, timeout_ms: int, cancelled: threading.Event) -> Store:
-        """The keys under ``prefix`` of the store at "host:port".
+        """Connect to the store at "host:port", and return a view of its keys under ``prefix``.
 
         Raises:
-            RuntimeError: it did not answer in time, or ``cancelled`` was set. torch keeps calling a host that has ended.
+            RuntimeError: If the store does not answer in time, or ``cancelled`` is set. torch by itself keeps
+                retrying a host that has exited.
         """
         timeout = timedelta(milliseconds=timeout_ms)
         connect = partial(TCPStore, *parse_address(address), is_master=False, timeout=timeout)
         return PrefixStore(prefix, call_within(timeout_ms, connect, "connecting", cancelled=cancelled))
 
     def dump_stacks(self) -> None:
-        """Write to standard error where each thread stands."""
+        """Write the stack of every thread to standard error."""
         faulthandler.dump_traceback(2)
 
     def exit(self, sentence: str, status: int) -> NoReturn:

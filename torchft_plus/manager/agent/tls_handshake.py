@@ -1,4 +1,4 @@
-"""Server side of TLS for asyncio, which drops a connection whose handshake fails: here both sides are told why."""
+"""Server-side TLS for asyncio that reports a failed handshake to both sides. asyncio would just drop the connection."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ class _Handshake(ssl.SSLObject):
             self.refusals.add(describe_tls_error(error))
             self.failure = error
             if not self.outgoing.pending:
-                self.outgoing.write(NO_TLS_ALERT)  # OpenSSL says nothing to a caller that speaks no TLS
-            # On any other error asyncio would drop the alert that OpenSSL has for the caller. Now it sends it, and asks
-            # again when the caller hangs up or says more; the deadline of handshakes holds all the same.
+                self.outgoing.write(NO_TLS_ALERT)  # OpenSSL sends no alert to a client without TLS
+            # On any other exception asyncio would drop OpenSSL's alert for the client. With this one it sends the
+            # alert, and calls again when the client disconnects or sends more. The handshake deadline still applies.
             raise ssl.SSLWantReadError from error
 
 

@@ -23,18 +23,18 @@ from lighthouse.common.security import (
 MAX_FRAME_BYTES = 16 * 1024 * 1024
 HEADER_BYTES = 4
 MAX_HANDSHAKE_BYTES = 1024
-"""A frame of somebody who has not shown the token yet."""
+"""The size limit for frames from a peer that has not authenticated yet."""
 
 
 class PeerRefused(ConnectionError):
-    """Token or TLS settings of the two sides do not fit: trying again cannot help."""
+    """The token or TLS settings of the two sides do not match, so a retry cannot help."""
 
 
 _open_descriptors: set[int] = set()
 
 
 def _close_in_forked_child() -> None:
-    """A forked worker (of a data loader, say) must not keep connections alive that would tell of its parent's death."""
+    """Close the connections in a forked child, such as a data loader worker, or they would hide the parent's death."""
     for descriptor in _open_descriptors:
         try:
             os.close(descriptor)
@@ -47,9 +47,9 @@ os.register_at_fork(after_in_child=_close_in_forked_child)
 
 
 def _limit_silence(sock: socket.socket, limit_ms: int) -> None:
-    """Have the kernel ask while nothing is sent, and give up when what was sent is not acknowledged.
+    """Enable TCP keepalive, and make the kernel drop a connection that is unacknowledged for ``limit_ms``.
 
-    Some kernels have not all of these options; what is left still ends a dead connection, only later.
+    Some kernels lack some of these options. The remaining ones still end a dead connection, only later.
     """
     interval_s = max(1, limit_ms // 5000)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -65,14 +65,15 @@ def _limit_silence(sock: socket.socket, limit_ms: int) -> None:
 
 
 class FrameConnection(asyncio.Protocol):
-    """One framed connection. Callbacks run in the loop's thread, from ``admit`` on (see ``handshake``).
+    """One framed connection. Callbacks run in the loop's thread, and only after ``admit`` (see ``handshake``).
 
     Args:
-        parse: makes a message from one frame's bytes.
-        on_frame: gets every message.
-        on_lost: called once when the connection has ended, with the reason; not after ``close``.
-        silence_limit_ms: the connection is lost when the other host has not even acknowledged anything for so long (its
-            kernel does, also for a process that stands still); at least 1 s, and up to 1 s late. None: no limit.
+        parse: Parses one frame's bytes into a message.
+        on_frame: Called with every message.
+        on_lost: Called once with the reason when the connection ends, but not after ``close``.
+        silence_limit_ms: The connection is lost if the other host acknowledges nothing for this long. Its kernel
+            acknowledges even for a stalled process. Detection takes at least 1 s, and may be up to 1 s late.
+            None means no limit.
     """
 
     def __init__(
@@ -125,10 +126,10 @@ class FrameConnection(asyncio.Protocol):
         self._fail((PeerRefused if is_mismatch(exc) and not self._heard else ConnectionError)(reason))
 
     async def receive_raw(self) -> bytes:
-        """The next frame of the handshake. The caller brings the deadline.
+        """Return the next frame of the handshake. The caller must apply a timeout.
 
         Raises:
-            ConnectionError: the connection has ended; PeerRefused if the TLS settings of its two ends do not fit.
+            ConnectionError: If the connection has ended; PeerRefused if the two ends' TLS settings do not match.
         """
         while (frame := self._take(MAX_HANDSHAKE_BYTES)) is None:
             if self._failure is not None:
@@ -138,7 +139,7 @@ class FrameConnection(asyncio.Protocol):
         return frame
 
     def admit(self) -> None:
-        """The other side has proved itself: what it sends are messages from now on."""
+        """Start delivering messages, after the other side has authenticated."""
         self._admitted = True
         if self._failure is not None:
             self.on_lost(self, str(self._failure))
@@ -154,7 +155,7 @@ class FrameConnection(asyncio.Protocol):
             self._transport.write(len(frame).to_bytes(HEADER_BYTES) + frame)
 
     def keep_early(self) -> None:
-        """Keep frames from now on until somebody takes the connection over (``take_early``)."""
+        """Buffer incoming frames until a new owner of the connection calls ``take_early``."""
         self.on_frame = lambda _connection, message: self._early.append(message)
 
     def take_early(self) -> list[Message]:
