@@ -1,4 +1,4 @@
-"""Data that replica groups read: each sample is committed once, through deaths and restarts (docs/pytorch.md)."""
+"""Data loading for replica groups. Each sample is committed once, across failures and restarts (docs/pytorch.md)."""
 
 from __future__ import annotations
 

@@ -56,11 +56,11 @@ class CheckedReader:
 
     Args:
         loader: an iterable that gives the same batches in every process.
-        name: of its position.
+        name: name of the loader's data position.
         emit: writes an event.
-        saver: has ``state_dict`` and ``load_state_dict`` for ``loader``; None if there is no such thing.
-        epochs: how often ``loader`` is iterated; None: without end.
-        note_every: batches between two calls of ``state_dict``; at least ``CHECK_EVERY`` are used.
+        saver: provides ``state_dict`` and ``load_state_dict`` for ``loader``, or None if the loader has no state.
+        epochs: number of passes over ``loader``, or None for no end.
+        note_every: batches between two calls of ``state_dict``. Values below ``CHECK_EVERY`` are raised to it.
         state_every: batches between two references that are shared with the other groups.
         identify: returns the part of a batch that is fingerprinted; None: all of it.
     """
@@ -90,11 +90,11 @@ class CheckedReader:
         self._first: int | None = None
         """Fingerprint of the very first batch."""
         self._places: list[_Place] = []
-        """Noted after the reference, in order."""
+        """Places recorded after the reference, in order."""
         self._checks: dict[int, int] = {}
         self._labels: int | None = None
         self._labels_vary = False
-        """The integers and text of two batches have differed, so they say something about the samples."""
+        """Whether integers and text have differed between two batches, so that they can identify samples."""
         self._shared: tuple[int, int] | None = None
         """Positions of the reference and of the epoch's start in ``_states``."""
         self._states: dict[str, ReaderState] = {}
@@ -129,10 +129,10 @@ class CheckedReader:
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Take over the result of ``state_dict``, unless a later one is known.
+        """Load the result of ``state_dict``, unless a later state is already known.
 
         Raises:
-            FormatError: a later release wrote it.
+            FormatError: a later release wrote ``saved``.
         """
         check_format(f"the saved state of the data {self._name!r}", saved.get("format"), FORMAT)
         reference = _Place(saved["position"], saved["epoch"], saved["state"], saved.get("digest", 0))
@@ -165,14 +165,14 @@ class CheckedReader:
             self._states[name] = ReaderState(position, text)
 
     def adopt(self, states: Mapping[str, Sequence[Any]], bare: bool = False) -> None:
-        """Take over what the other groups have kept of ``states``.
+        """Load the results of ``states`` that the other groups have kept for this reader.
 
         Args:
             states: ``Manager.reader_states``.
             bare: format 1 holds only the loader's own state, as on the TorchTitan path.
 
         Raises:
-            FormatError: a later release wrote them.
+            FormatError: a later release wrote ``states``.
         """
         try:
             if self._name in states:
@@ -266,7 +266,7 @@ class CheckedReader:
     def _read_to(self, position: int, check: tuple[int, int] | None, bits: int | None) -> bool:
         """Read and drop batches up to ``position``, and return whether they are the samples that were trained on.
 
-        It stops at the first difference in ``bits`` of their fingerprints. With None it reads on whatever they are.
+        Stop at the first difference in ``bits`` of the fingerprints. If ``bits`` is None, continue despite differences.
         """
         if position > self.position:
             logger.info(

@@ -1,4 +1,4 @@
-"""Batches whose position is committed with the steps that trained on them."""
+"""Batches whose data position is committed together with the step that trained on them."""
 
 from __future__ import annotations
 
@@ -19,33 +19,33 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """A batch as a source reads it."""
+    """A batch read from a source."""
 
     batch: Any
     end: int
-    """Position of the share after it."""
+    """Position in the share after this batch."""
     ends_epoch: bool
 
 
 class Source(Protocol):
-    """Where the batches of this group's share come from."""
+    """Reads the batches of this group's share of the data."""
 
     def read(self, position: int) -> Iterator[Read]:
-        """The batches from ``position`` on."""
+        """Yield the batches from ``position`` on."""
         ...
 
     def is_over(self, group: int, position: int) -> bool:
-        """The share of ``group`` has no samples after ``position``."""
+        """Return whether the share of ``group`` has no samples after ``position``."""
         ...
 
 
 class FollowedManager(Protocol):
-    """What is needed of a Manager."""
+    """The part of the Manager's interface that ``CommittedData`` uses."""
 
     events: EventLog
 
     def follow(self, data: DataOfSteps) -> None:
-        """Let the steps carry the positions of ``data``."""
+        """Commit the positions of ``data`` with every step."""
         ...
 
     def add_reader(self, reader: Reader) -> None:
@@ -54,7 +54,7 @@ class FollowedManager(Protocol):
 
     @property
     def reader_states(self) -> dict[str, list[Any]]:
-        """[position, JSON] of readers, as of the last committed step."""
+        """Reader states as of the last committed step, as ``{name: [position, JSON]}``."""
         ...
 
     @property
@@ -65,13 +65,13 @@ class FollowedManager(Protocol):
 
 @dataclass(slots=True)
 class _Draw:
-    """What one step was given."""
+    """The batches drawn for one step."""
 
     start: int
     end: int
     batches: list[Any]
     versions: list[int]
-    """Of the tensors in it: a loop that changes them in place must not be given them again."""
+    """Version counters of the batches' tensors. Tensors that the loop modified in place must not be reused."""
     filler: bool = False
 
     def is_intact(self) -> bool:
@@ -79,21 +79,21 @@ class _Draw:
 
 
 class CommittedData:
-    """Gives each step its batches; what was not committed is given again.
+    """Yield the batches of each step, and repeat those that were not committed.
 
-    One draw is one step. Where the share stands is asked of the Manager at each draw, so it follows what the quorum
-    committed and nothing else: a refused step, a step that did not count because this group was catching up, and a new life of
-    the process all get the batches of the committed position. A draw that turns out to be from another position, because
-    the state arrived between the draw and the start of the step, does not count either.
+    Each draw (call of ``next``) is one step. It takes the share's position from the Manager, so only commits advance
+    the data. After a refused step, a step that did not count because this group was catching up, or a restart, the draw
+    starts at the committed position. If the state arrives between a draw and the start of its step, the draw may be
+    from the wrong position; this group then abstains from that step.
 
     Args:
-        manager: the group's Manager; before its first step.
-        names: of the positions of all groups, in order.
-        family: how the names of this data begin, also where it was cut in another way.
-        group: number of this group.
-        source: reads the share.
-        accumulate: None: a draw is a batch; else a list of up to so many, for gradient accumulation. The last list of an
-            epoch may be shorter.
+        manager: this rank's Manager, before its first step.
+        names: names of the positions of all groups, in group order.
+        family: prefix of all position names of this data, however it is split.
+        group: index of this group.
+        source: reads this group's share.
+        accumulate: for gradient accumulation, yield lists of up to this many batches. The last list of an epoch may be
+            shorter. With None, yield single batches.
     """
 
     def __init__(
@@ -117,14 +117,14 @@ class CommittedData:
         self._at = 0
         """Position of the reader."""
         self._draw: _Draw | None = None
-        """Of the running step."""
+        """The draw of the running step."""
         self._last: _Draw | None = None
-        """Of the step before."""
+        """The draw of the previous step."""
         self._waiting_told = False
         self._stand_in: _Draw | None = None
-        """What steps are given while another thread moves the reader."""
+        """Filler for the steps that run while another thread seeks."""
         self._ahead: _Draw | None = None
-        """What that thread has read when it arrived."""
+        """The draw that the seeking thread read at its target position."""
         manager.follow(self)
         manager.add_reader(self)
 
@@ -132,22 +132,22 @@ class CommittedData:
 
     @property
     def position(self) -> int:
-        """Where this group's share stands, as of the last committed step."""
+        """Position of this group's share, as of the last committed step."""
         return self._manager.positions.get(self._names[self._group], 0)
 
     def __iter__(self) -> Iterator[Any]:
         return self
 
     def __next__(self) -> Any:
-        """The batches of the next step.
+        """Return the batch, or list of batches, for the next step.
 
-        A group whose share has ended before the others' gets its last batch once more, and does not count, until all shares
-        are over: then the iteration ends, after the same step in every group.
+        A group that finishes its share early repeats its last batch without contributing, until all shares are
+        finished. The iteration then ends after the same step in every group.
 
         Raises:
-            StopIteration: all shares are over.
-            RuntimeError: the batch before was not trained yet.
-            ValueError: the positions are of data that was cut in another way.
+            StopIteration: all shares are finished.
+            RuntimeError: the step of the previous batch has not ended.
+            ValueError: the committed positions belong to a different split of the data.
         """
         if self._draw is not None:
             raise RuntimeError(
@@ -164,12 +164,12 @@ class CommittedData:
             self._draw = self._fill(positions)
         else:
             self._draw = self._retry(position) or self._read(position)
-        # Containers are copied: a loop that pops or replaces an entry leaves ours as it was.
+        # Copy the containers, so that a loop that pops or replaces an entry does not change the saved draw.
         given = tree_map(lambda leaf: leaf, self._draw.batches)
         return given[0] if self._accumulate is None else given
 
     def close(self) -> None:
-        """Stop reading: worker processes end."""
+        """Stop reading, and shut down the worker processes."""
         self._reader = None
 
     # --- for the Manager (DataOfSteps) ---------------------------------------------------------------------------------
@@ -213,10 +213,10 @@ class CommittedData:
         """See ``Reader``; data that can seek needs none."""
         return {}
 
-    # --- inside --------------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------------
 
     def _retry(self, position: int) -> _Draw | None:
-        """What was read ahead, or what the step before was given if nothing of it was committed."""
+        """Return the draw that was read ahead or used in the previous step, if it is intact and starts at ``position``."""
         last, self._last, self._ahead = self._ahead or self._last, None, None
         if last is None or last.filler or last.start != position:
             return None
@@ -224,7 +224,7 @@ class CommittedData:
 
     def _read(self, position: int) -> _Draw:
         if self._reader is None or self._at != position:
-            self._reader, self._at = None, position  # ends the workers of the one before
+            self._reader, self._at = None, position  # shuts down the previous reader's workers
             self._reader = self._source.read(position)
         batches: list[Any] = []
         for read in self._reader:
@@ -239,7 +239,7 @@ class CommittedData:
         return _Draw(position, self._at, batches, _versions(batches))
 
     def _fill(self, positions: Mapping[str, int]) -> _Draw:
-        """This share is over; something to compute with while others finish theirs."""
+        """Return a filler draw for a group that has finished its share. Raise StopIteration once all groups have."""
         left = [
             name
             for group, name in enumerate(self._names)

@@ -1,4 +1,4 @@
-"""Steps whose global batch is the same whichever groups are there. docs/constant-batch.md has an example."""
+"""Steps with a constant global batch, however many groups are present. See docs/constant-batch.md."""
 
 from __future__ import annotations
 
@@ -26,33 +26,45 @@ B = TypeVar("B")
 
 MAX_SHARDS = 65_536
 LEAST_WEIGHT = 2.0**-40
-"""Of micro-batches without a token. With weight 0 their positions would never move."""
+"""Weight of micro-batches that have no tokens. With weight 0 their positions would never advance."""
 
 
 class ConstantBatch(Generic[B]):
-    """Computes the micro-batches that the quorum gives to this group, and averages their gradients by tokens.
+    """Compute the micro-batches that the quorum assigns to this group, and average the gradients weighted by tokens.
 
-    It takes the place of ``DistributedDataParallel``. Make it before the first step, with equal settings in all groups.
+    Use it instead of ``DistributedDataParallel``. Create it before the first step, with the same settings in all
+    groups.
+
+    Example::
+
+        batch = ConstantBatch(manager, model, 12, load=load, count=count, backward=backward)
+        while manager.current_step() < steps:
+            plan = manager.start_step()
+            optimizer.zero_grad()
+            if batch.run(plan).applied:
+                manager.record_or_step([optimizer], optimizer.step)
 
     Args:
-        manager: of this rank.
-        model: whose gradients and persistent buffers are averaged.
-        shards: micro-batches in a step, over all groups; each comes from its own shard of the data.
-        load: gives this rank's micro-batch for a shard and a position in it, the same in every group.
-        count: tokens or samples of these micro-batches, summed over the data-parallel ranks of the group unless
-            ``per_rank`` is set.
-        backward: runs forward and backward of a micro-batch's summed loss divided by the given number, and returns
+        manager: this rank's Manager.
+        model: the model whose gradients and persistent buffers are averaged.
+        shards: micro-batches per step, over all groups. Each comes from its own shard of the data.
+        load: returns this rank's micro-batch for a shard and a position in it. Must give the same result in every
+            group.
+        count: returns the number of tokens or samples in the given micro-batches, summed over the data-parallel ranks
+            of the group unless ``per_rank`` is set.
+        backward: runs the forward and backward for a micro-batch's summed loss divided by the given number, and returns
             this rank's part of that quotient.
-        stride: so far a micro-batch moves the position of its shard.
-        attach: False if the caller has attached a reduction of the gradients itself.
-        per_rank: for groups of several ranks. True: their gradients are averaged, and ``count`` returns the mean of their
-            tokens; plain ranks, which this class then averages, may each return their own. False or None: the script sums
-            their gradients, and ``count`` returns the sum. None warns if the model is under FSDP2 or DDP, which average.
+        stride: how far one micro-batch advances the position of its shard.
+        attach: False if the caller has already attached a gradient reduction.
+        per_rank: how a group of several ranks combines its gradients. True: they are averaged, and ``count`` returns
+            the mean of the ranks' tokens. Plain ranks, which this class then averages, may each return their own count.
+            False or None: the script sums the gradients, and ``count`` returns the sum. None warns if the model is
+            under FSDP2 or DDP, which average.
         options: ``on_death``, ``max_micro_batches``, ``active_groups``, ``audit_every``, ``audit_tolerance``.
 
     Raises:
         ValueError: an option is unknown or out of range.
-        ManagerError: training has begun, or the model is wrapped already.
+        ManagerError: training has begun, or the model is already wrapped.
     """
 
     def __init__(
@@ -113,12 +125,12 @@ class ConstantBatch(Generic[B]):
         The mean loss of the whole batch is ``outcome.scalars["loss_sum"] / outcome.total_weight``.
 
         Args:
-            plan: what ``start_step`` has returned.
-            scalars: takes the new positions of this group's shards, and gives further numbers for
-                ``Manager.finish_step``. It is asked again after a top-up.
+            plan: the result of ``start_step``.
+            scalars: takes the new positions of this group's shards, and returns additional scalars for
+                ``Manager.finish_step``. It is called again after a top-up.
 
         Raises:
-            ManagerError: this group cannot go on.
+            ManagerError: this group cannot continue.
         """
         self._tokens = self._loss_sum = 0.0
         if self._audited and not plan.catching_up and plan.step % self._policy.audit_every == 0:
@@ -135,7 +147,7 @@ class ConstantBatch(Generic[B]):
                 return outcome
 
     def _accumulate(self, batches: Sequence[B]) -> None:
-        """The gradients stay the mean over all tokens of this group, so its weight is their number."""
+        """Accumulate ``batches``. The gradients remain the mean over this group's tokens, so its weight is the token count."""
         tokens = self._tokens + float(self._count(batches))
         for parameter in self._model.parameters() if self._tokens else ():
             if parameter.grad is not None:

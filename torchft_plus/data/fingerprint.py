@@ -1,4 +1,4 @@
-"""A rank's part of an audit: compute a gradient that leaves no trace, and describe it in a few numbers."""
+"""A rank's part of an audit: compute a gradient without side effects, and summarise it in a few numbers."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ SKETCH_BINS = 16
 
 
 def probe(model: nn.Module, backward: Callable[[], object], seed: int, sketch: bool) -> pb.Fingerprint:
-    """The fingerprint of the gradient that ``backward`` adds to cleared gradients.
+    """Return the fingerprint of the gradient that ``backward`` computes.
 
-    Gradients, buffers and torch's random generators are afterwards as they were.
+    Gradients, buffers and torch's random generators are restored afterwards.
 
     Args:
-        model: whose gradients are zero or None.
+        model: a model whose gradients are zero or None.
         backward: runs the forward and the backward.
-        seed: for dropout and for the sketch; the same in all groups.
-        sketch: also give what a comparison within a tolerance needs.
+        seed: seed for dropout and for the sketch. Must be equal in all groups.
+        sketch: also compute the norm and the sketch, which a comparison within a tolerance needs.
     """
     parameters = list(model.parameters())
     had_none = [parameter.grad is None for parameter in parameters]
@@ -49,17 +49,18 @@ def probe(model: nn.Module, backward: Callable[[], object], seed: int, sketch: b
 
 
 def fingerprint(gradients: Sequence[torch.Tensor], sketch: bool) -> pb.Fingerprint:
-    """A digest of the bits and, with ``sketch``, the norm and a count sketch whose signs follow from torch's seed.
+    """Return a digest of the gradients' bits and, with ``sketch``, their norm and a count sketch.
 
-    The distance of two sketches estimates that of their gradients (Charikar, Chen and Farach-Colton, 2002).
-    Gradients of zeros are left out, because one group may have None where another has kept a cleared tensor.
+    The sketch's signs are derived from torch's seed. The distance between two sketches estimates the distance between
+    their gradients (Charikar, Chen and Farach-Colton, 2002). All-zero gradients are skipped, because one group may have
+    None where another has kept a cleared tensor.
     """
     present = [gradient for gradient in gradients if gradient.any()]
     digest = combine([range_digest([plain(gradient)], gradient.device.type) for gradient in present])
     bins, norms = torch.zeros(SKETCH_BINS, dtype=torch.float64), list[float]()
     for index, gradient in enumerate(gradients if sketch else ()):
         values = nn.functional.pad(gradient.flatten().float(), (0, -gradient.numel() % SKETCH_BINS))
-        # Each tensor has signs of its own: one that is missing in some group must not shift those of the others.
+        # Seed each tensor separately, so that a tensor missing in one group does not shift the signs of the others.
         generator = torch.Generator(values.device).manual_seed((torch.initial_seed() + index) % 2**63)
         signed = torch.empty_like(values).random_(2, generator=generator).mul_(2).sub_(1).mul_(values)
         bins += signed.view(-1, SKETCH_BINS).sum(0).cpu()

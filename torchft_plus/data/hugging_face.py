@@ -1,7 +1,7 @@
 """Makes a state that was loaded into a Hugging Face ``IterableDataset`` apply to one pass only.
 
-Such a dataset starts *every* pass at the loaded state until its own epoch changes. Calling its ``set_epoch`` is no
-way out, because that reorders the shards of a dataset that the script reads in a fixed order.
+Such a dataset starts *every* pass at the loaded state until its own epoch changes. Calling its ``set_epoch`` does not
+help, because that reorders the shards of a dataset that the script reads in a fixed order.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class HuggingFaceStreams:
         self._streams = [] if kind is None else _find(loader, kind)
         self._first_epochs = [stream.epoch for stream in self._streams]
         self._unread: list[tuple[Any, object]] = []
-        """Streams that have not started from the loaded state yet, each with its state from before."""
+        """Streams that have not started from the loaded state yet, each with its previous state."""
 
     def rewind(self) -> None:
         """Put the streams back to their first epoch, before any state is loaded."""
@@ -60,7 +60,7 @@ class HuggingFaceStreams:
 
 
 class _InWorker:
-    """A ``worker_init_fn`` that has the same effect in a worker, whose streams are out of our reach."""
+    """A ``worker_init_fn`` that clears the loaded state in a worker, whose streams the main process cannot reach."""
 
     def __init__(self, stock: Callable[[int], object] | None) -> None:
         self._stock = stock

@@ -1,4 +1,4 @@
-"""A data loader for map-style datasets that goes on where the quorum committed."""
+"""A data loader for map-style datasets that resumes from the committed position."""
 
 from __future__ import annotations
 
@@ -16,20 +16,22 @@ _DECIDED_HERE = ("batch_sampler", "drop_last", "in_order", "sampler")
 
 
 class NamedManager(FollowedManager, Protocol):
-    """A Manager that knows its name."""
+    """A Manager that also provides its replica id."""
 
     def replica_id(self) -> str:
-        """Stable name of this group."""
+        """Return the stable name of this group."""
         ...
 
 
 class CommittedDataLoader(CommittedData):
-    """Like ``torch.utils.data.DataLoader``, for one group's share of a dataset: each sample is committed exactly once.
+    """A ``DataLoader`` for one group's share of a map-style dataset, which commits each sample exactly once.
 
-    Its position is the number of *committed* samples: what workers have read ahead, what a refused step was given and what
-    this group computed while it was catching up is given again. The position travels with the steps (``Manager.positions``), so
-    a new life of the group goes on where the last one was committed, and a checkpoint of any group
-    (``restore_head(head, positions)``) holds the places of all. The loop is the usual one::
+    Its position is the number of *committed* samples. Samples that were only prefetched, used in a refused step, or
+    used while this group was catching up are yielded again. The position is committed with each step
+    (``Manager.positions``). So a restarted group resumes after its last commit, and a checkpoint of any group holds the
+    positions of all groups (``restore_head(head, positions)``).
+
+    Example::
 
         data = CommittedDataLoader(manager, dataset, batch_size=32, epochs=3, num_workers=2)
         for inputs, targets in data:
@@ -37,28 +39,29 @@ class CommittedDataLoader(CommittedData):
             loss_of(replicated(inputs), targets).backward()
             optimizer.step()
 
-    With ``epochs`` all groups end after the same step, once every share is over. Where a step moves the data although it was not
-    applied (a gradient was not finite), the event ``samples_skipped`` says which positions that were.
+    With ``epochs``, all groups stop after the same step, once every share is finished. If a step advances the data
+    without being applied (a gradient was not finite), the event ``samples_skipped`` records the skipped positions.
 
     Args:
-        manager: the group's Manager; before its first step.
-        dataset: with a length and ``__getitem__`` by number, the same in every group.
-        batch_size: samples of one rank in a batch. The last of an epoch is what is left.
-        shuffle: anew in each epoch, by ``seed`` and the number of the epoch.
-        seed: the same in every group.
-        epochs: after so many the iteration ends; None: never.
-        accumulate: a draw is a list of up to so many batches, all of one step; None: a batch.
-        name: of this data, if there are several.
-        group, groups: number of this group, and how many share the data; default: the number in which ``replica_id`` ends, and
-            ``NUM_REPLICA_GROUPS`` (``torchft-plus run`` sets it).
-        rank, ranks: inside the group, of those that read different samples; default: of the default process group, else
-            ``RANK`` and ``WORLD_SIZE``. Ranks that hold parts of one sample's computation (tensor parallel) pass theirs among the
-            data-parallel ones.
-        options: for torch's ``DataLoader``: ``num_workers``, ``collate_fn``, ``pin_memory``, ``prefetch_factor`` ...
+        manager: this rank's Manager, before its first step.
+        dataset: a dataset with a length and integer indices. Must be the same in every group.
+        batch_size: samples per rank in a batch. The last batch of an epoch holds the remainder.
+        shuffle: reshuffle in each epoch, based on ``seed`` and the epoch number.
+        seed: seed for shuffling. Must be the same in every group.
+        epochs: number of epochs, or None to iterate forever.
+        accumulate: yield lists of up to this many batches, one list per step. With None, yield single batches.
+        name: distinguishes this loader's positions if the script has several loaders.
+        group, groups: index of this group, and number of groups that share the data. Default: the number at the end of
+            ``replica_id``, and ``NUM_REPLICA_GROUPS`` (set by ``torchft-plus run``).
+        rank, ranks: data-parallel rank and size within the group. Default: those of the default process group, else
+            ``RANK`` and ``WORLD_SIZE``. Pass them if several ranks work on the same samples, as in tensor parallelism.
+        options: passed to torch's ``DataLoader``: ``num_workers``, ``collate_fn``, ``pin_memory``, ``prefetch_factor``,
+            ...
 
     Raises:
-        ValueError: an argument is wrong, or there are too few samples.
-        TypeError: an option that decides which samples are read, or in which order.
+        ValueError: an argument is invalid, or the dataset has too few samples.
+        TypeError: an option would choose the samples or their order (``sampler``, ``batch_sampler``, ``drop_last``,
+            ``in_order``).
     """
 
     def __init__(
@@ -98,7 +101,7 @@ class CommittedDataLoader(CommittedData):
 
     @property
     def epoch(self) -> int:
-        """Epoch of the next committed sample of this share; the first is 0."""
+        """Epoch of this share's next uncommitted sample, counted from 0."""
         return self.position // self._share.size(self._share.group)
 
 
@@ -122,9 +125,9 @@ class _Samples:
         self._options = options
 
     def read(self, position: int) -> Iterator[Read]:
-        """See ``Source``. Costs no reading of what lies before."""
+        """See ``Source``. Samples before ``position`` are not read."""
         share, epochs = self._share, self._epochs
-        # torch's loader draws a seed for its workers: not from the default generator, which is the model's.
+        # torch's loader draws a seed for its workers. Keep that draw off the default generator, which the model uses.
         generator = torch.Generator().manual_seed(share.seed + position)
         options: dict[str, Any] = {"generator": generator, **self._options}
         options["batch_sampler"] = _Batches(share, position, self._batch_size, epochs, self._rank)
@@ -139,7 +142,7 @@ class _Samples:
 
 
 class _Batches:
-    """torch's ``batch_sampler``; stays in this process, with workers too."""
+    """The ``batch_sampler`` for torch's loader. It stays in this process even if the loader has workers."""
 
     def __init__(self, share: Share, position: int, batch_size: int, epochs: int | None, rank: int) -> None:
         self._arguments = (position, batch_size, epochs, rank)

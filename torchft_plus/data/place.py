@@ -1,4 +1,4 @@
-"""Which group this is, and which of its ranks: from arguments, from torch's process group, or from the environment."""
+"""Finds this process's group and rank, from arguments, torch's default process group or the environment."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ GROUPS_ENV = "NUM_REPLICA_GROUPS"
 
 
 def rank_in_group(rank: int | None, ranks: int | None) -> tuple[int, int]:
-    """Rank of this process inside its group, and number of the group's ranks.
+    """Return this process's rank within its group, and the group's size.
 
-    What is None comes from the default process group, or, where a script makes none, from ``RANK`` and ``WORLD_SIZE``
-    (torchrun and ``torchft-plus run`` set them), or it is the only rank.
+    An argument that is None is taken from the default process group. Without one, it is taken from ``RANK`` or
+    ``WORLD_SIZE`` (set by torchrun and ``torchft-plus run``), which default to a group of one rank.
 
     Raises:
-        ValueError: the rank does not exist in a group of so many.
+        ValueError: the rank is out of range.
     """
     made = dist.is_available() and dist.is_initialized()
     if ranks is None:
@@ -31,15 +31,15 @@ def rank_in_group(rank: int | None, ranks: int | None) -> tuple[int, int]:
 
 
 def group_in_run(group: int | None, groups: int | None, replica_id: str) -> tuple[int, int]:
-    """Number of this group, and how many the run has, whether they are there or not.
+    """Return the index of this group, and the number of groups in the run, including those that are down.
 
     Args:
-        group: default: the number in which ``replica_id`` ends.
-        groups: default: ``NUM_REPLICA_GROUPS``.
-        replica_id: of the Manager.
+        group: index of this group. Default: the number at the end of ``replica_id``.
+        groups: number of groups. Default: ``NUM_REPLICA_GROUPS``.
+        replica_id: the Manager's replica id.
 
     Raises:
-        ValueError: one of them is not known, or the number is not below the count.
+        ValueError: either number cannot be determined, or the index is out of range.
     """
     if groups is None:
         text = os.environ.get(GROUPS_ENV, "")

@@ -1,4 +1,4 @@
-"""The ``state_dict`` of a data loader as JSON: it goes to other groups, and no pickle goes over a wire (P9)."""
+"""Encodes a data loader's ``state_dict`` as JSON. It is sent to other groups, and pickle is never sent (P9)."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from torchft_plus.state.model.values import Json, decode, encode, parse_json, re
 logger = logging.getLogger(__name__)
 
 FORMAT = 2
-"""Of everything that readers store. Format 1 has no version field and no fingerprints."""
+"""Format version of everything that readers store. Format 1 has no version field and no fingerprints."""
 _NAME = "the state of the data loader"
 
 
 def to_json(state: object) -> str | None:
-    """Plain values and tensors (of random generators, say) as text; None, with one warning, if there is anything else."""
+    """Encode plain values and tensors (RNG states, say) as JSON. For anything else, warn once and return None."""
     tensors: list[Any] = []
 
     def keep(path: str, tensor: torch.Tensor) -> Json:
@@ -43,8 +43,8 @@ def from_json(text: str) -> tuple[int, Any]:
     """Inverse of ``to_json``. Return the format version and the state.
 
     Raises:
-        FormatError: a later release wrote it.
-        StateError: it cannot be decoded.
+        FormatError: a later release wrote ``text``.
+        StateError: ``text`` cannot be decoded.
     """
     parsed = parse_json(text.encode(), _NAME)
     document = dict(zip(("state", "tensors"), parsed, strict=True)) if isinstance(parsed, list) else parsed
@@ -68,7 +68,7 @@ def from_stored(text: str) -> tuple[Any, dict[str, Any]]:
     """Inverse of ``to_stored``.
 
     Raises:
-        FormatError: a later release wrote it.
+        FormatError: a later release wrote ``text``.
     """
     stored: Any = json.loads(text)
     if text.startswith("["):

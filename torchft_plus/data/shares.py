@@ -1,8 +1,8 @@
-"""Which samples a replica group trains on, and in which order. Pure.
+"""Pure functions that decide which samples a replica group trains on, and in which order.
 
-Every epoch is a permutation of the dataset, a pure function of seed and epoch; group ``g`` of ``n`` has every n-th of it
-from the g-th on, a pure function of the two numbers. Shares differ by one sample at most; nothing is repeated to make
-them equal. The *position* of a share counts its samples over all epochs.
+Each epoch is a permutation of the dataset that depends only on the seed and the epoch number. The *share* of group
+``g`` of ``n`` is every n-th sample of it, starting at ``g``. No sample is repeated or dropped to make the shares
+equally long. The *position* of a share counts its samples over all epochs.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ class Share:
     """The samples of one group.
 
     Raises:
-        ValueError: the dataset has fewer samples than would give each rank one.
+        ValueError: the dataset is too small to give each rank one sample.
     """
 
     samples: int
-    """Of the dataset."""
+    """Length of the dataset."""
     group: int
     groups: int
     ranks: int = 1
-    """Of the group; all of them go through the share together."""
+    """Data-parallel ranks of the group. They advance through the share together."""
     seed: int = 0
     shuffle: bool = True
 
@@ -51,11 +51,11 @@ class Share:
             )
 
     def size(self, group: int) -> int:
-        """Samples of ``group``'s share in one epoch."""
+        """Return the number of samples per epoch in the share of ``group``."""
         return (self.samples - group + self.groups - 1) // self.groups
 
     def indices(self, epoch: int) -> torch.Tensor:
-        """This group's share of ``epoch``: int64 indices into the dataset, in order."""
+        """Return this group's share of ``epoch``, in order, as int64 indices into the dataset."""
         if not self.shuffle:
             return torch.arange(self.group, self.samples, self.groups)
         # A hash, because seed + epoch would give epoch 1 of seed 0 the order of epoch 0 of seed 1.
@@ -64,18 +64,18 @@ class Share:
         return order[self.group :: self.groups].clone()
 
     def parts(self, position: int, batch_size: int, epochs: int | None) -> Iterator[Part]:
-        """The batches of the group from ``position`` on; none crosses the end of an epoch.
+        """Yield the group's batches from ``position`` on. No batch crosses the end of an epoch.
 
-        The last batch of an epoch is what is left, or, where that would not give each rank a sample, it goes with the
-        one before.
+        The last batch of an epoch holds the remainder. A remainder with fewer samples than ranks is merged into the
+        previous batch.
 
         Args:
-            position: of the first sample.
-            batch_size: samples of one rank in a batch.
-            epochs: where the data ends; None: nowhere.
+            position: position of the first sample.
+            batch_size: samples per rank in a batch.
+            epochs: number of epochs, or None for no end.
 
         Raises:
-            ValueError: less than a sample for each rank is left in the epoch of ``position``.
+            ValueError: the epoch of ``position`` has fewer samples left than there are ranks.
         """
         size, whole = self.size(self.group), batch_size * self.ranks
         while epochs is None or position < epochs * size:
@@ -94,7 +94,7 @@ class Share:
     def batches(
         self, position: int, batch_size: int, epochs: int | None, rank: int = 0
     ) -> Iterator[list[int]]:
-        """Indices of the samples that ``rank`` reads of each of ``parts``."""
+        """Yield, for each batch of ``parts``, the indices of the samples that ``rank`` reads."""
         size, shown, order = self.size(self.group), -1, torch.empty(0, dtype=torch.int64)
         for part in self.parts(position, batch_size, epochs):
             epoch = part.start // size

@@ -1,4 +1,4 @@
-"""Iterable data that goes on where the quorum committed."""
+"""Iterable data that resumes from the committed position."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torchft_plus.manager.training.readers import ReaderState
 
 
 class CommittedStream(CommittedData):
-    """Batches of an iterable (an ``IterableDataset`` in a loader, say), each committed exactly once.
+    """Yield the batches of an iterable, such as a loader of an ``IterableDataset``, and commit each exactly once.
 
     Its position is the number of committed batches. An iterable that has ``state_dict`` and ``load_state_dict`` (torchdata's
     ``StatefulDataLoader`` does) continues from a state that the other groups have kept. The batches between that state and the
@@ -22,21 +22,32 @@ class CommittedStream(CommittedData):
     compared with fingerprints of the batches that were trained on. If they differ, the stream is read again from the start of
     the epoch; if that does not help, the event ``samples_lost`` reports it.
 
+    Example::
+
+        loader = StatefulDataLoader(this_groups_dataset, batch_size=32)
+        for inputs, targets in CommittedStream(manager, loader, epochs=3):
+            optimizer.zero_grad()
+            loss_of(replicated(inputs), targets).backward()
+            optimizer.step()
+
     Args:
-        manager: the group's Manager; before its first step.
-        batches: gives this group's share, the same batches in the same order after every restart; may be iterated again. Each
-            data-parallel rank needs its own part of the share, and all ranks of a group must have equally many batches.
-        epochs: how often it is iterated; None: without end. Its ``set_epoch``, if it has one, is called before each.
-        accumulate: a draw is a list of up to so many batches, all of one step; None: a batch.
-        name: of this data, if there are several.
+        manager: this rank's Manager, before its first step.
+        batches: an iterable over this group's share. It must yield the same batches in the same order after every
+            restart, and may be iterated more than once. Each data-parallel rank needs its own part of the share, and
+            all ranks of a group must have the same number of batches.
+        epochs: number of passes over ``batches``, or None to iterate forever. If ``batches`` has ``set_epoch``, it is
+            called before each pass.
+        accumulate: yield lists of up to this many batches, one list per step. With None, yield single batches.
+        name: distinguishes this stream's positions if the script has several.
         group, groups: as in ``CommittedDataLoader``.
-        note_every: batches between two calls of ``state_dict``; at least 16 are used.
-        reader_state_every: batches between two states that are given to the other groups.
+        note_every: batches between two calls of the iterable's ``state_dict``. Values below 16 are raised to 16.
+        reader_state_every: batches between two states that are sent to the other groups.
         identify: returns the part of a batch that identifies its samples, such as their ids. Pass it if random
-            augmentation changes tokens or labels, or if the batches have none. By default the whole batch is fingerprinted.
+            augmentation changes tokens or labels, or if the batches have none. By default the whole batch is
+            fingerprinted.
 
     Raises:
-        ValueError: an argument is wrong.
+        ValueError: an argument is invalid.
     """
 
     def __init__(
@@ -73,14 +84,14 @@ class CommittedStream(CommittedData):
         super().__init__(manager, names, f"{name}: ", group, _Stream(manager, self._checked), accumulate)
 
     def state_dict(self) -> dict[str, Any]:
-        """Where reading can go on without reading all from the beginning: for this group's own checkpoint."""
+        """Return the state from which this group can resume without rereading all data, for its own checkpoint."""
         return self._checked.state_dict(abs(self.position))
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Inverse of ``state_dict``, of the same group; before the first draw. The position itself is the Manager's.
+        """Load this group's ``state_dict`` before the first batch is drawn. The position itself comes from the Manager.
 
         Raises:
-            FormatError: a later release wrote it.
+            FormatError: a later release wrote ``state_dict``.
         """
         self._checked.load_state_dict(state_dict)
 
@@ -89,13 +100,13 @@ class CommittedStream(CommittedData):
         return self._checked.states(abs(self.position))
 
     def close(self) -> None:
-        """Stop reading: worker processes end."""
+        """Stop reading, and shut down the worker processes."""
         super().close()
         self._checked.close()
 
 
 class _Stream:
-    """The ``Source`` of an iterable. The position after the last batch is negative: it says that there are no more."""
+    """The ``Source`` of an iterable. The position after the last batch is negated, to mark the end of the data."""
 
     def __init__(self, manager: FollowedManager, reader: CheckedReader) -> None:
         self._manager = manager
