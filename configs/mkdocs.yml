@@ -9,13 +9,50 @@ hooks:
 validation:
   anchors: warn
 
+nav:
+  - Home: index.md
+  - Train:
+      - Quickstart: quickstart.md
+      - PyTorch: pytorch.md
+      - TorchTitan: torchtitan.md
+      - From torchft: from-torchft.md
+      - DiLoCo and LocalSGD: diloco.md
+      - Constant batch: constant-batch.md
+      - GPUs: gpus.md
+  - Deploy:
+      - Clusters: clusters/README.md
+      - SLURM: clusters/slurm.md
+      - Kubernetes: clusters/kubernetes.md
+      - Operations: operations.md
+      - Security: security.md
+  - Observe:
+      - Monitoring: monitoring.md
+      - Fault injection: fault-injection.md
+      - Troubleshooting: troubleshooting.md
+  - Look up:
+      - API: api.md
+      - Configuration: configuration.md
+      - State: state.md
+      - Events: events.md
+      - Compatibility: compatibility.md
+      - Changelog: changelog.md
+  - Evaluate:
+      - Limits: limits.md
+      - Benchmarks: benchmarks.md
+      - Convergence: convergence.md
+      - Goodput model: simulation.md
+  - Develop:
+      - Architecture: architecture.md
+      - Protocol: protocol.md
+      - Contributing: contributing.md
+
 extra:
   version:
     provider: !ENV [DOCS_VERSIONS, none]  # A release has a menu of all versions.
 
 theme:
   name: material
-  font: false  # Nothing comes from the network.
+  font: false  # No web fonts. Only pages with a diagram use the network, for mermaid.js.
   features: [navigation.sections, content.code.copy]
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -24,7 +61,11 @@ theme:
       scheme: slate
 
 markdown_extensions:
-  - pymdownx.superfences
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
   - toc:
       permalink: true
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import re
-import textwrap
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +23,7 @@ from torchft_plus.titan.config import read
 pytestmark = pytest.mark.titan
 needs_0_3 = pytest.mark.skipif(versions.check_installed() < (0, 3), reason="they came with torchtitan 0.3")
 LLAMA = "--module llama3 --config=llama3_debugmodel"
-EXAMPLE = textwrap.dedent(
-    re.findall(r"^    run = .*?\n\n", (ROOT / "docs/torchtitan.md").read_text(), re.S | re.M)[0]
-)
+EXAMPLE = re.findall(r"```toml\n(run = .*?)```", (ROOT / "docs/torchtitan.md").read_text(), re.S)[0]
 
 
 @pytest.fixture(autouse=True)
