@@ -1,1 +1,1 @@
-"""The side that gives state: immutable versions and their server."""
+"""The donor's side of state transfer: immutable versions and the server that serves them."""

@@ -1,7 +1,7 @@
-"""Memory for the copies of a version, whose pages are faulted in before the copies are made. No sockets.
+"""Memory for the copies of a version, with its pages faulted in ahead of time. No sockets.
 
-The kernel zeroes each page when it is first written to, which takes five times as long as the copy itself. A donor knows some
-time before an update that it will have to copy: from the moment when readers are announced.
+The kernel zeroes each page on its first write, which takes five times as long as the copy itself. A donor can do
+that early, because it knows that it will have to copy as soon as readers are announced.
 """
 
 from __future__ import annotations
@@ -19,24 +19,24 @@ import torch
 from torchft_plus.state.model.manifest import TensorSpec
 
 _MADV_POPULATE_WRITE = 23
-"""Linux 5.14; Python has no name for it."""
+"""Available since Linux 5.14. Python has no constant for it."""
 _PART_BYTES = 1 << 20
-"""So much at a time: a thread that maps memory waits for it, below a millisecond."""
+"""Bytes per ``madvise`` call. A thread that maps memory is blocked during the call, for less than a millisecond."""
 LEAST_BYTES = 8 << 20
-"""Less than this is copied in some milliseconds in any case."""
+"""Smaller state is not prefaulted, because copying it takes only a few milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class DataLayout:
-    """Where the data of a version lie."""
+    """The size of a version's data, and which parts of it are in host memory."""
 
     size_bytes: int
     host: tuple[tuple[int, int], ...]
-    """Ranges of the data whose tensors lie on the host."""
+    """Byte ranges of the data that belong to host tensors."""
 
     @classmethod
     def of(cls, specs: Sequence[TensorSpec]) -> DataLayout:
-        """Of these tensors."""
+        """Return the layout of the tensors in ``specs``."""
         host: list[tuple[int, int]] = []
         for spec in specs:
             if spec.device != "cpu" or not spec.size_bytes:
@@ -47,18 +47,18 @@ class DataLayout:
 
     @property
     def host_bytes(self) -> int:
-        """Size of what lies on the host."""
+        """Total size of the host tensors."""
         return sum(end - start for start, end in self.host)
 
 
 class PrefaultedMemory:
-    """A block for the copies of one version.
+    """A memory block for the copies of one version.
 
     Args:
-        layout: as the version's data are expected to lie.
+        layout: The expected layout of the version's data.
 
     Raises:
-        RuntimeError: there is no memory.
+        RuntimeError: The allocation failed.
     """
 
     def __init__(self, layout: DataLayout) -> None:
@@ -67,14 +67,14 @@ class PrefaultedMemory:
         self._stopped = threading.Event()
 
     def stop(self) -> None:
-        """Leave it as it is. Any thread."""
+        """Stop prefaulting. Safe to call from any thread."""
         self._stopped.set()
 
     def make(self) -> None:
-        """Touch the memory, from the end on like the copies, until all is done or ``stop`` is called. A thread of its own."""
+        """Fault the pages in, back to front like the copies, until done or stopped. Run on a separate thread."""
         for start, end in self._parts:
             if self._stopped.is_set() or not _touch(self.block, start, end):
-                return  # an older kernel, or no memory: the copies touch it themselves
+                return  # old kernel or out of memory: the copies will fault the pages in
 
 
 def _parts(layout: DataLayout) -> Iterator[tuple[int, int]]:
@@ -86,7 +86,7 @@ def _parts(layout: DataLayout) -> Iterator[tuple[int, int]]:
 
 
 def _touch(block: torch.Tensor, start: int, end: int) -> bool:
-    """Have the kernel give memory to ``block[start:end]``, whose content stays; without the GIL. False if it does not."""
+    """Fault in ``block[start:end]`` without changing it or holding the GIL. Returns False on failure."""
     madvise = _madvise()
     if madvise is None:
         return False
@@ -97,7 +97,7 @@ def _touch(block: torch.Tensor, start: int, end: int) -> bool:
 
 @functools.cache
 def _madvise() -> Callable[[int, int, int], int] | None:
-    if sys.platform != "linux":  # the number means something else there
+    if sys.platform != "linux":  # the constant has another meaning on other systems
         return None
     madvise = ctypes.CDLL(None).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)

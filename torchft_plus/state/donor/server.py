@@ -45,42 +45,45 @@ _log = logging.getLogger(__name__)
 
 
 class StateServer(VersionStore):
-    """A store of versions that readers can reach; donors never wait for readers.
+    """A ``VersionStore`` that serves its versions over HTTP. A donor never waits for its readers.
 
-    What the Manager calls, on the way of a step:
+    The Manager calls these methods during a step:
 
-    - ``publish(head)`` at the boundary in ``start_step`` and again in ``finish_step`` while nothing has
-      changed yet. A microsecond if nobody wants this head. If somebody does (``pin``, or a request that is
-      waiting), references to the tensors and copies of the plain values of this moment are taken, and buffers
-      that a forward may change are copied. In ``finish_step`` (``update_follows``) a thread begins to copy what
-      lies on the host and readers have not verified, while the training thread waits for the others.
-    - ``before_update()`` before anything registered changes: the optimizer step, schedulers, positions. It is
-      a last chance to capture the published head, and then copies what readers have not verified and nobody has
-      copied yet; a microsecond if nobody reads.
-    - ``pin(head, readers)`` when a quorum with joiners is adopted, on any thread: the next of the calls above
-      captures ``head``; until then a thread has the kernel give the memory for the copies (after the first update).
-      ``unpin(head)`` when the joiners are in sync or gone; a pin that no reader uses for
-      eight times ``transfer_stall_ms`` is void by itself.
-    - ``withdraw()`` when this replica is not in sync any more: nothing is served until the next ``publish``.
+    - ``publish(head)`` at the boundary in ``start_step``, and again in ``finish_step`` while the state is still
+      unchanged. It takes a microsecond if no reader wants this head. If one does (a ``pin`` or a waiting request),
+      it captures references to the tensors and copies of the plain values, and copies the buffers that a forward
+      may change. In ``finish_step`` (``update_follows``), a background thread starts to copy the host tensors that
+      readers have not verified, while the training thread waits for the other groups.
+    - ``before_update()`` before any registered state changes (optimizer step, schedulers, data positions). This is
+      the last chance to capture the published head. It then copies whatever readers have not verified and has not
+      been copied yet. It takes a microsecond if there are no readers.
+    - ``pin(head, readers)`` from any thread, when a quorum with joiners is adopted. The next of the calls above
+      captures ``head``. Until then, a background thread prefaults memory for the copies (once the first update has
+      run).
+    - ``unpin(head)`` when the joiners are in sync or gone. A pin also expires if no reader uses it for eight times
+      ``transfer_stall_ms``.
+    - ``withdraw()`` when this replica is no longer in sync. Nothing is served until the next ``publish``.
 
-    ``ReaderSession`` lists what can be requested.
-    With a token, a connection begins with ``GET /v1/challenge`` and ``POST /v1/login?response=...``
-    (``lighthouse.common.challenge``); any other request before that gets a 401. With TLS, readers must show a certificate, and
-    tools may send ``Authorization: Bearer TOKEN`` instead. Only who is in takes one of the readers' slots.
+    ``ReaderSession`` lists the endpoints.
+
+    With a token, a connection starts with ``GET /v1/challenge`` and ``POST /v1/login?response=...``
+    (``lighthouse.common.challenge``); any other request before that gets a 401. With TLS, readers must present a
+    certificate, and tools may send ``Authorization: Bearer TOKEN`` instead of logging in. Only authenticated
+    connections take one of the reader slots.
 
     Args:
-        registry: the state.
-        bind: "host:port" to listen on, IPv6 as "[host]:port"; port 0 takes a free one. A wildcard host needs
-            ``advertise``.
-        advertise: host that readers are told; default: ``bind``.
-        transfer_stall_ms: a reader that takes no byte for this long, or less than 1 MiB, is cut off.
-        security: what readers must show; default: nothing.
-        second_host: it listens there too, on a free port.
-        transport: offered to readers beside HTTP.
+        registry: The state to serve.
+        bind: "host:port" to listen on, or "[host]:port" for IPv6. Port 0 picks a free port. A wildcard host
+            requires ``advertise``.
+        advertise: The host that readers should connect to. Defaults to the host of ``bind``.
+        transfer_stall_ms: A reader is disconnected if it accepts no data, or less than 1 MiB, for this long.
+        security: The credentials that readers must present. Defaults to none.
+        second_host: An additional host to listen on, with a free port.
+        transport: A transport to offer in addition to HTTP.
 
     Raises:
-        StateError: it cannot listen there.
-        ValueError: ``bind`` is no address.
+        StateError: The server cannot listen on the address.
+        ValueError: ``bind`` is not a valid address.
     """
 
     def __init__(
@@ -103,7 +106,7 @@ class StateServer(VersionStore):
         self.stall_ms = transfer_stall_ms
         listener = Listener(host, port, socket.SOMAXCONN)
         self.address = join_address(advertise or host, listener.port)
-        """"host:port" for readers."""
+        """The "host:port" that readers connect to."""
         listeners = {self.address: listener}
         if second_host is not None:
             second = Listener(second_host, 0, socket.SOMAXCONN)
@@ -112,14 +115,14 @@ class StateServer(VersionStore):
         self._gate = _Gate(listeners, security or Security(), self, transport)
 
     def close(self) -> None:
-        """Stop serving and end all threads. Any thread but the server's own."""
+        """Stop serving and join all threads. Must not be called from one of the server's own threads."""
         self.withdraw()
         self._gate.close()
         super().close()
 
 
 class _Gate:
-    """Accepts connections, gives each a thread, and lets those read that prove that they belong to the run."""
+    """Accepts connections, runs each on its own thread, and admits those that authenticate as part of the run."""
 
     def __init__(
         self,
@@ -134,7 +137,7 @@ class _Gate:
         self._connections: dict[threading.Thread, Stream] = {}
         self._readers: set[Stream] = set()
         self._unproved: dict[Stream, None] = {}
-        """The oldest first."""
+        """Connections that have not authenticated yet, oldest first."""
         self._refusals = Refusals(_log, "a reader of state")
         self._closed = threading.Event()
         self._acceptors = [
@@ -161,8 +164,8 @@ class _Gate:
             try:
                 connection = self._listeners[address].accept()
             except OSError as error:
-                # Out of descriptors, or a reader that left at once: serve the next one. Closing comes here,
-                # too.
+                # Out of file descriptors, or the reader disconnected immediately: serve the next one. Closing the
+                # listener also ends up here.
                 if self._closed.wait(0.05):
                     return
                 self._refusals.add(f"it could not be accepted: {error}")
@@ -208,7 +211,7 @@ class _Gate:
                 self._readers.discard(stream)
 
     def _admit(self, stream: Stream) -> bool:
-        """Shake hands; False if the reader speaks TLS and we do not, or the other way round."""
+        """Run the TLS handshake, if any. Returns False if it fails or if only one side uses TLS."""
         tls, offered = self._security.tls, stream.first_byte() == TLS_HANDSHAKE
         if tls is not None and offered:
             return _handshake(stream, tls, self._refusals)
@@ -239,7 +242,7 @@ class _Gate:
         return session.answer(request, self._server.stall_ms // 2)
 
     def _let_in(self, stream: Stream, challenger: Challenger, request: Request) -> bool:
-        """Give the connection a reader's slot if this request shows that it may read; else say why not."""
+        """Give the connection a reader slot if this request authenticates it. Responds with 401 if it does not."""
         security, proof = self._security, None
         if request.path == LOGIN_PATH:
             proof = challenger.verify(request.query.get("response", ""))

@@ -30,26 +30,27 @@ _log = logging.getLogger(__name__)
 
 
 class ReaderSession:
-    """One connection of a reader. One thread uses it, once the server has let the reader in.
+    """One authenticated connection of a reader, served by one thread.
 
-    Addresses (all answers have a length; JSON comes with a checksum in ``Body-XXH3-128``; errors are one
-    sentence of text):
+    Every response has a length. JSON bodies have a checksum in ``Body-XXH3-128``, and errors are one line of text.
+    The endpoints are:
 
-    - ``GET /v1/state``: heads that can be read, as JSON.
-    - ``GET /v1/state/{step}-{quorum_id}``: the safetensors file, with ``Range`` and ``HEAD``.
-    - ``GET .../manifest?reader=NAME&wait_ms=N``: the manifest; waits for a boundary.
-    - ``GET .../pieces?reader=NAME&first=I&last=J``: pieces of the data, after each its
-      xxh3_128 (16 bytes) and 48 zeros; a checksum of zeros means that the piece changed while it was sent and must be asked
-      for again.
-    - ``GET /v1/transport/NAME``: opens a ``PieceTransport``; pieces that are asked for with ``via=NAME`` take it.
-    - ``POST .../release?reader=NAME&start=A&end=B``: the reader has verified these data bytes.
+    - ``GET /v1/state``: the heads that can be read, as JSON.
+    - ``GET /v1/state/{step}-{quorum_id}``: the safetensors file. Supports ``Range`` and ``HEAD``.
+    - ``GET .../manifest?reader=NAME&wait_ms=N``: the manifest. Waits for a step boundary.
+    - ``GET .../pieces?reader=NAME&first=I&last=J``: pieces of the data, each followed by its xxh3_128 (16 bytes)
+      and 48 zeros. An all-zero checksum means that the piece changed while it was sent and must be requested again.
+    - ``GET /v1/transport/NAME``: opens a ``PieceTransport``, which then carries the pieces requested with
+      ``via=NAME``.
+    - ``POST .../release?reader=NAME&start=A&end=B``: reports that the reader has verified this range of the data.
 
-    Statuses: 404 will never be served, 410 these bytes were let go, 503 not yet.
+    Status 404 means that the version will never be served, 410 that the bytes were released, and 503 that the
+    version is not available yet.
 
     Args:
-        stream: the connection.
-        store: the versions.
-        transport: offered beside HTTP.
+        stream: The connection.
+        store: The versions to serve.
+        transport: A transport to offer in addition to HTTP.
     """
 
     def __init__(self, stream: Stream, store: VersionStore, transport: PieceTransport | None) -> None:
@@ -63,7 +64,7 @@ class ReaderSession:
             channel.close()
 
     def answer(self, request: Request, max_wait_ms: int) -> bool:
-        """Answer a request, waiting at most so long for its version. Returns whether the connection stays usable."""
+        """Answer a request, waiting up to ``max_wait_ms`` for its version. Returns whether the connection stays usable."""
         body = request.method != "HEAD"
         keep = request.headers.get("connection", "").lower() != "close"
         try:
@@ -136,7 +137,7 @@ class ReaderSession:
         return True
 
     def _send_file(self, request: Request, version: Version) -> bool:
-        """Send the file or a range of it; False if it had to break off."""
+        """Send the file or a range of it. Returns False if the response was cut short."""
         header = version.header()
         size_bytes = len(header) + version.size_bytes
         wanted = parse_range(request.headers.get("range"), size_bytes)
@@ -160,7 +161,7 @@ class ReaderSession:
             return hold.start >= hold.end
 
     def _send_pieces(self, request: Request, version: Version) -> bool:
-        """Send pieces with their checksums; False if it had to break off."""
+        """Send pieces with their checksums. Returns False if the response was cut short."""
         first, last = request.integer("first"), request.integer("last")
         if not first < last <= -(-version.size_bytes // PIECE_BYTES):
             raise HttpError(416, f"the version has no pieces {first} <= i < {last}")
@@ -186,7 +187,7 @@ class ReaderSession:
             return hold.start >= hold.end
 
     def _require(self, version: Version, hold: Hold) -> None:
-        """Refuse what was let go while the answer can still say so."""
+        """Respond with 410 if the first piece was released, while the status line has not been sent yet."""
         try:
             with self._store.changed:
                 version.memory.read(hold.start, _end_of_piece(hold.start, hold), copy=False)
@@ -194,7 +195,7 @@ class ReaderSession:
             raise HttpError(410, str(error)) from error
 
     def _pieces(self, version: Version, hold: Hold, *, copy: bool) -> Iterator[Piece]:
-        """Each is looked up when it is asked for. They end early if one was let go in the middle of the answer."""
+        """Yield the pieces of ``hold``, looking each up lazily. Stops early if one is released during the response."""
         start = hold.start
         while start < hold.end:
             try:
@@ -208,7 +209,7 @@ class ReaderSession:
 
 
 def _on_host(pieces: Iterator[Piece], staging: SendStaging) -> Iterator[tuple[Piece, list[memoryview]]]:
-    """Pieces with their bytes in host memory. While one of an accelerator is sent, the next one is being copied."""
+    """Yield each piece with its bytes in host memory. While an accelerator's piece is sent, the next is being copied."""
     begun = ((piece, staging.begin(piece.spans, piece.written)) for piece in pieces)
     current = next(begun, None)
     while current is not None:
@@ -233,7 +234,7 @@ def send_body(stream: Stream, body: bytes, content_type: str, request: Request) 
 def send_error(
     stream: Stream, status: int, text: str, with_body: bool, headers: dict[str, str] | None = None
 ) -> None:
-    """Answer with an error status and one sentence."""
+    """Respond with an error status and a one-line message."""
     body = (text + "\n").encode()
     headers = {"Content-Type": "text/plain; charset=utf-8"} | (headers or {})
     head = response_head(status, len(body), headers)
@@ -241,7 +242,7 @@ def send_error(
 
 
 def _manifest(version: Version) -> bytes:
-    """It holds a digest of all bytes: none can be made when some were let go."""
+    """Return the manifest, or respond with 410 if bytes that its digest needs were already released."""
     try:
         return version.manifest()
     except StateError as error:

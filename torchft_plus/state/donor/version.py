@@ -1,8 +1,8 @@
-"""Immutable versions of the state, and which of them are kept. No sockets.
+"""Immutable versions of the state, and the pins and holds that keep them. No sockets.
 
-A version starts as references to live tensors. Just before the training thread changes them
-(``before_update``), the version copies what its readers still need, and lets go of the rest
-(``version_memory``); nobody ever waits for a reader.
+A version starts as references to live tensors. Just before the training thread modifies them (``before_update``),
+the version copies what its readers still need and releases the rest (``version_memory``). Training never waits for
+a reader.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ _MAX_READERS = 256
 
 @dataclass(slots=True)
 class Pin:
-    """Why a version is kept: readers are expected, or have come and not released all of it."""
+    """Keeps a version for readers that are expected, or that have connected and not yet released all of it."""
 
     expected: int
     deadline: float
-    """On the store's clock: no reader has come or asked until then, and the pin is void."""
+    """Time on the store's clock at which the pin expires, unless a reader makes a request first."""
     released: dict[str, RangeSet] = field(default_factory=dict[str, RangeSet])
     """What each reader has received and verified."""
 
     def needs(self, start: int, end: int) -> bool:
-        """True if somebody may still ask for data bytes ``[start, end)``."""
+        """Return whether a reader may still request bytes ``[start, end)`` of the data."""
         if len(self.released) < self.expected:
             return True
         return any(not ranges.covers(start, end) for ranges in self.released.values())
@@ -45,22 +45,22 @@ class Pin:
 
 @dataclass(slots=True, eq=False)
 class Hold:
-    """A response that is being sent: it needs ``[start, end)``. Two of the same range are two."""
+    """The range ``[start, end)`` that a response in progress still needs. Holds are compared by identity."""
 
     start: int
     end: int
 
 
 class Version:
-    """The state of one head. All methods but ``manifest``, ``header`` and ``hold`` need the lock ``changed``.
+    """The state at one head. All methods except ``manifest``, ``header`` and ``hold`` require the lock ``changed``.
 
     Args:
-        head: whose state it is.
-        snapshot: taken at this moment, on the training thread.
-        signature: of the registry.
-        changed: lock of the store.
-        block: for copies, if there is one already.
-        moves: what the manifest says of tensors that move elsewhere than in steps of optimizers.
+        head: The head that the state belongs to.
+        snapshot: A snapshot just taken on the training thread.
+        signature: The registry's signature.
+        changed: The store's lock.
+        block: Preallocated memory for the copies, if any.
+        moves: Tensors that change outside optimizer steps, for the manifest.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class Version:
         self.head = head
         self.pin: Pin | None = None
         self.copies_ahead = False
-        """A thread of the store has been given ``copy_ahead`` to do."""
+        """Whether the store has started a thread for ``copy_ahead``."""
         self._changed = changed
         self.specs = snapshot.specs()
         self.memory = VersionMemory(head_name(head), self.specs, snapshot.entries, self.needs, changed, block)
@@ -98,10 +98,12 @@ class Version:
         return self._header
 
     def manifest(self) -> bytes:
-        """The manifest as JSON; made on first use, any thread but the training thread, which would wait for the digest.
+        """Return the manifest as JSON, computing it on first use.
+
+        Do not call this on the training thread, which would block on the digest.
 
         Raises:
-            StateError: some of the version was let go.
+            StateError: Part of the version was already released.
         """
         with self._manifest_lock:
             if self._manifest is None:
@@ -122,7 +124,7 @@ class Version:
             return self._manifest
 
     def _digest_range(self, number: int, first: int, last: int) -> int:
-        """As a reader would: without a copy, unless training changes the memory meanwhile."""
+        """Digest a range in place, as a reader would read it. Retry on a copy if training modified it meanwhile."""
         spec = self.specs[number]
         for copy in (False, True):
             with self._changed:
@@ -138,7 +140,7 @@ class Version:
     # --- readers ---
 
     def add_reader(self, reader: str) -> None:
-        """``reader`` has come; the version is kept until it has released everything or the pin is void."""
+        """Add a reader. The version is kept until the reader has released everything or the pin expires."""
         if self.pin is not None and len(self.pin.released) < _MAX_READERS:
             self.pin.released.setdefault(reader, RangeSet())
 
@@ -149,7 +151,7 @@ class Version:
 
     @contextmanager
     def hold(self, start: int, end: int) -> Generator[Hold]:
-        """While a response is being sent, what it has not sent yet is kept. Takes the lock itself."""
+        """Keep the unsent part of a response while it is being sent. Acquires the lock itself."""
         hold = Hold(start, end)
         with self._changed:
             self._holds.append(hold)

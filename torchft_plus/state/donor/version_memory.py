@@ -1,12 +1,14 @@
-"""The memory of a version's tensors: that of training at first, copies later. No sockets.
+"""The memory behind a version's tensors: the live training tensors at first, copies later. No sockets.
 
-Just before the training thread changes its tensors, what readers still need is copied and the rest is let go. Copies on the
-host go to one block, at their offsets in the data, and can be made ahead on another thread. Those of a GPU's tensors go to
-pinned host memory in the same way, unless the GPU has headroom.
+Just before the training thread modifies its tensors, the data that readers still need is copied and the rest is
+released. Host tensors are copied into one block, at their offsets in the data, and another thread can do that ahead
+of time. GPU tensors are copied to pinned host memory in the same way, unless the GPU has enough free memory for the
+copies.
 
-A script may change its tensors earlier (SAM moves the weights within the step). Autograd's version counters tell: a tensor
-whose counter has moved before its copy was made is *lost*, and what was sent of it meanwhile is torn. No counter is moved by
-writes to ``tensor.data`` and by native code that writes through a pointer, nor yet by an operation that is still running.
+A script may modify its tensors earlier (SAM perturbs the weights within the step). Autograd's version counters
+reveal this: a tensor whose counter advanced before it was copied is *lost*, and any piece of it sent in the
+meantime is torn. The counters miss writes to ``tensor.data``, native code that writes through a pointer, and
+operations that are still running.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from torchft_plus.state.model.sources import CapturedTensor
 from torchft_plus.state.model.staging import Bytes, Span, copy_to_pinned
 
 IN_HAND_DEADLINE_S = 30.0
-"""For the few megabytes (or the one tensor) that the other thread is copying."""
+"""How long ``detach`` waits for the batch (a few megabytes, or one tensor) that ``copy_ahead`` is copying."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,21 +41,22 @@ class Piece:
     """Some of the memory is that of the training tensors."""
     spans: tuple[Span, ...]
     written: tuple[torch.Event, ...] = ()
-    """When the accelerators have written it."""
+    """Events that complete once the accelerators have written the bytes."""
     tensors: tuple[int, ...] = ()
-    """Of which live tensors of the version it was taken."""
+    """Indices of the live tensors that the piece was taken from."""
 
 
 class VersionMemory:
-    """Bytes of one version. All methods but ``copy_ahead`` and ``detach`` are for holders of ``changed``.
+    """The bytes of one version. All methods except ``copy_ahead`` and ``detach`` require the lock ``changed``.
 
     Args:
-        version: its name, for messages.
-        specs: the tensors as the manifest lists them.
-        entries: the tensors, with their names; those that a forward may change are copied at once.
-        needs: True if a reader may still need data bytes from the first argument to the second; asked with the lock held.
-        changed: lock of the store.
-        block: for the copies, from ``PrefaultedMemory``; of another size it is of no use.
+        version: The version's name, for messages.
+        specs: The tensors as the manifest lists them.
+        entries: The tensors and their names. Those that a forward may change are copied immediately.
+        needs: Returns whether a reader may still need bytes ``[start, end)`` of the data. Called with the lock
+            held.
+        changed: The store's lock.
+        block: Memory for the copies, from ``PrefaultedMemory``. Ignored if its size does not match.
     """
 
     def __init__(
@@ -66,7 +69,7 @@ class VersionMemory:
         block: torch.Tensor | None = None,
     ) -> None:
         self.live = True
-        """Some memory is still that of the training tensors."""
+        """Whether the version still refers to the memory of training tensors."""
         self._version = version
         self._specs = specs
         self._needs = needs
@@ -76,9 +79,9 @@ class VersionMemory:
         self._memory: list[Bytes | None] = []
         self._copied: list[bool] = []
         self._guards: list[tuple[torch.Tensor, int]] = []
-        """Each tensor of the training thread, and its version when this version was made."""
+        """Each training tensor, and its version counter when this version was captured."""
         self.lost: list[str] = []
-        """Names of tensors that were changed before they were copied, and that somebody needed."""
+        """Names of tensors that a reader needed and that were modified before they were copied."""
         for name, entry in entries:
             self._guards.append((entry.local, _counter(entry.local)))
             local = contiguous_local(entry.local, name)
@@ -89,15 +92,15 @@ class VersionMemory:
             self._copied.append(copied)
         self._written = written(self._live_tensors().values())
         self._uncopied: list[tuple[int, ...]] | None = None
-        """Tensors of the training thread that go to the host, and that nobody has taken in hand; None before the first."""
+        """Batches of tensors whose copy to host memory has not started. None until the first copy."""
         self._block = block if block is not None and len(block) == sum(self._lengths) else None
-        """For copies of all data; it takes memory where something was copied to, and what was touched before."""
+        """Address space for a copy of all data. Only the pages that were written or prefaulted use memory."""
         self._in_hand = False
-        """``copy_ahead`` is copying."""
+        """Whether ``copy_ahead`` is copying a batch."""
         self._copied_bytes = 0
 
     def _live_tensors(self) -> dict[int, torch.Tensor]:
-        """Those that are neither copied nor let go."""
+        """Return the tensors that are neither copied nor released, by index."""
         return {
             index: memory.tensor
             for index, memory in enumerate(self._memory)
@@ -107,16 +110,16 @@ class VersionMemory:
     # --- reading ---
 
     def read(self, start: int, end: int, *, copy: bool) -> Piece:
-        """Look up data bytes ``[start, end)``.
+        """Look up bytes ``[start, end)`` of the data.
 
         Args:
-            start: offset of the first byte.
-            end: offset after the last one.
-            copy: False gives memory that the training thread may change under the sender, who then asks
-                ``is_intact``.
+            start: Offset of the first byte.
+            end: Offset after the last byte.
+            copy: If False, the result may refer to memory that the training thread modifies while it is sent. The
+                caller must then check ``is_intact`` afterwards.
 
         Raises:
-            StateError: they were let go.
+            StateError: The bytes were released or lost.
         """
         live = False
         spans: list[Span] = []
@@ -136,7 +139,7 @@ class VersionMemory:
             if not self._copied[index]:
                 tensors.append(index)
         if copy:
-            with training_stream():  # No other stream is sure to come before the next update.
+            with training_stream():  # Only this stream is guaranteed to be ordered before the next update.
                 for event in self._written:
                     event.wait()
                 copies = [memory.tensor[first:last].clone() for memory, first, last in spans]
@@ -147,7 +150,7 @@ class VersionMemory:
         return Piece(live, tuple(spans), self._written, tuple(tensors))
 
     def is_intact(self, piece: Piece) -> bool:
-        """True if no memory of ``piece`` was given back to training, or changed by it, since it was looked up."""
+        """Return whether none of ``piece`` was handed back to training, or modified by it, since it was looked up."""
         return not piece.live or (self.live and not any(self._has_moved(index) for index in piece.tensors))
 
     def _has_moved(self, index: int) -> bool:
@@ -155,7 +158,7 @@ class VersionMemory:
         return _counter(tensor) != before
 
     def _is_lost(self, index: int) -> bool:
-        """Changed before it was copied."""
+        """Return whether a tensor was modified before it was copied."""
         return not self._copied[index] and self._has_moved(index)
 
     def _lose(self, index: int) -> None:
@@ -165,27 +168,29 @@ class VersionMemory:
     # --- copying ---
 
     def copy_ahead(self) -> None:
-        """Copy what readers need while the training thread does something else, until nothing is left.
+        """Copy everything that readers need, in the background.
 
-        Any thread but the training thread, one at a time. ``detach`` may be called at any moment; it shares the work.
+        Call from one thread at a time, and not from the training thread. ``detach`` may be called at any moment,
+        and shares the remaining work.
 
         Raises:
-            MemoryError: there is no memory; ``detach`` will try again.
+            MemoryError: There is not enough memory. ``detach`` will try again.
         """
         while self._copy_batch(ahead=True):
             pass
 
     def detach(self) -> int:
-        """The training thread is about to change its tensors: copy what readers need, let go of the rest.
+        """Copy what readers need and release the rest. Call before the training thread modifies its tensors.
 
-        Does not hold the lock while it copies: readers are served meanwhile, and what they verify needs no copy.
+        The lock is not held while copying, so readers are served meanwhile, and data that they verify needs no
+        copy.
 
         Returns:
-            Bytes that were copied, now or ahead.
+            The number of bytes copied, including those of ``copy_ahead``.
 
         Raises:
-            MemoryError: there is no memory for them.
-            TimeoutError: what ``copy_ahead`` has in hand does not end.
+            MemoryError: There is not enough memory for the copies.
+            TimeoutError: The batch that ``copy_ahead`` is copying did not finish in time.
         """
         if self._stays_on_device:
             self._copy_accelerator()
@@ -195,17 +200,17 @@ class VersionMemory:
             with self._changed:
                 if not self._changed.wait_for(lambda: not self._in_hand, IN_HAND_DEADLINE_S):
                     raise TimeoutError(f"a copy did not end within {IN_HAND_DEADLINE_S:g} s")
-                # What nobody needed when its turn came may be needed by a reader who came later.
+                # A tensor that was skipped as unneeded may be needed by a reader that connected since.
                 self._uncopied = self._for_host(self._needed(self._live_tensors()))
                 if not self._uncopied:
                     self._let_go()
                     return self._copied_bytes
 
     def drop(self) -> list[object]:
-        """Let go of everything; pieces in flight are torn.
+        """Release everything. Pieces that are being sent become torn.
 
         Returns:
-            What is to be forgotten on a thread that may wait: to give back a gigabyte takes the kernel 0.2 s.
+            Objects to free on a thread that may block, because the kernel takes 0.2 s to reclaim a gigabyte.
         """
         kept: list[object] = (
             [self._block, *self._memory] if self._copied_bytes or self._block is not None else []
@@ -217,7 +222,7 @@ class VersionMemory:
         return kept
 
     def _let_go(self) -> None:
-        """Of all that is not copied."""
+        """Release all tensors that were not copied."""
         self._memory = [
             memory if copied else None for memory, copied in zip(self._memory, self._copied, strict=True)
         ]
@@ -225,14 +230,14 @@ class VersionMemory:
         self.live = False
 
     def _copy_batch(self, *, ahead: bool) -> bool:
-        """Copy the next tensors to the host; False if there are none."""
-        _ = self._stays_on_device  # The driver is asked outside the lock.
+        """Copy the next batch of tensors to the host. Returns False if none is left."""
+        _ = self._stays_on_device  # Query the driver outside the lock.
         with self._changed:
             if self._uncopied is None:
                 self._uncopied = self._for_host(self._live_tensors())
             if not self._uncopied:
                 return False
-            batch = self._uncopied.pop()  # from the end on: readers begin at the beginning
+            batch = self._uncopied.pop()  # back to front, because readers start at the front
             sources = self._needed(batch)
             on_host = any(map(lies_on_host, sources.values()))
             targets = self._targets(sources) if on_host else []
@@ -254,14 +259,14 @@ class VersionMemory:
 
     @functools.cached_property
     def _stays_on_device(self) -> bool:
-        """Asked at the first copy, which comes after a backward: the allocator has seen the step's peak then."""
+        """Whether the GPU has room for the copies. First evaluated after a backward, so the step's peak usage is known."""
         there = [memory for memory in self._live_tensors().values() if not lies_on_host(memory)]
         return all(
             has_headroom(device, sum(map(len, there))) for device in {memory.device for memory in there}
         )
 
     def _for_host(self, tensors: dict[int, torch.Tensor]) -> list[tuple[int, ...]]:
-        """Batches of those whose copies go to the host. None has tensors of both host and accelerator."""
+        """Batch the tensors whose copies go to the host. A batch never mixes host and accelerator tensors."""
         return [
             batch
             for on_host in ((True,) if self._stays_on_device else (True, False))
@@ -271,7 +276,7 @@ class VersionMemory:
         ]
 
     def _copy_accelerator(self) -> None:
-        # In the order of the current stream, which the training thread's updates follow: it need not wait.
+        # The copies run on the current stream, ahead of the training thread's updates, so that thread need not wait.
         for index in [index for index, memory in self._live_tensors().items() if not lies_on_host(memory)]:
             with self._changed:
                 sources = self._needed((index,))
@@ -311,5 +316,5 @@ class VersionMemory:
 
 
 def _counter(tensor: torch.Tensor) -> int:
-    """Autograd's, which all views of a tensor share."""
+    """Return autograd's version counter, which all views of a tensor share."""
     return 0 if tensor.is_inference() else tensor._version

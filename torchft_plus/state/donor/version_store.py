@@ -1,4 +1,4 @@
-"""Which versions exist: published, pinned, asked for, kept, dropped. Thread-safe; no sockets."""
+"""The lifecycle of versions: publishing, pinning, capturing and dropping them. Thread-safe; no sockets."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _MAX_PINS = 16
 _MAX_COPIES = 2
 _CLOSE_DEADLINE_S = 30.0
 _KEEPING_S = 60.0
-"""So long after a version could not be served, since tensors had moved within the step, one is kept from each boundary on."""
+"""After a version was lost because tensors changed within the step, every boundary is captured for this long."""
 _log = logging.getLogger(__name__)
 
 
@@ -35,19 +35,19 @@ class NotYetServed(StateError):
 
 
 class VersionStore:
-    """Versions of one rank's state.
+    """The versions of one rank's state.
 
-    Capturing a version costs milliseconds, so it is done only for heads that somebody wants: ``publish``
-    marks the head, and captures it if it is pinned or asked for. A head that is pinned too late for that is
-    captured at the next ``publish`` of the same head, or at the latest by ``before_update``.
+    Capturing a version takes milliseconds, so it is done only on demand: ``publish`` records the head, and captures
+    it if it is pinned or requested. A head that is pinned later is captured by the next ``publish`` of the same
+    head, or at the latest by ``before_update``.
 
-    Its threads prefault memory for copies from the ``pin`` on, copy ahead and give memory back; each ends with what it was started
-    for, ``close`` waits for them.
+    Helper threads prefault memory for the copies after a ``pin``, copy ahead, and free memory. Each thread exits
+    when its task is done, and ``close`` joins them.
 
     Args:
-        registry: the state.
-        linger_ms: a pin is void when no reader was active for so long.
-        clock: monotonic seconds.
+        registry: The state to serve.
+        linger_ms: A pin expires after this long without reader activity.
+        clock: Returns monotonic time in seconds.
     """
 
     def __init__(
@@ -60,14 +60,13 @@ class VersionStore:
         self._published: Head | None = None
         self._changing = False
         self._pending_pins: deque[tuple[Head, int | None]] = deque()
-        """Heads to pin for so many readers, or, with None, to unpin; taken up by whoever holds the lock
-        next."""
+        """Queued (head, number of readers) to pin, or (head, None) to unpin. Applied by the next thread that holds the lock."""
         self._pins: dict[Head, Pin] = {}
         self._versions: dict[Head, Version] = {}
         self._dropped: OrderedDict[Head, str] = OrderedDict()
         self._helpers: set[threading.Thread] = set()
         self._layout: DataLayout | None = None
-        """Of the state after an update (an optimizer makes its state in the first one); None: not known yet."""
+        """Layout of the state after an update, since an optimizer creates its state in the first one. None until known."""
         self._updated = False
         self._prefaulted: PrefaultedMemory | None = None
         """Memory for the copies of a head that is pinned and not captured yet."""
@@ -78,17 +77,18 @@ class VersionStore:
     # --- training side ---
 
     def publish(self, head: Head, *, update_follows: bool = False) -> None:
-        """From now on the registered state is that of ``head``, until ``before_update``.
+        """Declare that the registered state is that of ``head``, until ``before_update``.
 
-        For the training thread; while that is held up within a step, for another one that knows it.
+        Call on the training thread. Another thread may call it if it knows that the training thread is blocked
+        within a step.
 
         Args:
-            head: whose state it is.
-            update_follows: what comes next is ``before_update``, maybe after a wait in which the processor has time to
-                copy what readers need.
+            head: The head that the state belongs to.
+            update_follows: Whether ``before_update`` comes next. Any wait before it is then used to copy what
+                readers need.
 
         Raises:
-            StateError: a fetch has begun and not been applied, so there is no state to publish.
+            StateError: A fetch has begun and has not been applied, so there is no state to publish.
         """
         if not self._registry.holds_state:
             raise StateError(
@@ -108,17 +108,17 @@ class VersionStore:
                 self._copy_ahead()
 
     def is_asked_for(self, head: Head) -> bool:
-        """True if readers will come for ``head``, or have come, and it is not served yet. Any thread."""
+        """Return whether readers are expected or waiting for ``head`` and it is not captured yet. Thread-safe."""
         with self.changed:
             pending = [readers is not None for one, readers in self._pending_pins.copy() if one == head]
             is_pinned = pending[-1] if pending else head in self._pins
             return is_pinned and head not in self._versions
 
     def before_update(self) -> int:
-        """The registered state is about to change. Training thread; never waits for a reader.
+        """Preserve what readers need before the registered state changes. Training thread only; never waits for a reader.
 
         Returns:
-            Bytes that were copied for readers, now or since ``publish``.
+            The number of bytes copied for readers, in this call or since ``publish``.
         """
         with self.changed:
             self._updated = True
@@ -135,9 +135,10 @@ class VersionStore:
             return copied_bytes
 
     def pin(self, head: Head, readers: int = 1) -> None:
-        """Keep ``head`` for so many readers. Never blocks, because agents call it, which must answer heartbeats.
+        """Keep ``head`` for ``readers`` readers. Never blocks, because it is called by agents that must answer heartbeats.
 
-        With 0 readers it is served from its boundary on, and kept only once somebody has come.
+        With 0 readers, the version is served from its boundary on, but kept across an update only if a reader has
+        connected.
         """
         self._pending_pins.append((head, readers))
         layout = self._layout
@@ -147,12 +148,11 @@ class VersionStore:
             )
 
     def unpin(self, head: Head) -> None:
-        """Nobody will come for ``head`` any more; responses under way are completed. Any thread; never
-        blocks."""
+        """Stop keeping ``head``. Responses in progress are completed. Thread-safe and never blocks."""
         self._pending_pins.append((head, None))
 
     def withdraw(self) -> None:
-        """Nothing is served until the next ``publish``; responses under way break off. Any thread."""
+        """Stop serving until the next ``publish``, and abort responses in progress. Thread-safe."""
         with self.changed:
             for version in self._versions.values():
                 self._forget_memory(version.memory.drop())
@@ -165,7 +165,7 @@ class VersionStore:
             self.changed.notify_all()
 
     def close(self) -> None:
-        """Serve nothing and end the threads that prefault memory, copy and free. Any thread."""
+        """Stop serving and join the helper threads. Thread-safe."""
         self._closed = True
         self.withdraw()
         with self.changed:
@@ -193,14 +193,14 @@ class VersionStore:
             self._help(kept.clear, "freeing a version")
 
     def _help(self, call: Callable[[], object], what: str) -> None:
-        """Do something on a thread that ends with it. Never blocks."""
+        """Run ``call`` on a new helper thread. Never blocks."""
         helper = threading.Thread(
             target=self._run_helper, args=(call, what), name="state-helper", daemon=True
         )
         self._helpers.add(helper)
         try:
             helper.start()
-        except RuntimeError as error:  # no more threads: the training thread does it when it must
+        except RuntimeError as error:  # out of threads: the training thread does the work when it has to
             self._helpers.discard(helper)
             _log.warning("%s failed: %s", what, error)
 
@@ -241,8 +241,7 @@ class VersionStore:
         return copied_bytes
 
     def _keep_from_now_on(self, names: Iterable[str]) -> None:
-        """The loop moves its tensors within the step: what a joiner will ask for must be copied at a boundary, before anybody
-        asks."""
+        """Start capturing every boundary before any request, because the loop modifies its tensors within the step."""
         known = self._registry.movement.within_step
         new = set(names) - known
         known |= new
@@ -256,20 +255,19 @@ class VersionStore:
                 min(known, default=""),
             )
 
-    # --- readers' side ---
+    # --- reader side ---
 
     def acquire(self, head: Head, wait_ms: int, reader: str | None) -> Version:
-        """The version of ``head``, waiting for the training thread to reach a boundary with it if it still
-        can.
+        """Return the version of ``head``, waiting for the training thread to reach that boundary if it still can.
 
         Args:
-            head: what is asked for; asking pins it for a while.
-            wait_ms: how long to wait at most.
-            reader: name of a reader that will release what it has, or None.
+            head: The requested head. Requesting it pins it for ``linger_ms``.
+            wait_ms: Maximum time to wait.
+            reader: The name of a reader that will release what it has received, or None.
 
         Raises:
-            NotServed: it is gone, or the replica serves nothing.
-            NotYetServed: the time is over.
+            NotServed: The version is gone, or too many other heads are pinned.
+            NotYetServed: ``wait_ms`` expired.
         """
         deadline = time.monotonic() + wait_ms / 1000
         with self.changed:
@@ -302,15 +300,15 @@ class VersionStore:
             self._apply_pending_pins()
             return self._published, tuple(self._versions)
 
-    # --- holding the lock ---
+    # --- called with the lock held ---
 
     @property
     def _is_asked(self) -> bool:
         return bool(self._pending_pins or self._pins or self._versions or self._prefaulted)
 
     def _lay_out(self) -> DataLayout:
-        # What nobody asked for must cost nothing: a user's callable may take seconds to make its state (where there is
-        # one, the others wait for a joiner's download in any case).
+        # Avoid an expensive snapshot that no reader requested: a user's save function may take seconds. With such a
+        # function, the other groups wait for a joiner's download anyway.
         if self._registry.obstacles_to_catch_up():
             return DataLayout(0, ())
         try:
@@ -320,7 +318,7 @@ class VersionStore:
             return DataLayout(0, ())
 
     def _take_prefaulted(self) -> torch.Tensor | None:
-        """Take the memory as far as it is faulted in: from now on the readers and the step need the processor."""
+        """Stop prefaulting and return the block, because the readers and the step now need the CPU."""
         prefaulted, self._prefaulted = self._prefaulted, None
         if prefaulted is None:
             return None

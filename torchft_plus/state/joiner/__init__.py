@@ -1,1 +1,1 @@
-"""The side that receives state: the fetch, and the replay of the steps that were committed meanwhile."""
+"""The joiner's side of state transfer: the fetch, and the replay of the steps committed in the meantime."""

@@ -1,4 +1,4 @@
-"""Catch-up: a joiner records what its optimizer would have done, and does it when the state has arrived."""
+"""Catch-up: a joiner records its optimizer steps during the fetch, and replays them once the state has arrived."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from torchft_plus.state.model.registry import StateRegistry
 
 @dataclass(frozen=True, slots=True)
 class _Sharding:
-    """How a DTensor lies on its mesh."""
+    """The sharding of a DTensor over its mesh."""
 
     mesh: DeviceMesh
     placements: tuple[Placement, ...]
@@ -39,14 +39,14 @@ class _Sharding:
 
 @dataclass(frozen=True, slots=True)
 class _Gradient:
-    """A copy of a gradient, on the host; for a DTensor of the local shard."""
+    """A host copy of a gradient, or of a DTensor gradient's local shard."""
 
     local: torch.Tensor
     device: torch.device
     layout: _Sharding | None
 
     def restore(self) -> torch.Tensor:
-        """The gradient where it was, on the stream that it was copied on."""
+        """Return the gradient on its original device. Call on the stream on which it was copied."""
         local = self.local.to(self.device, non_blocking=True)
         layout = self.layout
         if layout is None:
@@ -70,19 +70,19 @@ def _save_gradient(gradient: torch.Tensor | None) -> _Gradient | None:
 
 
 def _to_host(tensor: torch.Tensor) -> torch.Tensor:
-    """A copy on the host; an accelerator makes it when its turn comes, and nobody waits: the others would, too."""
+    """Return a host copy. From an accelerator the copy is asynchronous, since a wait here would stall all groups."""
     if lies_on_host(tensor):
         return tensor.clone()
     try:
         host = torch.empty_like(tensor, device="cpu", pin_memory=True)
-    except RuntimeError:  # no pinned memory, or no more of it
+    except RuntimeError:  # pinned memory is unavailable or exhausted
         return tensor.to("cpu", copy=True)
     return host.copy_(tensor, non_blocking=True)
 
 
 Options = dict[str, Any]
 LEAST_STEPS = 2
-"""Replayed at a boundary, however long they take."""
+"""Minimum number of steps replayed at a boundary, regardless of the time budget."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ class _Update:
     container: Optimizer | None
 
     def run(self) -> None:
-        """The real step; a container's runs its own hooks, too."""
+        """Run the real step. Stepping a container also runs the container's own hooks."""
         if self.container is not None:
             self.container.step()
             return
@@ -113,19 +113,19 @@ class _Update:
 
 @dataclass(slots=True)
 class _Step:
-    """A committed step; without updates if it was skipped."""
+    """A committed step. It has no updates if it was skipped."""
 
     head: Head | None
     updates: tuple[_Update, ...]
     buffers: tuple[torch.Tensor, ...] = ()
-    """What the reduction had set the shared buffers to: hooks of the optimizer may read them."""
+    """Values of the shared buffers after the reduction, which optimizer hooks may read."""
 
     def size_bytes(self) -> int:
         return sum(part.size_bytes for update in self.updates for part in update.parts)
 
 
 def _record_bytes(optimizer: Optimizer) -> int:
-    """Host memory for a copy of its gradients. torch rounds pinned memory up to a power of two."""
+    """Return the host memory needed to copy an optimizer's gradients. torch rounds pinned memory up to a power of two."""
     gradients = [parameter.grad for parameter in _parameters(optimizer) if parameter.grad is not None]
     locals_ = [one.to_local() if isinstance(one, DTensor) else one for one in gradients]
     sizes = [(one.numel() * one.element_size(), lies_on_host(one)) for one in locals_]
@@ -133,7 +133,7 @@ def _record_bytes(optimizer: Optimizer) -> int:
 
 
 def _save_part(optimizer: Optimizer) -> _Part:
-    # A scheduler warns when it sees no call of step() before its own; the call is only put off.
+    # A scheduler warns if it steps before optimizer.step() was called. That call is only deferred here.
     vars(optimizer)["_opt_called"] = True
     return _Part(
         optimizer,
@@ -145,36 +145,36 @@ def _save_part(optimizer: Optimizer) -> _Part:
 
 @with_old_names
 class CatchUp:
-    """Brings a joiner in sync without anybody waiting for it; bit for bit what an in-sync replica has.
+    """Bring a joiner in sync, bit for bit, without making the other groups wait for it.
 
-    All of it on the training thread. The protocol, for a joiner that has adopted a quorum with base ``s``:
+    Call all methods on the training thread. A joiner that has adopted a quorum with base ``s`` proceeds as follows:
 
-    1. ``begin(s)``; a background thread runs ``fetch_state``.
-    2. *Plain values come first.* In ``start_step``, while this replica's head still is ``s``, ``take_values``
-       waits for the donor's manifest and applies its plain values: optimizer options, schedulers, positions
-       and all else that was registered with ``register_values`` are those of an in-sync replica at ``s``. From
-       there on the joiner runs the same code of the training loop in each step as everybody (schedulers
-       step), so its values are right at every later head. They are never loaded again, and in particular not
-       with the tensors.
-    3. ``record(optimizers, head)`` in place of the optimizers' steps of a commit, after the user's clipping.
-    4. When the tensors have arrived, ``replay`` loads them at a boundary, and runs the real optimizers over
-       the recorded steps, with the recorded gradients and options; gradients and options of the moment are
-       put back. True means in sync.
+    1. It calls ``begin(s)``, and a background thread runs ``fetch_state``.
+    2. *Plain values come first.* In ``start_step``, while the joiner's head is still ``s``, ``take_values`` waits
+       for the donor's manifest and applies its plain values. Optimizer options, schedulers, data positions and
+       everything else from ``register_values`` then match an in-sync replica at ``s``. From there on the joiner
+       runs the same training loop as every other replica (schedulers step), so its values are correct at every
+       later head. They are never loaded again, in particular not with the tensors.
+    3. For each commit it calls ``record(optimizers, head)`` instead of stepping the optimizers, after the user's
+       gradient clipping.
+    4. Once the tensors have arrived, ``replay`` loads them at a boundary and runs the real optimizers over the
+       recorded steps, with the recorded gradients and options. The current gradients and options are restored
+       afterwards. It returns True when the joiner is in sync.
 
-    Why it is sound: with the values of ``s`` and the gradients that all replicas have in common, the options
-    of step s+1 are a function of what an in-sync replica has, too; so are all later ones. The optimizer's state
-    and the parameters come from one version, and are changed by nothing but optimizer steps and their hooks: other
-    registered tensors would stay at the version, and ``StateRegistry.obstacles_to_catch_up`` names them. Code between
-    backward and optimizer step that reads parameters sees a mixture. So the result of a replay is compared with another
-    group's state before it counts (rule M15).
+    Why this is correct: the options of step s+1 are a function of the values at ``s`` and of the gradients, and
+    both are the same as on an in-sync replica. The same holds for all later steps. The optimizer state and the
+    parameters come from one version, and only optimizer steps and their hooks change them. Other registered tensors
+    would stay at the fetched version, and ``StateRegistry.obstacles_to_catch_up`` reports them. Code that reads
+    parameters between the backward and the optimizer step sees partially fetched values. The result of a replay is
+    therefore compared with another group's state before it is accepted (rule M15).
 
-    Hooks of the optimizers run in the replay, and see the state, gradients and options of the step that is replayed, and its
-    ``manager.current_step()``. Anything else that a script keeps (its batch, a counter of its own, a registered value, a
-    scheduler) is already where the joiner's loop is, some steps later: a hook may not depend on it.
+    Optimizer hooks run during the replay. They see the state, gradients, options and ``manager.current_step()`` of
+    the step being replayed. Everything else in the script (its batch, its own counters, registered values,
+    schedulers) is already several steps ahead, so a hook must not depend on it.
 
     Args:
-        registry: the state.
-        max_bytes: the record takes no more; each step holds a copy of the gradients on the host.
+        registry: The state to bring in sync.
+        max_bytes: Memory limit for the recorded steps. Each holds a host copy of the gradients.
 
     Raises:
         StateError: ``max_bytes`` is not positive.
@@ -189,20 +189,20 @@ class CatchUp:
         self._steps: deque[_Step] = deque()
         self._size_bytes = self._peak_bytes = self._most_steps = 0
         self.buffers: Callable[[], Sequence[torch.Tensor]] = tuple
-        """Gives the buffers that every committed step sets; they are recorded with it."""
+        """Returns the buffers that every committed step sets. They are recorded with the step."""
         self.checks_load = False
-        """Refuse a version after step 0 that a script's callable has not loaded exactly."""
+        """If True, reject a version after step 0 that a script's load function did not restore exactly."""
         self.replaying: Head | None = None
-        """The step that is being replayed at this moment."""
+        """The head of the step being replayed, or None."""
         self.reset()
 
     def begin(self, base: Head) -> None:
-        """This replica joins at ``base``, again or for the first time: forget everything recorded."""
+        """Start or restart catching up from ``base``, discarding all recorded steps."""
         self.reset()
         self._base = base
 
     def reset(self) -> None:
-        """Forget everything: this replica is in sync, or will join somewhere else."""
+        """Discard all catch-up state, because this replica is in sync or will join at another base."""
         self._base: Head | None = None
         self._values_taken = False
         self._loaded: Head | None = None
@@ -218,32 +218,32 @@ class CatchUp:
 
     @property
     def values_taken(self) -> bool:
-        """True once ``take_values`` was successful: steps can be recorded."""
+        """Whether ``take_values`` has succeeded, so that steps can be recorded."""
         return self._values_taken
 
     @property
     def base(self) -> Head | None:
-        """Where this replica has joined; None before ``begin``."""
+        """The head at which this replica joined, or None before ``begin``."""
         return self._base
 
     @property
     def applied_steps(self) -> int:
-        """Steps since ``begin`` that were recorded with updates."""
+        """Number of steps with updates recorded since ``begin``."""
         return self._applied
 
     @property
     def abandoned(self) -> bool:
-        """The queue is of no use any more, until ``begin``."""
+        """Whether this catch-up was abandoned. Cleared by ``begin``."""
         return self._overflown
 
     def abandon(self) -> None:
-        """What was recorded since ``begin`` is of no use: the next ``begin`` starts over."""
+        """Discard the recorded steps and stop recording until the next ``begin``."""
         self._overflown = True
         self._clear()
 
     @property
     def recorded_steps(self) -> int:
-        """Steps that wait for the replay."""
+        """Number of steps waiting to be replayed."""
         return len(self._steps)
 
     @property
@@ -253,20 +253,20 @@ class CatchUp:
 
     @property
     def peak(self) -> tuple[int, int]:
-        """Most steps that waited at once since ``begin``, and the most memory that they took, in bytes."""
+        """The largest number of steps queued at once since ``begin``, and their peak memory in bytes."""
         return self._most_steps, self._peak_bytes
 
     def take_values(self, timeout_ms: int) -> bool:
-        """Apply the plain values of the base as soon as a manifest is there. Only while at the base.
+        """Apply the base's plain values as soon as a manifest has arrived. Call only while this replica is at the base.
 
         Args:
-            timeout_ms: how long to wait for the fetch to receive it; 0 only looks.
+            timeout_ms: How long to wait for the fetch to receive the manifest. 0 only polls.
 
         Returns:
-            True if they are applied (also if they had been before).
+            True if the values are applied, by this call or an earlier one.
 
         Raises:
-            StateError: ``begin`` was not called, or the values are not well formed.
+            StateError: ``begin`` was not called, or the values are malformed.
         """
         if self._base is None:
             raise StateError("catch-up has not begun: there is no base whose values could be taken")
@@ -286,20 +286,19 @@ class CatchUp:
         *,
         averaged: bool = False,
     ) -> None:
-        """In place of the optimizers' steps of a commit: keep the gradients and options that they would use
-        now.
+        """Record the current gradients and options instead of stepping the optimizers for a commit.
 
         Args:
-            optimizers: in the order of their steps; none for a step that was skipped.
-            head: as which the step was committed; if it is given, ``replay`` also takes the version of that
-                head. With that of the last recorded step this is one more call in the same step.
-            container: whose ``step`` steps the ``optimizers``, if it is not they who are called.
-            averaged: the step has set the shared buffers although no optimizer steps, as after a scaler's overflow.
+            optimizers: The optimizers in the order in which they step. Empty for a skipped step.
+            head: The head that the step was committed as. If given, ``replay`` also accepts the version of that
+                head. If it equals the head of the last recorded step, this call is added to that step.
+            container: The object whose ``step`` steps ``optimizers``, if they are not called directly.
+            averaged: Whether the step set the shared buffers although no optimizer steps, as after a gradient
+                scaler's overflow.
 
         Raises:
-            StateError: the values of the base were not taken, so that options and schedules are not right; or
-                the queue is full, which is said once: the queue is of no use any more, ``begin`` at another
-                base.
+            StateError: The base's values were not taken, so options and schedules would be wrong; or the queue is
+                full. The latter is raised once and abandons the catch-up: call ``begin`` with another base.
         """
         if not self._values_taken:
             raise StateError(
@@ -335,9 +334,9 @@ class CatchUp:
 
     @property
     def nearly_in_sync(self) -> bool:
-        """What is left to replay takes no longer than the steps that are replayed at a boundary in any case.
+        """Whether no more steps are left than every boundary replays anyway.
 
-        Always so with steps that may be collective, which no rank can replay ahead by itself.
+        Always True if the steps may run collectives, because no rank can replay those ahead on its own.
         """
         return len(self._steps) <= LEAST_STEPS or self._collective or self._registry.steps_are_collective
 
@@ -347,21 +346,22 @@ class CatchUp:
         budget_ms: float | None = None,
         on_step: Callable[[], object] = lambda: None,
     ) -> bool:
-        """Load the version if it was not yet, and run recorded steps, at a boundary.
+        """Load the fetched version, on the first call, and replay recorded steps. Call at a step boundary.
 
         Args:
-            received: result of the fetch, of the base or of a head that was recorded.
-            budget_ms: stop after the first step that ends later than this, but not before ``LEAST_STEPS``; call again at the
-                next boundary. At each one a step is recorded, so that a single one would come to no end.
-            on_step: called before each recorded step.
+            received: The result of fetching the base or a recorded head.
+            budget_ms: Stop after the first step that exceeds this budget; call again at the next boundary. At least
+                ``LEAST_STEPS`` steps are replayed, because one more is recorded per boundary and replaying just one
+                would never finish.
+            on_step: Called before each replayed step.
 
         Returns:
-            True if this replica is in sync now.
+            True if this replica is now in sync.
 
         Raises:
-            StateError: it is another version, the queue is of no use, the version's trees are not well
-                formed, or an optimizer keeps counters among its options and the version is not that of the
-                base.
+            StateError: The version is neither the base nor a recorded head, the catch-up was abandoned, the
+                version's trees are malformed, or an optimizer keeps counters among its options and the version is
+                not the base.
         """
         started = time.monotonic()
         if self._loaded is None:
@@ -414,7 +414,7 @@ class CatchUp:
         self._size_bytes -= self._steps.popleft().size_bytes()
 
     def _run(self, update: _Update) -> None:
-        """The real step with recorded gradients and options; those of the moment are put back."""
+        """Run the real step with the recorded gradients and options, then restore the current ones."""
         kept = [
             (
                 [parameter.grad for parameter in _parameters(part.optimizer)],
@@ -437,7 +437,7 @@ class CatchUp:
         optimizer = part.optimizer
         for index, (group, recorded) in enumerate(zip(optimizer.param_groups, part.options, strict=True)):
             for key in _changed_options(group, recorded):
-                # A counter that the step itself keeps among the options: it goes on from step to step.
+                # The step itself keeps this counter among the options, so it must carry over between replayed steps.
                 self._advanced.add((id(optimizer), index, key))
         if self._advanced and self._loaded != self._base:
             name = type(optimizer).__name__
@@ -463,7 +463,7 @@ def _options(group: Options) -> Options:
 
 
 def _copy_options(group: Options) -> Options:
-    """A tensor option (``lr``) is changed in place by schedulers, so it is copied like all others."""
+    """Copy a group's options, including tensors (``lr``), which schedulers modify in place."""
     return {
         key: option.detach().clone() if isinstance(option, torch.Tensor) else copy.deepcopy(option)
         for key, option in _options(group).items()
@@ -471,8 +471,7 @@ def _copy_options(group: Options) -> Options:
 
 
 def _changed_options(group: Options, recorded: Options) -> list[str]:
-    """Names of options that are not what was set before the step; a tensor that is the same object counts as
-    the same."""
+    """Return the names of the options that the step changed. Tensors are compared by identity."""
     return [
         key
         for key, option in _options(group).items()

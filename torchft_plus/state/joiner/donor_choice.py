@@ -1,4 +1,4 @@
-"""Which donors of a version give: those whose digests are equal, and the most of them."""
+"""Selection of the donors to fetch a version from: the largest set with equal digests."""
 
 from __future__ import annotations
 
@@ -6,26 +6,26 @@ import threading
 from collections.abc import Mapping, Sequence
 
 CHOICE_GRACE_S = 2.0
-"""Donors are at the same boundary at about the same time; so long the first ones wait for the others."""
+"""How long the first donors to respond wait for the others. All reach a boundary at about the same time."""
 
 
 def largest_set(digests: Mapping[str, str], donors: Sequence[str]) -> str | None:
-    """The digest that most donors have; of several the one of the donor that comes first. Pure.
+    """Return the most common digest. Ties go to the donor that comes first.
 
     Args:
-        digests: by donor, of those that have answered.
-        donors: all of them, by replica rank.
+        digests: The digests of the donors that have responded, by address.
+        donors: All donors, ordered by replica rank.
     """
     said = [digests[donor] for donor in donors if donor in digests]
     return max(said, key=said.count, default=None)
 
 
 class DonorChoice:
-    """Decides once, when all donors have answered or failed, or the first ones have waited for long enough.
+    """Chooses a digest once, when all donors have responded or failed, or when the grace period has expired.
 
     Args:
-        donors: addresses, by replica rank.
-        grace_s: how long the first ones wait.
+        donors: Addresses, ordered by replica rank.
+        grace_s: How long the first donors to respond wait for the others.
     """
 
     def __init__(self, donors: Sequence[str], grace_s: float) -> None:
@@ -44,13 +44,13 @@ class DonorChoice:
             return next((d for d in self._donors if self._digests.get(d) == self._chosen), "another donor")
 
     def failed(self, donor: str) -> None:
-        """This donor has no manifest to give."""
+        """Record that ``donor`` could not provide a manifest."""
         with self._changed:
             self._failed.add(donor)
             self._changed.notify_all()
 
     def wait_for_choice(self, donor: str, digest: str) -> bool:
-        """A donor has said its digest: wait for the choice. True if it is one of the chosen."""
+        """Record a donor's digest and wait for the choice. Returns whether that digest was chosen."""
         with self._changed:
             self._digests[donor] = digest
             self._changed.notify_all()
@@ -61,7 +61,7 @@ class DonorChoice:
             return digest == self._chosen
 
     def stop(self) -> None:
-        """The fetch ends: nobody waits any more."""
+        """Wake all waiting threads, because the fetch is ending."""
         with self._changed:
             self._stopped = True
             self._changed.notify_all()

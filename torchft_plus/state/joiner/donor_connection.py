@@ -48,23 +48,23 @@ class DonorRefusal(StateError):
 
 
 class Verdict(Enum):
-    """How a piece came."""
+    """The result of verifying a received piece."""
 
     INTACT = "intact"
     DAMAGED = "damaged"
-    """Its checksum is not what the donor sent."""
+    """The checksum does not match the one that the donor sent."""
     TORN = "torn"
-    """It changed at the donor while it was sent."""
+    """The piece changed on the donor while it was sent."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Asked:
-    """A range of data bytes that was asked for."""
+    """A requested range of the data."""
 
     start: int
     end: int
     releases: int
-    """How many releases were asked for before it."""
+    """Number of release requests sent just before this request."""
 
     @property
     def pieces(self) -> list[tuple[int, int]]:
@@ -79,18 +79,18 @@ class _Asked:
 
 
 class DonorConnection:
-    """Asks one donor for parts of one version. Used by one thread.
+    """A connection that requests parts of one version from one donor. Used by one thread.
 
     Args:
         address: "host:port" of the donor's state server.
-        head: the version.
-        reader: name under which the donor remembers what we have.
-        stall_ms: limit for connecting and for every wait for bytes.
-        security: what the donor is shown.
+        head: The version to fetch.
+        reader: The name under which the donor tracks what this joiner has received.
+        stall_ms: Timeout for connecting and for every wait for data.
+        security: The credentials to present to the donor.
 
     Raises:
         ValueError: ``address`` is malformed.
-        OSError: its host is not known.
+        OSError: The host cannot be resolved.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class DonorConnection:
         self._path = f"/v1/state/{head_name(head)}"
         self._reader = f"reader={quote(reader)}"
         self._asked: deque[_Asked] = deque()
-        """Whose answers are on the way."""
+        """Requests whose responses are outstanding."""
         host, port = parse_address(address)
         family, _, _, _, self._target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         self._stream = Stream(socket.socket(family, socket.SOCK_STREAM), self._stall_s)
@@ -110,7 +110,7 @@ class DonorConnection:
         self._via = ""
 
     def open(self) -> None:
-        """Connect, and let both sides prove that they belong to the run. Raises OSError, DonorRefusal."""
+        """Connect and authenticate both sides. Raises OSError or DonorRefusal."""
         self._stream.connect(self._target)
         tls = self._security.tls
         if tls is not None:
@@ -125,7 +125,7 @@ class DonorConnection:
                 raise DonorRefusal(401, WRONG_TOKEN)
 
     def use(self, transport: PieceTransport) -> None:
-        """Have pieces come over ``transport``, if the donor has it too. Raises OSError."""
+        """Receive pieces over ``transport`` if the donor supports it. Raises OSError."""
         self._stream.write([request_head("GET", TRANSPORT_PATH + transport.name, self._host)])
         try:
             self._channel = transport.accept(self._stream, bytes(self._answer(_MAX_OFFER_BYTES)))
@@ -134,7 +134,7 @@ class DonorConnection:
             _log.warning("state of %s comes over HTTP and not over %s: %s", self._host, transport.name, error)
 
     def abort(self) -> None:
-        """Break off: the thread that uses this connection gets an OSError. Any thread."""
+        """Abort the connection, so that the thread using it gets an OSError. Safe to call from any thread."""
         self._stream.abort()
 
     def close(self) -> None:
@@ -143,27 +143,29 @@ class DonorConnection:
         self._stream.close()
 
     def manifest(self, wait_ms: int) -> bytearray:
-        """The manifest's text; the donor may wait up to ``wait_ms`` for its next boundary.
+        """Return the manifest's JSON. The donor may wait up to ``wait_ms`` for its next boundary.
 
         Raises:
-            DonorRefusal: 404 never, 503 not yet.
-            OSError: the connection broke or stalled.
+            DonorRefusal: The version will never be served (404), or is not available yet (503).
+            OSError: The connection broke or stalled.
         """
         self._stream.write([self._request("GET", f"/manifest?{self._reader}&wait_ms={wait_ms}")])
         return self._answer(MAX_JSON_BYTES)
 
     def ask(self, plan: LoadPlan, first: int, last: int, released: Sequence[tuple[int, int]]) -> None:
-        """Ask for the pieces ``first <= i < last``. The next range may be asked for before this one is received, so
-        that the donor never waits for us.
+        """Request the pieces ``first <= i < last``.
+
+        Requests are pipelined: the next range may be requested before this one is received, so the donor is never
+        idle.
 
         Args:
-            plan: of the version.
-            first: index of the first piece.
-            last: index after the last piece.
-            released: data bytes that were verified since the last call, which the donor need not keep.
+            plan: The version's load plan.
+            first: Index of the first piece.
+            last: Index after the last piece.
+            released: Byte ranges verified since the last call, which the donor no longer needs to keep.
 
         Raises:
-            OSError: the connection broke or stalled.
+            OSError: The connection broke or stalled.
         """
         requests = [self._request("POST", f"/release?{self._reader}&start={a}&end={b}") for a, b in released]
         requests.append(self._request("GET", f"/pieces?{self._reader}&first={first}&last={last}{self._via}"))
@@ -174,25 +176,25 @@ class DonorConnection:
         self._asked.append(asked)
 
     def receive(self, staging: ReceiveStaging, received: Callable[[int], None]) -> Iterator[Verdict]:
-        """Receive the range that was asked for first into ``staging`` and compare checksums.
+        """Receive the oldest requested range into ``staging``, and verify its checksums.
 
         Args:
-            staging: where the bytes go.
-            received: called with the number of bytes that have come, as they come.
+            staging: The destination of the bytes.
+            received: Called with a byte count whenever data arrives.
 
         Yields:
-            For each piece, in order, whether it must be fetched again.
+            The verdict for each piece, in order.
 
         Raises:
-            DonorRefusal: the donor does not have them any more.
-            OSError: the connection broke or stalled.
+            DonorRefusal: The donor no longer has the range.
+            OSError: The connection broke or stalled.
         """
         asked = self._asked.popleft()
         for _ in range(asked.releases):
             self._answer(0)
         self._begin_answer(200, asked.content_bytes(self._channel))
         previous_trailer: list[memoryview] = []
-        """Where the checksum of the piece before goes: it comes with the next piece, which spares a wait for so few bytes."""
+        """Destination of the previous piece's trailer. Reading it with the next piece saves a wait for a few bytes."""
         before = xxhash.xxh3_128()
         sent = bytearray(TRAILER_BYTES)
         for start, end in asked.pieces:
@@ -232,7 +234,7 @@ class DonorConnection:
         self._channel.receive(previous_trailer, memory, take)
 
     def release(self, ranges: Sequence[tuple[int, int]]) -> None:
-        """Tell the donor what it need not keep for us, if it listens. Raises OSError."""
+        """Report byte ranges that the donor no longer needs to keep, with a short timeout. Raises OSError."""
         self._stream.limit(min(self._stall_s, _RELEASE_S))
         requests = [self._request("POST", f"/release?{self._reader}&start={a}&end={b}") for a, b in ranges]
         self._stream.write([b"".join(requests)])

@@ -26,7 +26,7 @@ from torchft_plus.state.transport.pieces import PieceTransport
 from torchft_plus.state.transport.stripes import Stripes
 
 _POLL_S = 0.02
-"""The fetch looks so often whether it is cancelled, and whether a donor is too slow."""
+"""Interval at which the fetch checks for cancellation and for slow donors."""
 _log = logging.getLogger(__name__)
 
 
@@ -38,12 +38,12 @@ class FetchReport:
     size_bytes: int
     seconds: float
     donors: tuple[str, ...]
-    """Addresses that gave something."""
+    """Addresses of the donors that provided data."""
     refetched_bytes: int
     """Bytes that were received more than once: damaged, torn, or lost with a donor before they were
     verified."""
     notes: tuple[str, ...]
-    """What went wrong on the way, one sentence each."""
+    """One message for each problem during the fetch."""
     plan: LoadPlan
     """For ``StateRegistry.apply_tensors`` or ``CatchUp.replay``; ``plan.manifest.values`` for
     ``apply_values``."""
@@ -63,36 +63,39 @@ def fetch_state(
     transport: PieceTransport | None = None,
     only_differing: bool = False,
 ) -> FetchReport:
-    """Receive version ``head`` into the memory of the registered tensors. Blocks; for a background thread.
+    """Receive version ``head`` into the memory of the registered tensors. Blocks, so call it on a background thread.
 
-    The bytes are written into live tensors, which is why nothing may be computed with them: from the first
-    byte on ``registry.holds_state`` is False, and it stays so after an error, until the result of a fetch is
-    applied on the training thread (``apply_values`` at the version's head, then ``apply_tensors``). Optimizer
-    state that does not exist here is allocated as the manifest says.
+    The bytes are written into live tensors, which must not be used for computation meanwhile.
+    ``registry.holds_state`` is False from the first byte on, even after an error, until the result of a fetch is
+    applied on the training thread (``apply_values`` at the version's head, then ``apply_tensors``). Optimizer state
+    that does not exist here yet is allocated as the manifest describes.
 
-    All donors are asked at once and share the work, by their speed. What a donor owes when it fails others fetch. One that
-    stalls or speaks nonsense is tried once more and then left out; one that refuses is left out at once; a connection that
-    breaks is made again for as long as ``transfer_stall_ms``, since it may have broken here. One that damages many pieces, or
-    is so slow that the others would wait for it, is left out, too.
+    All donors are used at once, and share the work according to their speed. When a donor fails, the others take
+    over its outstanding pieces:
+
+    - A donor that stalls or violates the protocol is retried once, then dropped.
+    - A donor that refuses a request is dropped immediately.
+    - A broken connection is retried for ``transfer_stall_ms``, since the cause may be on this side.
+    - A donor that sends many damaged pieces, or is slow enough to hold up the others, is dropped.
 
     Args:
-        registry: where the state goes.
-        head: the version, compared as a whole.
-        donors: "host:port" of their state servers, of the same shard as ours.
-        transfer_stall_ms: a donor that sends no byte for this long, or less than 1 MiB, has stalled.
-        wait_ms: how long donors may take to reach the boundary at which they can serve ``head``; default:
-            four stalls.
-        cancel: set it to end the fetch with an error.
-        on_progress: called with verified and total bytes, on threads of the fetch.
-        connections_per_donor: default: 2 for a single donor, else 1; also 1 on a machine of one or two cores, where a
-            second one costs a tenth more CPU and gains nothing.
-        security: what donors are shown.
-        transport: for the pieces of donors that have it; None: HTTP.
-        only_differing: digest the registered tensors first, and skip those that equal the donors'.
+        registry: The registry that receives the state.
+        head: The version to fetch. All of its fields must match.
+        donors: "host:port" of each donor's state server, for the same shard as this rank's.
+        transfer_stall_ms: A donor has stalled if it sends no data, or less than 1 MiB, for this long.
+        wait_ms: How long donors may take to reach the boundary at which they can serve ``head``. Defaults to four
+            times ``transfer_stall_ms``.
+        cancel: Set this event to end the fetch with an error.
+        on_progress: Called on the fetch's threads with the verified and the total number of bytes.
+        connections_per_donor: Defaults to 2 for a single donor, otherwise 1. It is also 1 on a machine with one or
+            two cores, where a second connection costs a tenth more CPU and gains nothing.
+        security: The credentials to present to donors.
+        transport: The transport for pieces from donors that support it. None uses HTTP.
+        only_differing: Digest the registered tensors first, and skip those that equal the donors'.
 
     Raises:
-        StateError: no donor could give all of it, something does not fit what is registered here, or it was
-            cancelled.
+        StateError: The donors could not provide the whole version, it does not match the registered state, or the
+            fetch was cancelled.
     """
     if not donors:
         raise StateError(f"version {head_name(head)} cannot be fetched: there is no donor")
@@ -113,7 +116,7 @@ def fetch_state(
 
 @dataclass(frozen=True, slots=True)
 class _Load:
-    """What follows from the first manifest that fits."""
+    """The load plan and the work queue, created from the first accepted manifest."""
 
     donor: str
     plan: LoadPlan
@@ -157,7 +160,7 @@ class _Fetch:
         self._error: BaseException | None = None
 
     def run(self, cancel: threading.Event) -> FetchReport:
-        """Fetch it; see ``fetch_state``."""
+        """Run the fetch; see ``fetch_state``."""
         started = time.monotonic()
         try:
             for address in self._donors:
@@ -208,7 +211,7 @@ class _Fetch:
         return done or self._error is not None or self._ended_threads == len(self._threads)
 
     def _stop(self) -> None:
-        """End all threads: none may write into the tensors once the fetch has returned."""
+        """Stop and join all threads, so that none writes to the tensors after the fetch has returned."""
         with self._changed:
             self.stopped = True
             self._changed.notify_all()
@@ -239,19 +242,19 @@ class _Fetch:
         return f"{what}: " + "; ".join(self._notes)
 
     def note(self, sentence: str) -> None:
-        """Something went wrong on the way."""
+        """Log a problem, and keep it for the report."""
         _log.warning("fetch of version %s: %s", head_name(self._head), sentence)
         self._notes.append(sentence)
 
     def rest(self, seconds: float) -> None:
-        """Wait, unless the fetch ends."""
+        """Sleep for ``seconds``, or until the fetch ends."""
         with self._changed:
             self._changed.wait_for(lambda: self.stopped or self._is_complete(), seconds)
 
     # --- one donor ---
 
     def connect(self, address: str) -> DonorConnection:
-        """A new connection to a donor, which ends with the fetch. Raises OSError."""
+        """Open a connection to a donor, which is aborted when the fetch ends. Raises OSError."""
         connection = DonorConnection(address, self._head, self._reader, self._stall_ms, self._security)
         with self._changed:
             self._open.add(connection)
@@ -273,7 +276,7 @@ class _Fetch:
         connection.close()
 
     def _lead(self, address: str) -> None:
-        """First connection to a donor: its manifest, then its share of the stripes."""
+        """Run the first connection to a donor: get its manifest, start any further connections, then fetch stripes."""
         try:
             connection = self._meet(address)
         except (OSError, ValueError, StateError) as error:
@@ -286,7 +289,7 @@ class _Fetch:
         self._work(address, connection)
 
     def _meet(self, address: str) -> DonorConnection:
-        """Returns a connection to the donor once its manifest is accepted. Tries again while that may help."""
+        """Return a connection to the donor once its manifest is accepted, retrying after transient errors."""
         deadline = time.monotonic() + self._wait_ms / 1000
         retries = Retries(self.stall_s)
         while True:
@@ -313,14 +316,14 @@ class _Fetch:
             raise
 
     def _accept(self, address: str, manifest: Manifest) -> None:
-        """The first manifest that fits is the plan; the others must be the same."""
+        """Create the load plan from the first compatible manifest. All later manifests must equal that one."""
         if not self._choice.wait_for_choice(address, manifest.state_digest):
             raise StateError(f"its state differs from that of {self._choice.chosen_donor} at the same step")
         with self._changed:
-            if self.stopped:  # Nobody would stop a load that began now.
+            if self.stopped:  # A load that began now would never be stopped.
                 raise StateError("the fetch has ended")
             if self._load is None:
-                with training_stream():  # What is allocated here becomes the optimizer's.
+                with training_stream():  # Memory allocated here becomes optimizer state.
                     plan = self._registry.plan_load(manifest)
                     self._registry.begin_load(manifest)
                     is_here = kept.fill(plan)
@@ -341,7 +344,7 @@ class _Fetch:
             self._workers.remove(worker)
 
     def _replace_slow(self) -> None:
-        """When others have nothing to do, whoever keeps them waiting gives its stripes back."""
+        """When some connections are idle, abort those that hold them up, so that their stripes are reassigned."""
         if self._load is None or not self._load.stripes.idle:
             return
         for worker in self._workers:
@@ -349,6 +352,6 @@ class _Fetch:
                 worker.replace()
 
     def contributed(self, address: str, stripes: Stripes) -> None:
-        """A stripe from ``address`` is verified."""
+        """Record that a stripe from ``address`` was verified."""
         self._contributed[address] = None
         self._on_progress(stripes.verified_bytes, stripes.size_bytes)

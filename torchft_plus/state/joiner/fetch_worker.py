@@ -1,4 +1,4 @@
-"""One connection of a fetch: takes stripes, asks ahead, measures its speed."""
+"""One connection of a fetch. It takes stripes, pipelines its requests and measures its speed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _FIRST_PIECES = 2
 """Size of a connection's stripes until its speed is known."""
 _MOST_SECONDS = 0.5
 _LEAST_SECONDS = 0.01
-"""How long a stripe takes; below the least, requests cost more than the fetching."""
+"""Bounds on the duration of a stripe. Below the minimum, the requests cost more than the transfer."""
 _GRACE_SECONDS = 0.5
 _LATE_SECONDS = 1.0
 _LATE_FACTOR = 4.0
@@ -38,7 +38,7 @@ class FetchHost(Protocol):
     stall_s: float
 
     def connect(self, address: str) -> DonorConnection:
-        """A new connection. Raises OSError."""
+        """Open a connection. Raises OSError."""
         ...
 
     def disconnect(self, connection: DonorConnection) -> None:
@@ -46,26 +46,26 @@ class FetchHost(Protocol):
         ...
 
     def note(self, sentence: str) -> None:
-        """Something went wrong on the way."""
+        """Report a problem."""
         ...
 
     def rest(self, seconds: float) -> None:
-        """Wait, unless the fetch ends."""
+        """Sleep for ``seconds``, or until the fetch ends."""
         ...
 
     def contributed(self, address: str, stripes: Stripes) -> None:
-        """A stripe from ``address`` is verified."""
+        """Record that a stripe from ``address`` was verified."""
         ...
 
 
 def is_too_slow(owed_bytes: int, bytes_per_s: float, seconds: float, best_bytes_per_s: float) -> bool:
-    """True if a connection keeps others waiting that would be much faster.
+    """Return whether a connection holds up others that would be much faster.
 
     Args:
-        owed_bytes: what it was asked for and has not sent.
-        bytes_per_s: its speed.
-        seconds: for how long this speed was measured.
-        best_bytes_per_s: speed of the fastest; 0 if it is not known.
+        owed_bytes: Bytes requested on the connection and not yet received.
+        bytes_per_s: The connection's speed.
+        seconds: The time over which that speed was measured.
+        best_bytes_per_s: The speed of the fastest connection, or 0 if unknown.
     """
     if not owed_bytes or seconds < _GRACE_SECONDS or not best_bytes_per_s:
         return False
@@ -76,14 +76,16 @@ def is_too_slow(owed_bytes: int, bytes_per_s: float, seconds: float, best_bytes_
 
 
 class FetchWorker:
-    """Takes stripes for one connection, the next one before the last has come; connects again after failures (``Retries``).
+    """Fetches stripes over one connection, requesting the next before the previous one has arrived.
+
+    It reconnects after failures as ``Retries`` decides.
 
     Args:
-        host: the fetch.
-        address: of the donor.
-        plan: where the bytes go.
-        stripes: what is wanted.
-        connection: an open one to begin with.
+        host: The fetch that this worker belongs to.
+        address: The donor's address.
+        plan: The destination of the bytes.
+        stripes: The shared work queue.
+        connection: An open connection to start with.
     """
 
     def __init__(
@@ -102,7 +104,7 @@ class FetchWorker:
         self._connection = connection
         self._asked: deque[tuple[int, int]] = deque()
         self._verdicts: list[Verdict] = []
-        """Of the pieces that have come of the first range that was asked for."""
+        """Verdicts for the pieces received so far of the oldest requested range."""
         self._announced = 0
         self._retries = Retries(host.stall_s)
         self._bad_pieces = 0
@@ -115,7 +117,7 @@ class FetchWorker:
         """Highest speed of a stripe."""
 
     def run(self) -> None:
-        """Take stripes until there are none, or this donor is given up."""
+        """Fetch stripes until none are left or this donor is dropped."""
         try:
             while self._bad_pieces < _MAX_BAD_PIECES and not self._left_out:
                 try:
@@ -128,20 +130,17 @@ class FetchWorker:
             if self._bad_pieces >= _MAX_BAD_PIECES:
                 self._note(f"{self._bad_pieces} pieces changed there while they were sent, or came damaged")
             if self._stripes.complete and self._connection is not None:
-                with contextlib.suppress(
-                    OSError, StateError
-                ):  # a courtesy: the donor lets go by itself later
+                with contextlib.suppress(OSError, StateError):  # best effort: the donor's pin expires anyway
                     self._connection.release([(0, self._stripes.size_bytes)])
         finally:
             self._give_back()
             self._disconnect()
             self._staging.finish()
 
-    # --- speed, for the thread that watches ---
+    # --- speed, for the monitoring thread ---
 
     def pace(self) -> tuple[int, float, float]:
-        """What it owes (bytes), its speed since it began to wait for its present stripe (bytes/s), and for how long
-        that is (s). Any thread."""
+        """Return the outstanding bytes, the current stripe's speed in bytes/s, and its duration in seconds. Thread-safe."""
         asked = list(self._asked)
         if not asked:
             return 0, 0.0, 0.0
@@ -150,7 +149,7 @@ class FetchWorker:
         return max(1, owed_bytes - received_bytes), received_bytes / max(seconds, 1e-9), seconds
 
     def replace(self) -> None:
-        """Give back what it owes, and end. Any thread."""
+        """Make the worker return its outstanding stripes to the queue and exit. Safe to call from any thread."""
         self._left_out = True
         connection = self._connection
         if connection is not None:
@@ -174,7 +173,7 @@ class FetchWorker:
             self._announced += len(news)
 
     def _stripe_pieces(self) -> tuple[int, int]:
-        """How many pieces the next stripe should have, at least and at most."""
+        """Return the minimum and maximum number of pieces for the next stripe."""
         pieces_per_s = self._last_bytes_per_s / PIECE_BYTES
         if not pieces_per_s:
             return 1, _FIRST_PIECES
@@ -198,7 +197,7 @@ class FetchWorker:
         self._begin_to_wait()
 
     def _settle_first(self) -> None:
-        """The first range that was asked for is done, as far as it has come."""
+        """Finish the oldest requested range, and requeue its pieces that did not arrive intact."""
         first, last = self._asked.popleft()
         verdicts = dict(enumerate(self._verdicts, first))
         self._verdicts.clear()
@@ -226,7 +225,7 @@ class FetchWorker:
             self._host.rest(pause_s)
 
     def _note(self, what: str) -> None:
-        if what not in self._noted:  # A donor that is tried again and again fails in a few ways by turns.
+        if what not in self._noted:  # Retries tend to repeat the same few errors, so report each only once.
             self._host.note(f"donor {self._address}: {what}")
             self._noted.add(what)
 
@@ -243,7 +242,7 @@ class FetchWorker:
 
 
 def describe(error: Exception) -> str:
-    """Why a donor failed, for sentences."""
+    """Return the reason for a donor's failure, for messages."""
     if isinstance(error, TimeoutError):
         few = str(error) if isinstance(error, TooSlow) else "no byte came"
         return f"{few} within transfer_stall_ms"

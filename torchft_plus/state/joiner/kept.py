@@ -1,6 +1,7 @@
-"""The shard that a rank takes with it into the next life of its group (``manager.survivor``).
+"""The shard that a surviving rank carries into its group's next incarnation (``manager.survivor``).
 
-It saves the fetch only if the others have committed nothing meanwhile: they are within one DiLoCo window, or too few to go on.
+This avoids the fetch only if the other groups have committed nothing meanwhile: they are still in the same DiLoCo
+window, or are too few to continue.
 """
 
 from __future__ import annotations
@@ -32,9 +33,10 @@ def forget() -> None:
 
 
 def fill(plan: LoadPlan) -> bool:
-    """Write what was kept where ``plan`` receives, and forget it. Returns True if nothing is left to fetch.
+    """Copy the kept shard into ``plan``'s targets, and free it. Returns True if nothing is left to fetch.
 
-    The donors' digest decides, since a rank may have been interrupted between a commit and its update.
+    The result is checked against the donors' digest, since a rank may have been interrupted between a commit and
+    its update.
     """
     tensors, manifest = _kept.get(plan.manifest.head), plan.manifest
     forget()

@@ -1,4 +1,4 @@
-"""Whether and when a donor that failed is tried again. Pure."""
+"""The retry policy for a failing donor. No I/O."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ _UNREACHABLE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EHO
 
 
 class Retries:
-    """One donor's failures since it gave something.
+    """Tracks one donor's failures since it last provided data.
 
-    A connection that broke may have broken here, with those to all donors: it is made again and again for a while, at once and
-    then at growing intervals. What is a donor's own doing, a silence, a refused connection or nonsense, is forgiven once; a
-    refusal never, but for "not yet".
+    A broken connection may be caused on this side and affect all donors, so it is retried for ``patience_s``: first
+    immediately, then with exponential backoff. A failure caused by the donor (a timeout, a refused connection or a
+    protocol violation) is retried once. An error response is never retried, except for "not yet" (503).
 
     Args:
-        patience_s: for how long connections that break are made again.
+        patience_s: How long to keep retrying broken connections.
     """
 
     def __init__(self, patience_s: float) -> None:
@@ -31,18 +31,18 @@ class Retries:
         self._broken = self._own = 0
 
     def succeeded(self) -> None:
-        """It gave something."""
+        """Reset the counters, because the donor provided data."""
         self._since, self._broken, self._own = None, 0, 0
 
     def failed(self, error: Exception, now: float) -> float | None:
-        """It failed.
+        """Record a failure.
 
         Args:
-            error: how.
-            now: monotonic seconds.
+            error: The exception that was raised.
+            now: Monotonic time in seconds.
 
         Returns:
-            Seconds until it is to be tried again; None if it is to be left out.
+            Seconds to wait before retrying, or None to drop the donor.
         """
         if isinstance(error, StateError) and not _is_not_yet(error):
             return None
@@ -63,7 +63,7 @@ def _is_not_yet(error: StateError) -> bool:
 
 
 def _broke(error: Exception) -> bool:
-    """True if the connection was there and went, or the network did."""
+    """Return whether an established connection was lost, or the network is unreachable."""
     if isinstance(error, BrokenOff | ConnectionResetError | ConnectionAbortedError | BrokenPipeError):
         return True
     return isinstance(error, OSError) and error.errno in _UNREACHABLE

@@ -1,1 +1,1 @@
-"""How the bytes of a version travel from donors to a joiner."""
+"""Transports that carry the bytes of a version from donors to a joiner."""

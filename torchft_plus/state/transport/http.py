@@ -1,5 +1,4 @@
-"""The little HTTP/1.1 that state transfer needs: bounded heads parsed by hand, bytes straight from and into
-memory."""
+"""The subset of HTTP/1.1 that state transfer needs: size-limited headers, and bodies sent and received in place."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ from urllib.parse import parse_qsl, urlsplit
 from torchft_plus.state.model.memory import CACHE_LINE_BYTES
 
 CHALLENGE_PATH, LOGIN_PATH = "/v1/challenge", "/v1/login"
-"""For the handshake of ``lighthouse.common.challenge``, whose service is the address of the donor."""
+"""Endpoints for the ``lighthouse.common.challenge`` handshake, with the donor's address as the service name."""
 MAX_HEAD_BYTES = 16 << 10
 CHECKSUM_HEADER = "Body-XXH3-128"
 LEAST_BYTES_A_TIMEOUT = 1 << 20
@@ -43,7 +42,7 @@ _REASONS = {
 
 
 class HttpError(Exception):
-    """A request that is refused with a status and a sentence."""
+    """Rejects a request with an HTTP status and a message."""
 
     def __init__(self, status: int, sentence: str) -> None:
         super().__init__(sentence)
@@ -51,11 +50,11 @@ class HttpError(Exception):
 
 
 class ProtocolError(ConnectionError):
-    """The other side does not speak our HTTP."""
+    """The peer sent something other than the expected HTTP."""
 
 
 class BrokenOff(ProtocolError):
-    """The connection ended before it should."""
+    """The connection was closed prematurely."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,10 +68,10 @@ class Request:
     """Names in lower case."""
 
     def integer(self, name: str, default: int | None = None) -> int:
-        """An integer of the query, from 0 to 2**62.
+        """Return an integer query parameter between 0 and 2**62.
 
         Raises:
-            HttpError: it is missing and has no default, or is no such integer.
+            HttpError: The parameter is missing and has no default, or is not such an integer.
         """
         text = self.query.get(name)
         if text is None and default is not None:
@@ -155,11 +154,11 @@ def response_head(status: int, content_bytes: int, headers: Mapping[str, str] | 
 
 
 def aligned_head(content_bytes: int, sent_bytes: int) -> bytes:
-    """Head of the response with bytes of tensors, at the end of which a multiple of ``CACHE_LINE_BYTES`` has been sent.
+    """Return the head of a response with tensor data, padded so that the body starts at a cache-line boundary.
 
     Args:
-        content_bytes: length of the body.
-        sent_bytes: what the connection has sent before.
+        content_bytes: Length of the body.
+        sent_bytes: Number of bytes already sent on this connection.
     """
     headers = {"Content-Type": "application/octet-stream", "Padding": ""}
     plain_bytes = sent_bytes + len(response_head(200, content_bytes, headers))
@@ -198,7 +197,7 @@ class Views:
         self._index = 0
 
     def batch(self) -> list[memoryview]:
-        """The next memory, for one system call; empty at the end."""
+        """Return the next buffers, as many as one system call takes. Empty at the end."""
         return self._views[self._index : self._index + _MAX_VECTORS]
 
     @property
@@ -207,7 +206,7 @@ class Views:
         return self._index >= len(self._views)
 
     def advance(self, count: int) -> list[memoryview]:
-        """``count`` bytes of it are done, or all that are left. Returns where they lie."""
+        """Consume ``count`` bytes, or all that are left, and return views of them."""
         parts: list[memoryview] = []
         while count and not self.done:
             view = self._views[self._index]
@@ -222,14 +221,14 @@ class Views:
 
 
 class TooSlow(TimeoutError):
-    """The other side does something, but next to nothing."""
+    """The peer is making progress, but far too slowly."""
 
 
 class _Pace:
-    """Ends a transfer that trickles: a byte now and then would hold it for ever without a single wait that is too long.
+    """Enforces a minimum rate. Otherwise an occasional byte could keep a transfer open forever without a timeout.
 
     Args:
-        timeout_s: in each so many seconds ``LEAST_BYTES_A_TIMEOUT`` bytes must pass, if it takes so long.
+        timeout_s: A transfer that lasts this long must move ``LEAST_BYTES_A_TIMEOUT`` bytes in each such interval.
     """
 
     def __init__(self, timeout_s: float) -> None:
@@ -238,12 +237,12 @@ class _Pace:
         self._bytes = 0
 
     def waited(self) -> None:
-        """Not a byte in a tick. Raises TimeoutError."""
+        """Record a tick without data. Raises TimeoutError after ``timeout_s`` without progress."""
         if time.monotonic() >= self._moved + self._timeout_s:
             raise TimeoutError("timed out")
 
     def passed(self, count: int) -> None:
-        """So many bytes more. Raises TooSlow."""
+        """Record ``count`` transferred bytes. Raises TooSlow if the rate is too low."""
         self._bytes += count
         self._moved = now = time.monotonic()
         if now < self._started + self._timeout_s:
@@ -254,14 +253,14 @@ class _Pace:
 
 
 class Stream:
-    """A socket, connected or to be connected: heads are read by hand, bodies go straight to and from memory.
+    """A socket wrapper that reads HTTP heads and transfers bodies directly to and from memory.
 
-    The kernel waits for bytes, a tick at a time, and has not to be asked before each call whether there are any; a socket that
-    speaks TLS waits by Python's timeouts.
+    A plain socket blocks in the kernel for one tick at a time, which saves a readiness poll before each call. A TLS
+    socket uses Python's timeouts.
 
     Args:
-        connection: the socket; it is the stream's from now on.
-        timeout_s: no wait is longer, nor trickles on for longer.
+        connection: The socket, connected or not yet. The stream takes ownership of it.
+        timeout_s: Maximum duration of any wait, and the interval over which the minimum rate is enforced.
     """
 
     def __init__(self, connection: socket.socket, timeout_s: float) -> None:
@@ -273,12 +272,12 @@ class Stream:
         self._coming_bytes = 0
         self._low_water_bytes = 1
         self.sent_bytes = 0
-        """How much was written."""
+        """Total number of bytes written."""
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._set_timeouts()
 
     def limit(self, timeout_s: float) -> None:
-        """No wait is longer from now on."""
+        """Set the timeout for later operations."""
         if timeout_s != self._timeout_s:
             self._timeout_s = timeout_s
             self._set_timeouts()
@@ -293,16 +292,16 @@ class Stream:
             self.socket.setsockopt(socket.SOL_SOCKET, option, tick)
 
     def connect(self, address: tuple[Any, ...]) -> None:
-        """Connect to an address as of ``getaddrinfo``. Raises OSError."""
+        """Connect to an address from ``getaddrinfo``. Raises OSError."""
         self.socket.settimeout(self._timeout_s)
         self.socket.connect(address)
         self._set_timeouts()
 
     def start_tls(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
-        """Speak TLS from now on; as the server, if there is no name. The timeout bounds the whole handshake.
+        """Switch to TLS, as the server if ``server_name`` is None. The timeout applies to the whole handshake.
 
         Raises:
-            OSError: the handshake failed or was not over in time.
+            OSError: The handshake failed or timed out.
         """
         server_side = server_name is None
         self.socket = context.wrap_socket(
@@ -315,13 +314,13 @@ class Stream:
         self.socket.do_handshake()
 
     def first_byte(self) -> int:
-        """What the other side will say first, left where it is; -1 if it closed. Raises OSError."""
+        """Peek at the first byte from the peer. Returns -1 if the peer closed the connection. Raises OSError."""
         return next(
             iter(_patiently(lambda: self.socket.recv(1, socket.MSG_PEEK), _Pace(self._timeout_s))), -1
         )
 
     def linger(self) -> None:
-        """Let the last bytes arrive: closing at once would take them back if the other side is still sending.
+        """Shut down writing and drain input, since closing while the peer is still sending would discard our last bytes.
 
         Raises OSError.
         """
@@ -332,11 +331,11 @@ class Stream:
                 break
 
     def read_head(self) -> bytes | None:
-        """The next head with its empty line; None if the other side closed between two heads.
+        """Return the next HTTP head, including its empty line, or None if the peer closed between messages.
 
         Raises:
-            ProtocolError: it is longer than 16 KiB or breaks off.
-            OSError: the connection broke, or it did not come within the timeout.
+            ProtocolError: The head is longer than 16 KiB or truncated.
+            OSError: The connection broke or timed out.
         """
         head = self._left
         pace = _Pace(self._timeout_s)
@@ -357,11 +356,11 @@ class Stream:
     def read_into(
         self, views: Sequence[memoryview], received: Callable[[memoryview], None] = lambda _part: None
     ) -> None:
-        """Fill ``views`` in order; ``received`` is given each part as it comes, while it is in the processor's cache.
+        """Fill ``views`` in order, calling ``received`` with each part as it arrives, while it is still in the CPU cache.
 
         Raises:
-            ProtocolError: the other side closed before all bytes were there.
-            OSError: the connection broke, or nothing or too little came within the timeout.
+            ProtocolError: The peer closed the connection before all bytes arrived.
+            OSError: The connection broke, or too little data arrived within the timeout.
         """
         target = Views(views)
         pace = _Pace(self._timeout_s)
@@ -380,18 +379,18 @@ class Stream:
                 pace.passed(count)
 
     def _receive_into(self, batch: list[memoryview]) -> int:
-        # An SSLSocket takes one piece of memory at a time; for a single one recvmsg is slower.
+        # An SSLSocket accepts only one buffer at a time, and recvmsg is slower for a single buffer.
         one = self._tls or len(batch) == 1
         count = self.socket.recv_into(batch[0]) if one else self.socket.recvmsg_into(batch)[0]
         self.expect(-count)
         return count
 
     def expect(self, count: int) -> None:
-        """So many bytes more will come, because they were asked for.
+        """Add ``count`` to the number of requested bytes that are still to arrive, and adjust the low-water mark.
 
-        While much is to come the thread is woken for a megabyte at a time, or by a tick: at a few hundred kilobytes, as the
-        kernel does by itself, waking takes as much CPU as copying. Twice as much must be to come: a call that has taken part
-        of a megabyte before it waits is woken for a whole one more.
+        While much data is outstanding, the thread wakes once per megabyte or tick. At the kernel's default of a few
+        hundred kilobytes, waking costs as much CPU as copying. Twice the mark must be outstanding, because a call
+        that has read part of a megabyte before it blocks wakes only after a further whole megabyte.
         """
         self._coming_bytes = max(0, self._coming_bytes + count)
         much = self._coming_bytes >= 2 * _LOW_WATER_BYTES and not self._tls
@@ -425,7 +424,7 @@ class Stream:
     def _send_tls(self, batch: Sequence[memoryview]) -> int:
         if len(batch[0]) >= _TLS_BATCH_BYTES or len(batch) == 1:
             return self.socket.send(batch[0])
-        data = bytearray()  # a record for each small tensor would cost more than the copy
+        data = bytearray()  # one TLS record per small tensor would cost more than this copy
         for view in batch:
             data += view[: _TLS_BATCH_BYTES - len(data)]
             if len(data) >= _TLS_BATCH_BYTES:
@@ -433,28 +432,27 @@ class Stream:
         return self.socket.send(data)
 
     def check_wait(self, since_s: float) -> None:
-        """For a wait beside the socket, which ends as its own would. Raises OSError."""
+        """Apply the socket's abort flag and timeout to an external wait that began at ``since_s``. Raises OSError."""
         if self._aborted:
             raise ConnectionAbortedError("the connection was broken off")
         if time.monotonic() > since_s + self._timeout_s:
             raise TimeoutError("timed out")
 
     def abort(self) -> None:
-        """A thread that connects, reads or writes gets an error at once. Any thread."""
+        """Make any thread that is connecting, reading or writing fail immediately. Safe to call from any thread."""
         self._aborted = True
         with contextlib.suppress(OSError):  # the other side may have closed it
-            # Not SSLSocket's own: after that one a reader would take what is left of the cipher text for plain data.
+            # Bypass SSLSocket.shutdown, after which a reader would treat the remaining ciphertext as plain data.
             socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Close the connection. Only for the thread that uses it: the number of a closed descriptor is used
-        again."""
+        """Close the connection. Only the thread that uses it may call this, because descriptor numbers are reused."""
         self.abort()
         self.socket.close()
 
 
 def _patiently(call: Callable[[], _T], pace: _Pace) -> _T:
-    """What ``call`` gives, once the kernel does not give up after a tick. Raises OSError."""
+    """Return the result of ``call``, retrying after each tick until ``pace`` times out. Raises OSError."""
     while True:
         try:
             return call()

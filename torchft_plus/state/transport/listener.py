@@ -1,4 +1,4 @@
-"""Where a state server is asked: a listening socket that paces nothing for peers on its own host."""
+"""The state server's listening socket, with TCP pacing disabled for peers on the same host."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ _UNPACED = b"reno"
 class Listener:
     """A listening socket.
 
-    Congestion control by BBR, the default of some systems, sends by timers, to spare the queues of a network. Between two
-    processes of one host there is none, and the timers take a quarter of the sender's time. Pacing begins when a connection is
-    established and does not end with another algorithm, so the socket listens with one that does not pace, and peers elsewhere
-    get the system's back.
+    BBR, the default congestion control on some systems, paces packets with timers to keep network queues short.
+    Between two processes on one host there is no such queue, and the timers take a quarter of the sender's time.
+    Pacing starts when a connection is established, and switching the algorithm later does not stop it. The socket
+    therefore listens with an algorithm that does not pace, and restores the system default for remote peers.
 
     Args:
-        host: to listen on.
-        port: 0 takes a free one.
-        backlog: connections that may wait.
+        host: The host to listen on.
+        port: The port. 0 picks a free one.
+        backlog: Maximum number of pending connections.
 
     Raises:
-        StateError: it cannot listen there.
+        StateError: The socket cannot listen on the address.
     """
 
     def __init__(self, host: str, port: int, backlog: int) -> None:
@@ -38,7 +38,7 @@ class Listener:
             raise StateError(f"the state server cannot listen on {host!r}, port {port}: {error}") from error
         self.port: int = self._socket.getsockname()[1]
         self._default: bytes | None = None
-        with contextlib.suppress(OSError, AttributeError):  # another system
+        with contextlib.suppress(OSError, AttributeError):  # not supported on this system
             default = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _NAME_BYTES)
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _UNPACED)
             self._default = default.rstrip(b"\0")
@@ -53,7 +53,7 @@ class Listener:
         return connection
 
     def close(self) -> None:
-        """End; a thread that accepts gets an error. Any thread."""
+        """Close the socket, so that a thread blocked in ``accept`` gets an error. Safe to call from any thread."""
         with contextlib.suppress(OSError):  # not every system lets a listener be shut down
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()

@@ -1,8 +1,8 @@
-"""Pieces over NIXL's UCX backend: RDMA where there is some, else shared memory or TCP.
+"""A piece transport over NIXL's UCX backend: RDMA where available, otherwise shared memory or TCP.
 
-The donor copies each piece into a registered ring and names its slot in the HTTP answer; the joiner reads the slot. So a
-donor never waits for a joiner inside the library, and no training tensor is registered. The ring holds all that a joiner may
-have asked for at a time.
+The donor copies each piece into a registered ring buffer and sends the slot's address in the HTTP response; the
+joiner reads the slot. A donor therefore never waits for a joiner inside the library, and no training tensor is
+registered. The ring has room for all pieces that a joiner can have requested at once.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class _Channel:
             seen(view)
 
     def close(self) -> None:
-        self.agent = None  # It has to go before the ring does.
+        self.agent = None  # The agent must be freed before the ring.
 
     def _read(self, address: int, size_bytes: int) -> None:
         here, there = (
@@ -100,7 +100,7 @@ class _Channel:
             status = self.agent.postXferReq(request, b"")
             while status != _nixl.NIXL_SUCCESS:
                 self._stream.check_wait(started_s)
-                time.sleep(_POLL_S)  # The library has nothing to wait on.
+                time.sleep(_POLL_S)  # The library has no blocking wait.
                 status = self.agent.getXferStatus(request)
         finally:
             with suppress(OSError), _as_os_error():

@@ -1,6 +1,7 @@
-"""How the bytes of pieces travel. Manifests, requests and checksums go over HTTP with every transport.
+"""The interface for transports that carry pieces. Manifests, requests and checksums always use HTTP.
 
-One more (Mooncake, say) is a module with a ``PieceTransport`` called ``Transport``, and a line in ``TRANSPORTS``.
+To add a transport (Mooncake, say), write a module with a ``PieceTransport`` named ``Transport`` and list it in
+``TRANSPORTS``.
 """
 
 from __future__ import annotations
@@ -13,51 +14,51 @@ from lighthouse.common.security import Security
 from torchft_plus.state.transport.http import Stream, Views
 
 TRANSPORTS = {"nixl": "torchft_plus.state.transport.nixl"}
-"""Each is an extra of the same name."""
+"""Each transport is installed by the package extra of the same name."""
 TRANSPORT_PATH = "/v1/transport/"
 _HOT_BYTES = 1 << 20
-"""Checksum and copy of so much at a time: the second one finds it in the processor's second cache."""
+"""Bytes to checksum and send at a time, so that the second pass finds them in the L2 cache."""
 
 Seen = Callable[[memoryview], None]
-"""Is shown bytes in their order."""
+"""A callback that is passed the transferred bytes in order."""
 
 
 class PieceChannel(Protocol):
-    """One end of a connection's way for pieces. One thread uses it; failures are ``OSError``."""
+    """One end of the channel that carries a connection's pieces. Used by one thread; failures raise ``OSError``."""
 
     def body_bytes(self, size_bytes: int, pieces: int) -> int:
-        """What so many pieces, of this size in all, take of the HTTP answer."""
+        """Return how many bytes of the HTTP body ``pieces`` pieces with ``size_bytes`` in total take up."""
         ...
 
     def send(self, ahead: bytes, memory: Sequence[memoryview], seen: Seen) -> None:
-        """Write ``ahead`` to the connection, and send one piece, which is ``seen``. Its memory is free afterwards."""
+        """Write ``ahead`` to the connection, then send one piece and pass it to ``seen``. ``memory`` is reusable after."""
         ...
 
     def receive(self, ahead: Sequence[memoryview], memory: Sequence[memoryview], seen: Seen) -> None:
-        """Fill ``ahead`` from the connection, and ``memory`` with one piece. Both are ``seen``."""
+        """Fill ``ahead`` from the connection and ``memory`` with one piece, passing both to ``seen``."""
         ...
 
     def close(self) -> None:
-        """Free what it holds."""
+        """Free the channel's resources."""
         ...
 
 
 class PieceTransport(Protocol):
-    """Opens a second way beside an HTTP connection. If it raises ``OSError``, the pieces go over HTTP."""
+    """Opens a data channel alongside an HTTP connection. If it raises ``OSError``, the pieces are sent over HTTP."""
 
     name: str
 
     def offer(self, stream: Stream) -> tuple[PieceChannel, bytes]:
-        """The donor's end, and what the joiner needs to reach it."""
+        """Return the donor's end of a channel, and the data that the joiner needs to connect to it."""
         ...
 
     def accept(self, stream: Stream, offer: bytes) -> PieceChannel:
-        """The joiner's end."""
+        """Return the joiner's end of the channel that ``offer`` describes."""
         ...
 
 
 class HttpChannel:
-    """The ``PieceChannel`` of every connection: pieces are in the answer."""
+    """The default ``PieceChannel``, which sends pieces in the HTTP response body."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream

@@ -9,9 +9,9 @@ from collections.abc import Container
 from torchft_plus.state.model.manifest import PIECE_BYTES
 
 STRIPES_AHEAD = 2
-"""A connection has asked for at most so many stripes that it has not received."""
+"""Maximum number of outstanding stripes per connection."""
 MAX_STRIPE_PIECES = 8
-"""32 MiB: long enough to hide a round trip, and what others wait for at the end if its donor slows down."""
+"""32 MiB: enough to hide a round trip, yet a limit on what the others wait for at the end if one donor slows down."""
 _SHARE = 4
 
 
@@ -63,7 +63,7 @@ class Stripes:
 
     @property
     def idle(self) -> int:
-        """How many connections wait because all that is left is under way on others."""
+        """Number of connections that are waiting because all remaining pieces are in flight on others."""
         return self._idle
 
     def take(
@@ -74,19 +74,21 @@ class Stripes:
         *,
         wait: bool = True,
     ) -> tuple[int, int] | None:
-        """A range of pieces to fetch: a quarter of a fair share, so that slower ones get less in the end. Who works alone
-        gets all it may.
+        """Take a range of pieces to fetch.
+
+        The range is a quarter of a fair share, so that slower connections end up with less work. A single
+        connection gets the maximum.
 
         Args:
-            connections: how many share the work.
-            least_pieces: for a connection that is known to be fast, which small stripes would cost more than waiting;
-                but no more than a fair share.
-            most_pieces: bound for a connection that is known to be slow.
-            wait: while all that is left is under way elsewhere and might come back, wait for that.
+            connections: Number of connections that share the work.
+            least_pieces: Minimum for a connection known to be fast, for which small stripes cost more than waiting.
+                Capped at a fair share.
+            most_pieces: Maximum, for a connection known to be slow.
+            wait: Whether to block while all remaining pieces are in flight elsewhere and might be requeued.
 
         Returns:
-            First piece and the one after the last; None when there is nothing more to do, or, without
-            ``wait``, nothing at the moment.
+            The range ``[first, last)`` of pieces. None if no work is left or, without ``wait``, if none is
+                available now.
         """
         with self._changed:
             while wait and not self._wanted and self._under_way and not self._stopped:
@@ -106,13 +108,13 @@ class Stripes:
             return first, first + count
 
     def settle(self, first: int, last: int, bad: list[int], received_bytes: int) -> None:
-        """A range that was taken is done.
+        """Finish a range that ``take`` returned.
 
         Args:
-            first: as taken.
-            last: as taken.
-            bad: pieces of it that are wanted again; all others are verified.
-            received_bytes: what was received of it.
+            first: Start of the range.
+            last: End of the range.
+            bad: The pieces to requeue. All others count as verified.
+            received_bytes: Number of bytes received for the range.
         """
         with self._changed:
             good_bytes = 0
@@ -138,7 +140,6 @@ class Stripes:
             self._changed.notify_all()
 
     def verified_since(self, count: int) -> list[tuple[int, int]]:
-        """Data bytes that were verified, from the ``count``-th range on, in the order in which it
-        happened."""
+        """Return the verified byte ranges in the order of verification, skipping the first ``count``."""
         with self._changed:
             return self._verified[count:]
