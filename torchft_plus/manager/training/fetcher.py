@@ -26,17 +26,17 @@ TELL_EVERY_S = 1.0
 
 
 class Fetcher:
-    """At most one running fetch; a newer one cancels it.
+    """Runs at most one fetch at a time. A newer fetch cancels the running one.
 
     Args:
-        registry: receives the state.
-        stall_ms: a donor that sends no byte for this long has stalled.
-        events: event log.
-        report_failure: called with a sentence when the state cannot be had from any donor (fetch thread).
-        wake: called when a fetch has ended, well or not (fetch thread).
-        security: what donors are shown.
-        transport: see ``fetch_state``.
-        system: threads and the network.
+        registry: Receives the state.
+        stall_ms: A donor that sends nothing for this long has stalled.
+        events: The event log.
+        report_failure: Called with the reason when no donor can provide the state (fetch thread).
+        wake: Called when a fetch has succeeded or failed (fetch thread).
+        security: The credentials to present to donors.
+        transport: See ``fetch_state``.
+        system: Provides threads and the network.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Fetcher:
         """The tensors hold a rejected replay, so some of them (frozen ones) are right and need not be fetched."""
 
     def start(self, head: Head, donors: list[str]) -> None:
-        """Fetch ``head``; a fetch of the same head goes on, and begins again with the new donors if its own fail."""
+        """Start fetching ``head``. A running fetch of the same head continues, and uses the new donors if it fails."""
         with self._lock:
             self._donors = donors
             if self._head == head:
@@ -83,7 +83,7 @@ class Fetcher:
             self._thread = self._system.spawn("fetch", partial(self._run, head, cancel, before))
 
     def reset(self) -> None:
-        """Give up what is running: another head is wanted, or the group is in sync."""
+        """Cancel the running fetch, because another head is wanted or the group is in sync."""
         with self._lock:
             self._cancel.set()
             self._head = self.report = None
@@ -100,7 +100,7 @@ class Fetcher:
         tried: list[str] | None = None
         reason = ""
         if before is not None:
-            # It was cancelled, and writes into the same tensors until it has ended.
+            # The cancelled fetch writes into the same tensors until its thread ends.
             before.join(2 * self.stall_ms / 1000)
             if before.is_alive():
                 tried, reason = self._donors, "the fetch before this one does not end"
@@ -120,7 +120,7 @@ class Fetcher:
                 try:
                     self._fetch(head, addresses, cancel)
                     return
-                except Exception as error:  # noqa: BLE001 - A full GPU too: the others wait until they are told.
+                except Exception as error:  # noqa: BLE001 - Report even a GPU OOM, or other groups wait.
                     reason = str(error) if isinstance(error, StateError) else repr(error)
                     logger.warning("state of step %d was not fetched: %s", head.step, reason)
                 if cancel.is_set():
@@ -165,10 +165,10 @@ class Fetcher:
 
 
 def _networks(donors: list[str]) -> list[list[str]]:
-    """The addresses to try, one network after the other.
+    """Return the donors' addresses as one list per network, in the order to try them.
 
-    A donor may serve near its GPU, and also where it reaches the Lighthouse. A fetch is patient with a network that does not
-    answer, so the first one comes last if it cannot be reached at once.
+    A donor may serve on the interface nearest to its GPU, and also on the one that leads to the Lighthouse. A fetch
+    waits long for a network that does not answer, so the first network is tried last if a quick probe fails.
     """
     near, far = ([one.split(",")[place] for one in donors] for place in (0, -1))
     probed = next((one for one, other in zip(near, far, strict=True) if one != other), None)
@@ -177,7 +177,7 @@ def _networks(donors: list[str]) -> list[list[str]]:
     try:
         socket.create_connection(parse_address(probed), PROBE_S).close()
     except ConnectionRefusedError:
-        pass  # That donor has died, and its network is good.
+        pass  # That donor has died, but its network is reachable.
     except (OSError, ValueError) as error:
         logger.warning(
             "%s cannot be reached (%s): the state takes the network of the Lighthouse", probed, error

@@ -26,7 +26,7 @@ class GlobalGenerators:
         self._received: Mapping[str, Any] = {}
 
     def update_begins(self) -> None:
-        """A step was committed. Only the first updates are watched, and then those whose number is a power of two."""
+        """Start watching the update of a committed step, if it is one of the first or its number is a power of two."""
         self._updates += 1
         watched = self._updates <= _FIRST_STEPS or self._updates.bit_count() == 1
         generators = _generators() if watched else {}
@@ -40,7 +40,7 @@ class GlobalGenerators:
                 self._drawn.add(name)
 
     def step_begins(self, step: int) -> None:
-        """Keep the states as of ``step`` commits, because the forward may advance them before a joiner asks."""
+        """Save the states as of the commit of ``step``, because the forward may advance them before a joiner asks."""
         if self._drawn:
             self._at_boundary = {
                 name: (step, one.initial_seed(), one.get_state())

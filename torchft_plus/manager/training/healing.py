@@ -1,4 +1,4 @@
-"""How a group that is catching up gets in sync: what it records, when it waits, when it starts over. Training thread."""
+"""Brings a joiner in sync: what it records, when it waits, and when it starts over. Runs on the training thread."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ logger = logging.getLogger(__name__)
 
 VALUES_SLICE_MS = 50
 REPLAY_SHARE = 0.25
-"""Of what the last step had to spare, for the replay at a boundary: part of that was the reduction, which all wait for."""
+"""The share of the last step's spare time to spend on replay at a boundary.
+
+Part of the spare time was the reduction, which all groups wait for.
+"""
 MAX_EQUAL_FAILURES = 8
 """A group that is catching up ends after it has failed this many times for the same reason."""
 
@@ -34,17 +37,17 @@ MAX_EQUAL_FAILURES = 8
 class Healing:
     """Brings a group in sync.
 
-    *Obstacles* are parts of the state that recorded steps do not bring up to date. With one, the group records nothing: it
-    waits for the whole state at the boundary where it joins, and the others wait for it.
+    *Obstacles* are parts of the state that replaying recorded steps does not update. If there is one, the group
+    records nothing: it waits for the whole state at the boundary where it joins, and the other groups wait for it.
 
     Args:
-        state: what a joiner receives.
-        catch_up: records and replays.
-        loop: where this group stands.
-        fetcher: fetches the state.
-        readers: move to their positions meanwhile.
-        agent: what the leader is told by.
-        stall_ms: a donor that sends no byte for this long has stalled.
+        state: The state that a joiner receives.
+        catch_up: Records and replays steps.
+        loop: This rank's step loop.
+        fetcher: Fetches the state.
+        readers: The data readers, which seek to their positions during the fetch.
+        agent: Sends reports to the leader.
+        stall_ms: A donor that sends nothing for this long has stalled.
     """
 
     def __init__(
@@ -69,15 +72,15 @@ class Healing:
         self._overflows = 0
         self._obstacles: tuple[str, ...] = ()
         self._failures: Counter[str] = Counter()
-        """Why this group did not get in sync, with numbers left out, and how often."""
+        """The number of failed recoveries for each reason. Numbers in the reasons are masked."""
 
     # --- obstacles ---------------------------------------------------------------------------------------------------
 
     def start(self, *, windowed: bool) -> None:
-        """Everything is registered: say what a joiner will cost.
+        """Find the obstacles and log them. Call once all state is registered.
 
         Args:
-            windowed: a step is a window of inner steps.
+            windowed: Whether a step is a window of inner steps.
         """
         self._windowed = windowed
         self._obstacles = self._state.obstacles_to_catch_up()
@@ -87,10 +90,10 @@ class Healing:
             logger.info("a joiner will let the others wait for its download, because %s", obstacle)
 
     def see(self, moves: Mapping[str, str]) -> None:
-        """Tensors were found to move where the replay does not see it: that is an obstacle from now on.
+        """Treat tensors that change outside the replayed update as obstacles from now on.
 
         Args:
-            moves: those that were not known before: names, and where they move.
+            moves: The newly found tensors by name, each with the place where it changes.
         """
         if not moves:
             return
@@ -101,15 +104,16 @@ class Healing:
     # --- a boundary --------------------------------------------------------------------------------------------------
 
     def stand_at_boundary(self, spare_ms: float) -> FetchReport | None:
-        """Call this before a step while catching up.
-
-        It returns the fetch by which this group got in sync, or None if the group is still catching up.
+        """Wait at the boundary before a step while catching up, and replay if the state has arrived.
 
         Args:
-            spare_ms: so long the last step of this rank waited for others.
+            spare_ms: How long this rank waited for other groups in its last step.
+
+        Returns:
+            The report of the fetch that completed the recovery, or None if the group is still catching up.
 
         Raises:
-            ManagerError: the state is here but cannot be brought up to date.
+            ManagerError: If the state was fetched but cannot be brought up to date.
         """
         reshard_all()
         self._give_up_what_went_wrong()
@@ -122,7 +126,7 @@ class Healing:
         return report
 
     def caught_up(self) -> None:
-        """This group is in sync: forget how it came about."""
+        """Reset the recovery state, now that this group has caught up."""
         self._fetcher.reset()
         self._fetcher.only_differing = False
         self._catch_up.reset()
@@ -130,7 +134,7 @@ class Healing:
         self._overflows = 0
 
     def _has_data(self) -> bool:
-        """The readers stand where the plain values of the base say; they set out as soon as those are here."""
+        """Return True if the readers are at the base's positions. They start seeking once its plain values arrive."""
         if not self._readers.all:
             return True
         if self._catch_up.abandoned:
@@ -145,7 +149,7 @@ class Healing:
         return bool(self._obstacles) and not self._catch_up.abandoned
 
     def _must_wait(self) -> bool:
-        """The step may not be taken before the state is here."""
+        """Return True if the next step must wait for the state."""
         if self._catch_up.abandoned:
             return False
         if self._obstacles or self._windowed or self._catch_up.values_taken:
@@ -153,7 +157,7 @@ class Healing:
         return not self._take_manifest() or bool(self._obstacles)
 
     def _take_manifest(self) -> bool:
-        """Take the plain values of the base, and what its donors have seen moving; False if they have not come yet."""
+        """Load the base's plain values, and the obstacles that its donors found. Return False if not yet received."""
         if not self._catch_up.take_values(0):
             return False
         base = self._catch_up.base
@@ -166,7 +170,7 @@ class Healing:
         return True
 
     def _replay_ahead(self, spare_ms: float) -> None:
-        """With the state here, bring it up to date as far as the others do not wait for it."""
+        """If the state has arrived, replay as many steps as possible without delaying the other groups."""
         report = self._fetcher.report
         if (
             report is not None
@@ -177,7 +181,7 @@ class Healing:
             self._replay(report, REPLAY_SHARE * spare_ms)
 
     def _replay(self, report: FetchReport, budget_ms: float | None = None) -> bool:
-        """Replay under the leader's watch, which ends the group if a step hangs (rule M16)."""
+        """Replay, and report each step to the leader, which ends the group if one hangs (rule M16)."""
         self._loop.recovering(pb.RankRecovery.LOADING)
         try:
             return self._catch_up.replay(
@@ -187,7 +191,7 @@ class Healing:
             self._loop.recovering(pb.RankRecovery.NONE)
 
     def _give_up_what_went_wrong(self) -> None:
-        """Recorded steps, or received bytes, that the training loop has made worthless: start over at another base."""
+        """Start over at a new base if the training loop has invalidated the recorded steps or the received bytes."""
         if self._windowed or self._catch_up.abandoned:
             return
         written = self._state.overwritten()
@@ -209,23 +213,23 @@ class Healing:
     # --- recording -------------------------------------------------------------------------------------------------
 
     def begin_recording(self) -> None:
-        """A step was committed while catching up. Plain values of the base come before anything is recorded."""
+        """Prepare to record a step committed while catching up. The base's plain values must be loaded first."""
         self._recording = not self._catch_up.abandoned and self._take_values()
         if not (self._recording or self._catch_up.abandoned or self._fetcher.failed):
-            # The fetch could still end well, and its replay would lack this step.
+            # The fetch could still succeed, and its replay would then lack this step.
             self._start_over("a step was committed, and no donor sent its manifest in time to record it")
 
     def record(
         self, optimizers: Sequence[Optimizer], container: Optimizer | None = None, *, averaged: bool = False
     ) -> None:
-        """Queue the step that was just committed, if it can be; a queue that overflows twice is too short.
+        """Queue the step that was just committed, if recording. Start over the first time the queue overflows.
 
         Args:
-            optimizers: as for ``CatchUp.record``; none for an empty step.
-            container, averaged: as for ``CatchUp.record``.
+            optimizers: As for ``CatchUp.record``; empty for a skipped step.
+            container, averaged: As for ``CatchUp.record``.
 
         Raises:
-            ManagerError: the queue is too short.
+            ManagerError: If the queue overflows a second time, which means that it is too short.
         """
         if not self._recording:
             return
@@ -238,7 +242,7 @@ class Healing:
             self._start_over(str(error))
 
     def _take_values(self) -> bool:
-        """Plain values of the base, as soon as a donor has sent them; False if the fetch came to nothing."""
+        """Wait for the base's plain values and load them. Return False if the fetch fails or the wait times out."""
         for _ in range(4 * self.stall_ms // VALUES_SLICE_MS):
             if self._catch_up.take_values(VALUES_SLICE_MS):
                 return True
@@ -249,7 +253,7 @@ class Healing:
     # --- failures --------------------------------------------------------------------------------------------------
 
     def fetch_failed(self, reason: str) -> None:
-        """The state could not be had, or is of no use: the leader starts over at the next head. Any thread."""
+        """Report a failed or unusable fetch, so that the leader starts over at the next head (any thread)."""
         self._failures[re.sub(r"[0-9a-f]*\d[0-9a-f]*", "#", reason)] += 1
         self._agent.report(
             pb.RankFrame(fetch_failed=pb.RankFetchFailed(reason=reason, epoch=self._loop.core.join_epoch))

@@ -1,4 +1,4 @@
-"""What the training thread is told at the two ends of a step."""
+"""The values and exceptions that the training thread gets at the start and the end of a step."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ class StepPlan:
     step: int
     """The step's number if it is committed; the first step is 1."""
     catching_up: bool
-    """This group lacks the state: skip forward and backward, take no data; ``finish_step`` all the same."""
+    """This group lacks the state. Skip forward and backward and read no data, but still call ``finish_step``."""
     caught_up: bool = False
-    """This group got in sync just now: the state was replaced under the caller."""
+    """This group has just caught up, so its state has been replaced since the last step."""
     shards: tuple[int, ...] = ()
-    """With a constant batch: this group computes the next micro-batch of each of these."""
+    """With a constant batch, the shards from each of which this group computes the next micro-batch."""
 
 
 @with_old_names
@@ -30,17 +30,21 @@ class StepOutcome:
     """How a step ended. Exactly one of ``applied``, ``skipped``, ``refused`` and ``top_up`` is true."""
 
     head: Head
-    """Where this group stands now."""
+    """This group's head after the step."""
     applied: bool = False
-    """Committed: gradients hold the averages, the optimizer steps (while catching up, it records the step)."""
+    """The step was committed. Gradients hold the averages, and the optimizer steps (or records, while catching up)."""
     skipped: bool = False
-    """Committed as empty (nobody contributed finite gradients, or ``replaced``): optimizer and schedule stay, data
-    moves."""
+    """The step was committed as empty, because no group contributed finite gradients, or it was ``replaced``.
+
+    Optimizer and schedule do not advance, but the data does.
+    """
     replaced: bool = False
-    """Skipped on every group since a script had been shown results of ``allreduce`` that are not the final ones: the
-    batches of this step are lost."""
+    """Every group skipped the step, because a script had seen ``allreduce`` results that were not final.
+
+    The batches of this step are lost.
+    """
     refused: bool = False
-    """Not committed here: nothing moves, the batch is to be used again."""
+    """This group did not commit the step. Nothing advances, and the batch must be used again."""
     catching_up: bool = False
     """This group took part without the state; its optimizer step is recorded."""
     contributed: bool = False
@@ -52,28 +56,28 @@ class StepOutcome:
     positions: dict[str, int] = field(default_factory=dict[str, int])
     """Data positions of the contributors after this step."""
     reader_states: tuple[pb.ReaderState, ...] = ()
-    """What their data readers gave with it, of this group rank."""
+    """The states of the contributors' data readers, for this group rank."""
     micro_batches: int = 0
-    """Of a constant batch: so many are in the step."""
+    """With a constant batch, the number of micro-batches in the step."""
     top_up: tuple[int, ...] = ()
     """The step is still open: compute these shards too, and finish it again. ``ConstantBatch`` does that."""
 
 
 class ManagerError(RuntimeError):
-    """This group cannot go on; the sentence says why and what to do."""
+    """Raised when this group cannot continue. The message gives the cause and the fix."""
 
 
 class RegistrationError(ManagerError):
-    """What the script has registered cannot bring a group back; found before the first step."""
+    """Raised when the registered state is not sufficient to recover a restarted group."""
 
 
 class Left(SystemExit):
-    """Raised on the training thread when this group has left in good order; ends the process with status 0."""
+    """Raised on the training thread when this group has left gracefully. Exits the process with status 0."""
 
     def __init__(self, save: bool = False) -> None:
         super().__init__(0)
         self.save = save
-        """An operator has stopped the whole run, and wants a checkpoint."""
+        """True if an operator has stopped the whole run, and the script should save a checkpoint."""
 
 
 class Ended(SystemExit):
@@ -82,4 +86,4 @@ class Ended(SystemExit):
     def __init__(self, reason: str, status: int) -> None:
         super().__init__(status)
         self.reason = reason
-        """The verdict in one sentence, which was written to standard error."""
+        """The reason, which has also been written to standard error."""

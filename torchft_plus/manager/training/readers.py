@@ -1,4 +1,4 @@
-"""Data readers of a group that comes back: their states are kept by the others, and they move while the state is fetched."""
+"""Restores a joiner's data readers. The other groups keep their states, and they seek during the state fetch."""
 
 from __future__ import annotations
 
@@ -18,24 +18,25 @@ MAX_STATE_BYTES = 1 << 20
 
 
 class ReaderState(NamedTuple):
-    """From where a reader can go on without reading what lies before."""
+    """A point from which a reader can resume without reading the earlier data."""
 
     position: int
     json: str
 
 
 class Reader(Protocol):
-    """What reads one rank's share of the data (``Manager.add_reader``). Called on the training thread."""
+    """A reader of one rank's share of the data (``Manager.add_reader``). Called on the training thread."""
 
     def plan_seek(self) -> Callable[[], None] | None:
-        """None if the next batch is that of the committed position; else what brings it there, on any thread.
+        """Return a function that seeks to the committed position, or None if the reader is already there.
 
-        While that runs the reader is asked nothing, and no batch that it gives counts.
+        The function may run on any thread. While it runs, no other method is called, and batches from the reader do
+        not count.
         """
         ...
 
     def states(self) -> Mapping[str, ReaderState]:
-        """Its newest state by the name of its position, no further than the running step."""
+        """Return the reader's newest states by position name, none of them beyond the running step."""
         ...
 
 
@@ -43,8 +44,8 @@ class Readers:
     """The readers of one rank, and the states of the same rank's readers in all groups.
 
     Args:
-        group_rank: of this rank.
-        wake: called when the readers have arrived (their thread).
+        group_rank: This rank's place in its group.
+        wake: Called on the seek thread when the readers have finished seeking.
     """
 
     def __init__(self, group_rank: int, wake: Callable[[], None]) -> None:
@@ -52,7 +53,7 @@ class Readers:
         self._wake = wake
         self.all: list[Reader] = []
         self.states: dict[str, ReaderState] = {}
-        """As of the last committed step."""
+        """The reader states as of the last committed step."""
         self._thread: threading.Thread | None = None
         self._moving = False
         self._failure: Exception | None = None
@@ -93,19 +94,19 @@ class Readers:
         return news
 
     def committed(self, states: Iterable[pb.ReaderState]) -> None:
-        """A step has brought these."""
+        """Store the reader states that a committed step carried."""
         self.states.update((state.name, ReaderState(state.position, state.json)) for state in states)
 
     def seek_now(self) -> None:
-        """Bring all readers to their positions on this thread: before the first quorum nobody waits for that."""
+        """Seek all readers on this thread. Use before the first quorum, when no other group has to wait for it."""
         for seek in self._plans():
             seek()
 
     def have_arrived(self) -> bool:
-        """True if all readers stand at their positions; if not, they are on their way when this returns.
+        """Return True if all readers are at their positions. Otherwise make sure that a background seek is running.
 
         Raises:
-            Exception: what a reader raised on its way.
+            Exception: Whatever a reader raised while seeking.
         """
         if self._moving:
             return False
@@ -120,7 +121,7 @@ class Readers:
         return not plans
 
     def close(self, timeout_ms: int) -> None:
-        """Wait for a reader that is on its way, at most so long."""
+        """Wait at most ``timeout_ms`` for a running seek."""
         if self._thread is not None:
             self._thread.join(timeout_ms / 1000)
 

@@ -1,8 +1,8 @@
-"""The thread that repeats, within a step, what a broken quorum has left, so that scripts are shown final results only.
+"""The thread that repeats a broken quorum's reductions within a step, so that scripts see only final results.
 
-It must not be the training thread. Ranks of two groups may hold each other up in a cycle: a result that one rank waits for is
-needed by nobody else of its group, which sits in a collective with a rank that was given its own; and a result may be
-waited for by autograd's threads, or in C++ (torch's DistributedDataParallel).
+The training thread cannot do this, because ranks of two groups could deadlock: one rank waits for a result, while
+another rank of its group already has its own and is blocked in a collective, where it cannot repeat anything. Also,
+the wait for a result may be on an autograd thread, or in C++ (torch's DistributedDataParallel).
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from torchft_plus.manager.agent.system import System
 logger = logging.getLogger(__name__)
 
 LOOK_MS = 1_000
-"""Turns wake it; so often it looks whether the agent lives."""
+"""The interval at which an idle retrier checks that the agent is alive. A mailbox turn wakes it earlier."""
 
 
 class Retrier:
-    """Calls ``retry`` at each turn of the mailbox, and while something is waited for. Its thread starts with the first operation.
+    """Calls ``retry`` at each turn of the mailbox, and at the deadlines it returns. The first ``look`` starts it.
 
     Args:
-        mailbox: knows of new communicators, commands and failures.
-        retry: ``StepLoop.retry``; returns by when it has to be called again, in monotonic ms.
-        system: clock and threads.
+        mailbox: Signals new communicators, commands and failures.
+        retry: ``StepLoop.retry``. Returns when it must be called again, in monotonic ms.
+        system: Provides the clock and threads.
     """
 
     def __init__(self, mailbox: Mailbox, retry: Callable[[], int | None], system: System) -> None:
@@ -39,7 +39,7 @@ class Retrier:
         self._closing = False
 
     def look(self) -> None:
-        """There is something to look after. Any thread; never blocks."""
+        """Wake the retrier, starting its thread if necessary. Any thread; never blocks."""
         with self._lock:
             if self._thread is None and not self._closing:
                 self._thread = self._system.spawn("retrier", self._run)

@@ -1,4 +1,4 @@
-"""What a step of a constant batch tells the Manager between its start and its end."""
+"""The calls that a constant-batch step makes to the Manager between its start and its end."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from torchft_plus.pb import peer_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class ShardStep:
-    """``Manager.use_shards`` makes it. For the training thread."""
+    """Created by ``Manager.use_shards``. Training thread only."""
 
     _loop: StepLoop
     _touch: Callable[[str], None]
 
     def micro_batch_begins(self, weight: float, last: bool) -> None:
-        """``weight`` is the group's in this step. Gradients are posted only during the ``last`` micro-batch."""
+        """Start a micro-batch. ``weight`` is the group's in this step. Only the ``last`` one posts gradients."""
         self._touch("compute")
         self._loop.weigh(weight, last)
 
     def audited(self, fingerprint: pb.Fingerprint) -> None:
-        """This rank has computed the micro-batch of the audit."""
+        """Record this rank's gradient fingerprint for the audit's micro-batch."""
         self._loop.core.audited(fingerprint)

@@ -1,4 +1,4 @@
-"""The data that a Manager's steps carry the positions of."""
+"""The data sources whose positions are committed with a Manager's steps."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ class DataOfSteps(Protocol):
     """Data whose position is committed with the steps that trained on it (``Manager.follow``). For the training thread."""
 
     def abstention(self) -> str | None:
-        """Why what it gave for the running step must not count, or None. Asked when the step starts, and when it ends."""
+        """Return why this step's batch must not count, or None. Called at the start and the end of the step."""
         ...
 
     def positions(self) -> Mapping[str, int]:
-        """Positions after the running step, by name, if that is committed."""
+        """Return the positions, by name, that apply if the running step is committed."""
         ...
 
     def step_ended(self) -> None:
-        """The step has ended, in whatever way: ``Manager.positions`` says where the data stands."""
+        """Handle the end of a step, whatever its outcome. ``Manager.positions`` has the committed positions."""
         ...
 
 
 class StepData:
-    """All data of a Manager, and how far the committed steps of the run have read it.
+    """All data sources of a Manager, and their committed positions.
 
     Args:
-        events: where samples are told that a skipped step was given.
+        events: The event log, which records the samples of skipped steps.
     """
 
     def __init__(self, events: EventLog) -> None:
@@ -39,20 +39,20 @@ class StepData:
         self.batches = 0
         """Sum of contributors over all committed steps."""
         self.positions: dict[str, int] = {}
-        """Of all groups that ever contributed, as of the last committed step."""
+        """The positions of all groups that have ever contributed, as of the last committed step."""
         self._all: list[DataOfSteps] = []
         self._own: dict[str, int] = {}
         """Positions after the running step."""
 
     def add(self, data: DataOfSteps) -> None:
-        """Ask this one, too."""
+        """Add a data source."""
         self._all.append(data)
 
     def __bool__(self) -> bool:
         return bool(self._all)
 
     def begin(self, loop: StepLoop, weight: float) -> None:
-        """Begin the step; without weight if what was given for it must not count."""
+        """Begin the step, with weight 0 if a data source says that its batch must not count."""
         abstention = self._abstention()
         loop.begin(weight if abstention is None else 0.0)
         if abstention is not None:
@@ -65,7 +65,7 @@ class StepData:
         positions: Mapping[str, int],
         reader_states: Sequence[pb.ReaderState],
     ) -> StepOutcome:
-        """Finish the step with these positions and those of all data."""
+        """Finish the step with ``positions`` and the positions of all data sources."""
         abstention = self._abstention()
         if abstention is not None:
             loop.core.abstain(abstention)
@@ -78,7 +78,7 @@ class StepData:
         return outcome
 
     def commit(self, outcome: StepOutcome) -> None:
-        """Move on by a committed step; log the samples that it passes without having applied their gradients."""
+        """Advance the positions by a committed step. Log the samples whose gradients were not applied."""
         for name, end in self._own.items():
             if outcome.positions.get(name) == end and (outcome.skipped or not outcome.contributed):
                 start = self.positions.get(name, 0)

@@ -1,8 +1,9 @@
-"""The shell of the rank core: it waits for the leader's commands, and carries them out on reductions and state.
+"""The shell of the rank core: it waits for the leader's commands, and applies them to reductions and state.
 
-Everything on which ranks of a group could part ways is decided by commands, and commands that change the course are taken
-only in ``finish`` (or in ``start`` while catching up, where all ranks go in lock-step). While a step is open, a new quorum and
-its communicator are taken too, for results that its script waits for: that changes no course.
+Commands decide everything on which the ranks of a group could disagree. Those that change the control flow are taken
+only in ``finish``, or in ``boundary`` while catching up, where all ranks run in lock-step. While a step is open, a
+new quorum and its communicator are also adopted, to produce the results that the script waits for. That does not
+change the control flow.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ logger = logging.getLogger(__name__)
 _ENDS = ("join", "left", "fatal")
 """Commands that end a step, or the process, while it is open: only ``finish`` takes them."""
 WAIT_SLICE_MS = 1_000
-"""The waits of a step are ended by the core's deadlines; between two looks at the agent's health passes this long."""
+"""The interval between checks that the agent is alive. The core's deadlines are what ends a step's waits."""
 
 
 class _Running:
-    """The operations of one attempt; reports that all have ended well, or that one has failed, once.
+    """Watches the operations of one attempt, and reports once: when all have succeeded, or when one has failed.
 
-    It reports from the thread that ended the operation: the training thread need not wake up for it.
+    The report is sent from the thread that ended the operation, so the training thread need not wake up.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class _Running:
 
 
 class StepLoop:
-    """Runs steps of one rank. Methods are for the training thread, but those of a ``Repeater`` and ``retry``."""
+    """Runs the steps of one rank. Training thread only, except for ``retry`` and the ``Repeater`` methods."""
 
     def __init__(
         self,
@@ -103,7 +104,7 @@ class StepLoop:
         self._whole = whole
         self._now_s = system.now_s
         self.core = RankCore(round(1000 * PATIENCE_S))
-        """Where this rank stands."""
+        """This rank's state machine."""
         self._recorded = recorded
         self.reductions: list[Reduction] = [recorded]
         self._retrier = Retrier(mailbox, self.retry, system)
@@ -112,18 +113,18 @@ class StepLoop:
         """Guards the core while a step is open. It is taken before the locks of the reductions."""
         self._retry_failure: Exception | None = None
         self._said = pb.RankPosted()
-        """What the script says about the step beside its tensors."""
+        """The script's scalars, data positions and reader states for the step."""
 
     # --- between steps -------------------------------------------------------------------------------------------
 
     def wait_first_quorum(self, timeout_s: float | None = None) -> None:
-        """Block until this group is in a quorum, and know whether it is catching up. Nothing else may be computed before.
+        """Block until this group is in a quorum and knows whether it is catching up. Call before computing anything.
 
         Args:
-            timeout_s: how long at most; None: for ever.
+            timeout_s: The longest wait in seconds; None waits indefinitely.
 
         Raises:
-            TimeoutError: there was none; waiting may go on.
+            TimeoutError: If no quorum formed in time. The caller may wait again.
         """
         for command in self._commands(math.inf if timeout_s is None else 1000 * timeout_s):
             self._take(command)
@@ -138,22 +139,22 @@ class StepLoop:
         has_data: Callable[[], bool],
         patient: bool = False,
     ) -> bool:
-        """While catching up: stand before the next step together with the group's other ranks.
+        """While catching up, wait before the next step until the leader releases all ranks of the group.
 
         Args:
-            wait_for_state: while it says so, stay until the state has arrived, and let the others wait.
-            whole: recorded steps cannot bring this rank up to date: none of the group's ranks takes a step without the state.
-            has_data: this rank's readers stand at their positions.
-            patient: stay until the state has arrived or the others have posted their part of the step.
+            wait_for_state: While this returns True, wait for the state even if other groups have to wait.
+            whole: Returns True if a replay cannot update this rank, so no rank may take a step without the state.
+            has_data: Returns True if this rank's readers are at their positions.
+            patient: Wait until the state has arrived or another group has posted its part of the step.
 
         Returns:
-            True if every rank holds the fetched state, and the queue is to be replayed now.
+            True if every rank holds the fetched state, and the recorded steps must be replayed now.
         """
         self.recovering(pb.RankRecovery.WAITING)
         for command in self._commands():
             self._take(command)
             if command is None:
-                # After a failed fetch the step is taken without state; its commit begins the fetch anew.
+                # After a failed fetch the step is taken without the state, and its commit restarts the fetch.
                 arrived = self._fetcher.report is not None
                 fetch_ended, ready = arrived or self._fetcher.failed, has_data() and arrived
                 if fetch_ended or not wait_for_state():
@@ -166,18 +167,19 @@ class StepLoop:
         return not self.core.catching_up
 
     def recovering(self, activity: pb.RankRecovery.Activity) -> None:
-        """Tell the leader what this rank of a joiner does between two steps."""
+        """Report to the leader what this rank of a joiner is doing between two steps."""
         self._agent.report(pb.RankFrame(recovery=pb.RankRecovery(activity=activity)))
 
     def busy(self, activity: str) -> None:
-        """This rank begins to do something else than steps; with an empty ``activity`` that is over."""
+        """Report that this rank starts an activity other than training. An empty ``activity`` ends it."""
         self._carry_out(self.core.busy(activity))
 
     def try_to_leave(self, timeout_ms: int) -> bool:
-        """Before a step, after this group gave up its quorum in order to leave: True if nobody needs it.
+        """Wait to learn whether this group may leave. Call before a step, after it fenced in order to leave.
 
-        False if it is in the next quorum all the same: it is the last one that holds the state, and stays until another
-        one does (F35). After ``timeout_ms`` without an answer it may go.
+        Returns:
+            True if the group is not needed, or no answer came within ``timeout_ms``. False if it is in the next
+            quorum anyway, as the last holder of the state. It then stays until another group is in sync (F35).
         """
         with contextlib.suppress(Left):
             for command in self._commands(timeout_ms):
@@ -198,7 +200,7 @@ class StepLoop:
     # --- a step --------------------------------------------------------------------------------------------------
 
     def begin(self, weight: float) -> None:
-        """A step starts. If the communicator is there, data is posted while it is computed."""
+        """Start a step. If the communicator is ready, data is posted while it is being computed."""
         if (self.core.check_may_come or self.core.check_comes) and not self.core.catching_up:
             self._whole.step_begins(self.core.head, at_once=self.core.check_comes)
         with self._lock:
@@ -210,7 +212,10 @@ class StepLoop:
             self._server.publish(self.core.head)
 
     def weigh(self, weight: float, at_once: bool) -> Communicator | None:
-        """Change the weight before anything of an attempt is posted. With ``at_once``, hooks may post on what it returns."""
+        """Set the weight before anything of an attempt is posted, and return the current communicator, if any.
+
+        With ``at_once``, hooks may post on that communicator.
+        """
         with self._lock:
             self._agent.weight = weight
             communicator = self._adopt("configure")
@@ -218,7 +223,7 @@ class StepLoop:
             return communicator
 
     def launch(self, weight: float) -> None:
-        """The inputs of a window are complete, and its weight is known: post them now, if there is a communicator."""
+        """Post a window's complete inputs with their final weight now, if there is a communicator."""
         with self._lock:
             communicator = self.weigh(weight, at_once=True)
             if communicator is not None:
@@ -226,14 +231,14 @@ class StepLoop:
                     reduction.post(communicator)
 
     def poll(self, poll: pb.RankPoll, timeout_ms: int) -> bool:
-        """Between two inner steps: does the window end here? The same answer on every rank of this group.
+        """Return whether the window ends after this inner step. Every rank of the group gets the same answer.
 
         Args:
-            poll: the question.
-            timeout_ms: in which the group's other ranks have to come to the same inner step.
+            poll: This rank's request to the leader.
+            timeout_ms: How long the group's other ranks may take to reach the same inner step.
 
         Raises:
-            ManagerError: they did not.
+            ManagerError: If they do not reach it in time.
         """
         self._agent.report(pb.RankFrame(poll=poll))
         for command in self._commands(timeout_ms, only="poll"):
@@ -245,7 +250,7 @@ class StepLoop:
         )
 
     def start_over(self) -> None:
-        """The caller computes the step again: what it had computed is dropped."""
+        """Discard the step's inputs, because the caller will compute the step again."""
         with self._lock:
             effects = self.core.start_over(any(reduction.has_posted() for reduction in self.reductions))
         self._drop_inputs()
@@ -285,10 +290,10 @@ class StepLoop:
             self._retrier.look()
 
     def retry(self) -> int | None:
-        """If there is a new communicator, post on it what was recorded, so that the script gets the results of its quorum.
+        """Repost the recorded reductions if there is a new communicator, so that the script gets its results.
 
         Returns:
-            The core's deadline, by which this has to be called again.
+            The core's deadline, by which this must be called again, or None.
         """
         with self._lock:
             if self.core.phase is not RankPhase.COMPUTING or self._recorded.is_empty():
@@ -305,7 +310,7 @@ class StepLoop:
         return deadline_ms
 
     def close(self, timeout_ms: int) -> None:
-        """End the thread that repeats."""
+        """Abandon the open step, and stop the retrier thread."""
         with self._lock:
             self.core.start_over(has_posted=False)
             self._recorded.give_up()
@@ -324,10 +329,10 @@ class StepLoop:
     # --- events --------------------------------------------------------------------------------------------------
 
     def _commands(self, timeout_ms: float = math.inf, only: str = "") -> Iterator[pb.Command | None]:
-        """The leader's commands until the time is over, and None before each wait for news of any kind.
+        """Yield the leader's commands until the timeout, and None whenever the mailbox is empty, before waiting.
 
         Raises:
-            ManagerError: the agent has ended, so that neither commands nor its deadlines will come.
+            ManagerError: If the agent has ended, so that no command will come and no deadline will fire.
         """
         end_ms = 1000 * self._now_s() + timeout_ms
         while True:
@@ -347,13 +352,13 @@ class StepLoop:
         return None if command is None else self._carry_out(self.core.command(command))
 
     def _adopt(self, *bodies: str) -> Communicator | None:
-        """Take the next commands as long as they are of these kinds; returns the communicator to use after them."""
+        """Apply the next commands while they are of these kinds. Return the communicator to use afterwards."""
         while (command := self._mailbox.take_if(*bodies)) is not None:
             self._take(command)
         return self._communicator()
 
     def _communicator(self) -> Communicator | None:
-        """That of the quorum which this thread has been told of, if it works."""
+        """Return the communicator of the core's current quorum, or None if it is not ready or has failed."""
         newest = self._communicators.current()
         return newest if newest is not None and newest.spec.quorum_id == self.core.quorum_id else None
 
@@ -366,7 +371,7 @@ class StepLoop:
     def _carry_out(
         self, effects: list[RankEffect], communicator: Communicator | None = None
     ) -> StepOutcome | None:
-        """Returns how the step has ended, if one of the effects ends it."""
+        """Carry out the effects. Return the step's outcome if one of them ends the step."""
         outcome = None
         for effect in effects:
             if isinstance(effect, pb.RankFrame):
@@ -436,7 +441,9 @@ class StepLoop:
 
     def _commit(self, command: pb.CommitCommand) -> StepOutcome:
         if command.contributed:
-            kept.forget()  # A group that has gone on from a checkpoint has made no fetch, which would have taken it.
+            # Free a shard kept from the last incarnation. A fetch would use it up, but a group that resumed from a
+            # checkpoint made none.
+            kept.forget()
         if command.skip:
             self._drop_inputs()
         else:
