@@ -1,4 +1,4 @@
-"""The native Manager and what it is made of. Scripts find torchft's names here too: see ``compat/names.py``."""
+"""The native Manager and its components. torchft's names can be imported from here too: see ``compat/names.py``."""
 
 from __future__ import annotations
 

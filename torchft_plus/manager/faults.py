@@ -1,6 +1,6 @@
-"""Faults that a rank makes in itself when ``[[chaos]]`` says so (docs/fault-injection.md). None of them needs root.
+"""Faults that a rank injects into itself for ``[[chaos]]`` (docs/fault-injection.md). None of them needs root.
 
-The kernel does what it can: it drops and paces packets, and refuses memory and writes.
+Where possible the kernel produces the fault: it drops and paces packets, and denies memory and writes.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _state: list[StateRegistry] = []
 
 
 def listen(state: StateRegistry) -> None:
-    """If the launcher has asked for it, take its orders on a thread that lasts as long as the process."""
+    """If the launcher has enabled fault injection, serve its orders on a thread that lasts as long as the process."""
     if not (os.environ.get(fault_orders.VARIABLE) and os.environ.get(ENVIRONMENT_VARIABLE)):
         return
     if not _state:
@@ -56,7 +56,7 @@ def listen(state: StateRegistry) -> None:
 
 
 def forget_state() -> None:
-    """Let go of the model."""
+    """Drop the reference to the model, so that it can be collected."""
     _state[:] = [StateRegistry()] * len(_state)
 
 
@@ -73,7 +73,7 @@ def _hold_gil(for_s: float) -> None:
 
 
 def _run_out_of_memory(for_s: float) -> None:
-    """No further page is given. A program that needs none ends as the kernel's OOM killer would end it."""
+    """Deny all further memory. A process that survives that for a second is killed, as by the kernel's OOM killer."""
     resource.setrlimit(resource.RLIMIT_AS, (0, resource.getrlimit(resource.RLIMIT_AS)[1]))
     time.sleep(1.0)
     os.kill(os.getpid(), 9)
@@ -87,7 +87,7 @@ def _fill_disk(for_s: float) -> None:
 
 
 def _on_connections(for_s: float, option: int, value: bytes, undo: tuple[int, bytes]) -> None:
-    """Set an option of all TCP sockets for a time, also of those that are made meanwhile."""
+    """Set an option on all TCP sockets for ``for_s`` seconds, including sockets opened during that time."""
 
     def set_all(option: int, value: bytes) -> None:
         for connection in connections():
@@ -104,7 +104,7 @@ def _on_connections(for_s: float, option: int, value: bytes, undo: tuple[int, by
 
 
 def _drop_packets(for_s: float, share: float) -> None:
-    """Of those that come in. Without acknowledgements nothing new goes out either."""
+    """Drop ``share`` of the incoming packets. Without acknowledgements, outgoing traffic stalls too."""
     steps = [
         (_LOAD_WORD, 0, 0, _RANDOM),
         (_JUMP_IF_ABOVE, 1, 0, int(share * _ALL)),
@@ -126,7 +126,7 @@ def _slow_down(for_s: float) -> None:
 
 
 def _corrupt(for_s: float) -> None:
-    """The next piece of state that this rank sends within the time does not fit its checksum."""
+    """Corrupt the checksum of the next piece of state that this rank sends within ``for_s`` seconds."""
     right, spent = session.trailer, threading.Event()
 
     def trailer(checksum: bytes) -> bytes:
@@ -150,7 +150,7 @@ def _parameters() -> list[torch.Tensor]:
 
 
 def _compute_nan(for_s: float) -> None:
-    """In the next backward."""
+    """Produce a NaN gradient in the next backward."""
 
     def spoil(gradient: torch.Tensor) -> torch.Tensor:
         for hook in hooks:

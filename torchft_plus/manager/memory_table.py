@@ -18,7 +18,7 @@ _RECORD = "host, as a joiner: each recorded step, up to catch_up_max_mb = {:.0f}
 def memory_table(
     state: StateRegistry, reductions: Sequence[AttachedReduction], catch_up_max_bytes: int
 ) -> str:
-    """A line for each use, in MB and in bytes per parameter of this rank's shard."""
+    """Return a table with one line per use of memory, in MB and in bytes per parameter of this rank's shard."""
     reduced = [one for reduction in reductions for _, one in reduction.reduced_parameters()]
     stepped = [one for each in state.optimizers() for group in each.param_groups for one in group["params"]]
     parameters = sum(local_part(one.detach()).numel() for one in reduced or stepped)

@@ -1,9 +1,11 @@
-"""How a training process ends when nobody has called ``Manager.shutdown``, and what its forked children do not inherit.
+"""Cleans up a training process that exits without ``Manager.shutdown``, and resets that cleanup in forked children.
 
-An exception in the script, ``sys.exit`` or the end of the script: the group is given up before Python waits for any thread, so
-that the others go on at once; then the process ends with Python's own status. Python ends daemon threads by unwinding them, and
-the C++ runtime ends a process (SIGABRT) if one of them is in native code just then. So everything of ours is ended before; and
-after an unhandled exception, whose status is known, the process ends without unwinding what is not ours.
+On an exception, ``sys.exit`` or the end of the script, the group is abandoned before Python waits for any thread, so
+that the other groups continue immediately. The process then exits with Python's own status.
+
+Python ends daemon threads by unwinding them, and the C++ runtime aborts the process (SIGABRT) if one of them is in
+native code at that moment. So our own threads are stopped first. After an unhandled exception the status is known, so
+the process exits without unwinding the other threads.
 """
 
 from __future__ import annotations
@@ -32,31 +34,31 @@ EXIT_EXCEPTION = 1
 """Python's own status after an unhandled exception."""
 _LEAVE_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 LINGER_S = 5.0
-"""So long threads of a script may go on after its exception."""
+"""How long the script's threads may keep running after an unhandled exception."""
 
 
 class Ending(Protocol):
-    """What is to be ended with the process."""
+    """A component that must be shut down when the process exits."""
 
     def end(self, reason: str | None) -> None:
-        """The process ends: leave nothing to wait for. Repeatable, bounded.
+        """Shut down, leaving nothing for the exit to wait for. Must be repeatable and take bounded time.
 
         Args:
-            reason: the unhandled exception in one line; None: there is none that is known.
+            reason: The unhandled exception in one line, or None if none is known.
         """
         ...
 
 
 _living: weakref.WeakSet[Ending] = weakref.WeakSet()
 _used = threading.Event()
-"""A Manager was made in this process."""
+"""Set once a Manager has been created in this process."""
 _ended = threading.Event()
 _sigterm: list[Callable[[int, FrameType | None], Any]] = []
 """The handler that was installed here."""
 
 
 def end_with_process(ending: Ending) -> None:
-    """Have ``ending.end`` called when the process ends in whatever way that still runs Python code."""
+    """Call ``ending.end`` on any exit of the process that still runs Python code."""
     _used.set()
     _living.add(ending)
 
@@ -84,11 +86,11 @@ def unhandled_exception() -> BaseException | None:
 
 
 def end_managers(reason: str | None) -> None:
-    """End all that ``end_with_process`` was given; ``reason`` is as for ``Ending.end``."""
+    """Shut down everything registered with ``end_with_process``. ``reason`` is as for ``Ending.end``."""
     for ending in list(_living):
         try:
             ending.end(reason)
-        except Exception:  # the process ends; its status is what the script made it
+        except Exception:  # the exit status must remain the script's
             logger.exception("a part of torchft_plus did not end well")
 
 
@@ -100,7 +102,7 @@ def _end_all() -> None:
 
 
 def _end_later(error: BaseException) -> None:
-    """Threads of the script that go on after its exception would keep the process, and its launcher from a new one."""
+    """Exit after ``LINGER_S``. The script's threads could keep the process alive, and so prevent its restart."""
 
     def watch() -> None:
         if not _ended.wait(LINGER_S):
@@ -112,7 +114,7 @@ def _end_later(error: BaseException) -> None:
 
 
 def _end_at_once() -> None:
-    """At the very end, after an unhandled exception: nothing is left to do but to unwind threads and to free memory."""
+    """After an unhandled exception, exit immediately: all that is left is to unwind threads and free memory."""
     _ended.set()
     error = unhandled_exception()
     if isinstance(error, SettingsError) or (error is not None and _used.is_set()):
@@ -138,10 +140,10 @@ def _exit(error: BaseException) -> NoReturn:
 
 
 def _forked() -> None:
-    """In a child (a helper, a worker of a data loader): nothing of the parent's is its to end."""
+    """Reset this module in a forked child, such as a data loader worker, so that it leaves the parent's run alone."""
     _living.clear()
     _used.clear()
-    with contextlib.suppress(ValueError):  # forked on another thread than the main one
+    with contextlib.suppress(ValueError):  # the fork was not on the main thread
         release_sigterm()
 
 

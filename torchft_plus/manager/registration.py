@@ -1,4 +1,4 @@
-"""What is checked and reported before the first step about the state and the reductions that a script has registered."""
+"""Checks and reports the state and reductions that a script has registered, before the first step."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 
 def refuse_unregistered(state: StateRegistry, attached: Sequence[AttachedReduction]) -> None:
-    """Raise RegistrationError if a group that comes back would silently keep tensors of its own."""
+    """Raise RegistrationError if a recovering group could not receive some tensors, and would keep its own."""
     for reduction in attached:
         missing = state.missing(reduction.reduced_parameters())
         if missing:
@@ -38,12 +38,15 @@ def refuse_unregistered(state: StateRegistry, attached: Sequence[AttachedReducti
 def describe(
     runtime: Runtime, state: StateRegistry, attached: Sequence[AttachedReduction], windowed: bool
 ) -> pb.RankReady:
-    """Everything is registered: log what it costs, and return for the leader all that replicas must have in common."""
+    """Log the memory cost, and return the leader's report of what all replicas must have in common.
+
+    Call once everything is registered.
+    """
     runtime.healing.start(windowed=windowed)
     note_training_thread()
-    # Every rank makes the table, whatever it logs: a script's state_dict may be a collective.
+    # Every rank builds the table, whatever its log level, because a script's state_dict may be a collective.
     logger.info("%s", memory_table(state, attached, runtime.catch_up.max_bytes))
-    # The digest reads all of the state, and nobody compares that of a group which is going to fetch it.
+    # The digest reads the whole state. Skip it if the group will fetch the state, because it is never compared.
     initial_digest, batch = state.digest() if runtime.has_state else "", runtime.loop.core.batch
     parts = [f"{name}={value}" for name, value in sorted(state.signature().items())]
     parts += [*(reduction.digest() for reduction in runtime.loop.reductions), batch.SerializeToString().hex()]

@@ -1,4 +1,4 @@
-"""What runs beside the training thread of one rank: its threads, servers and connections, from start to end."""
+"""The threads, servers and connections that support one rank's training thread, from start to shutdown."""
 
 from __future__ import annotations
 
@@ -48,21 +48,21 @@ from torchft_plus.state.transport.pieces import PieceTransport
 logger = logging.getLogger(__name__)
 
 END_MS = 500
-"""How long a process that ends waits for each of its parts."""
+"""How long an exiting process waits for each of its components."""
 StateParts = tuple[EventLog, StateServer, CatchUp, Sentinel, WholeDigest, PieceTransport | None]
 
 
 class Runtime:
-    """Builds the parts of a rank, connects them to each other, starts them, and ends them in the right order.
+    """Builds the components of a rank, connects and starts them, and shuts them down in the right order.
 
     Args:
-        backend: makes the communicator of each quorum.
-        settings: of this rank.
-        state: what the rank serves and fetches.
-        system: clock, threads and network.
+        backend: Creates the communicator of each quorum.
+        settings: This rank's settings.
+        state: The state that the rank serves and fetches.
+        system: Provides the clock, threads and network.
 
     Raises:
-        SettingsError: a setting does not fit this host.
+        SettingsError: If a setting is invalid on this host.
     """
 
     def __init__(
@@ -130,12 +130,12 @@ class Runtime:
         self.agent.relay_events(self.unsent_events)
 
     def touch(self, phase: str | None = None) -> None:
-        """The training thread has moved, into ``phase`` if one is given; heartbeats carry this as its progress."""
+        """Record progress of the training thread, and its new ``phase`` if given. Heartbeats report both."""
         self._counter += 1
         self._phase = phase or self._phase
 
     def rely_on_peers(self) -> None:
-        """This group holds no state that training may go on from. Before it is announced."""
+        """Declare that this group has no state to continue from. Call before the rank reports that it is ready."""
         self.has_state = False
         if isinstance(self.agent, LeaderAgent):
             self.agent.has_state = False
@@ -152,7 +152,7 @@ class Runtime:
             leader.take_over()
 
     def leave(self, timeout_ms: int, confirmed: bool) -> None:
-        """Leave the quorum in good order and close; if ``confirmed``, wait for the Lighthouse's answer first."""
+        """Leave the quorum gracefully and close. If ``confirmed``, first wait for the Lighthouse's answer."""
         self.sentinel.close()
         self.agent.flush_events()
         if isinstance(self.agent, LeaderAgent):
@@ -189,7 +189,7 @@ class Runtime:
         self.events.close()
 
     def _make_state_parts(self, state: StateRegistry) -> StateParts:
-        """All that touches tensors or files; the simulator has doubles for it."""
+        """Build the components that touch tensors or files. The simulator replaces them with test doubles."""
         settings, timeouts = self.settings, self.settings.timeouts
         if (settings.digest_every or 0) > MAX_SLICES:
             raise SettingsError(
@@ -201,7 +201,7 @@ class Runtime:
         events = EventLog(None, name)
         events.share = self.unsent_events.put
         faults.listen(state)
-        if not standby.is_waiting():  # Until then its predecessor writes that file.
+        if not standby.is_waiting():  # A standby's predecessor still writes that file.
             self._begin_events(events)
         server = StateServer(
             state,
@@ -247,7 +247,7 @@ class Runtime:
         return LeaderAgent(settings, dispatcher, self.events, store, address, self._progress)
 
     def _adopt_timeout(self, timeout_ms: int) -> None:
-        """Take the Lighthouse's ``timeout_ms``, which goes before this rank's. Runs on the agent thread."""
+        """Adopt the Lighthouse's ``timeout_ms``, which overrides this rank's. Runs on the agent thread."""
         outage_limit_ms = max(timeout_ms, self.settings.outage_limit_ms)
         timeouts = self.communicators.timeouts = Timeouts(timeout_ms, outage_limit_ms)
         self.settings = replace(self.settings, timeouts=timeouts)

@@ -1,4 +1,4 @@
-"""What a Manager needs to know about its place: arguments first, then the environment of torchrun and torchft."""
+"""A Manager's settings, resolved from its arguments first, and then from the environment of torchrun and torchft."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _LOOK_UP_S = 0.5
 
 
 class SettingsError(ValueError):
-    """A setting is missing or wrong; the message names it and the mend."""
+    """A setting is missing or wrong. The message names the setting and the fix."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings(Options):
-    """The options of a rank, where it stands and whom it talks to."""
+    """A rank's options, its identity in the run, and the addresses that it uses."""
 
     lighthouse_address: str
     replica_id: str
@@ -40,12 +40,12 @@ class Settings(Options):
     store_address: str
     """Store of the group's ranks (torchrun's), "host:port"; empty for a group of one."""
     leader_key: str
-    """Under it the store has the leader's address."""
+    """The key of the leader's address in that store."""
     bind_host: str
     bind_was_given: bool
     min_replica_size: int
     timeouts: Timeouts
-    """The deadlines in force: those of the options, until the Lighthouse has said its own."""
+    """The timeouts in force: those of the options, until the Lighthouse sends its own."""
     security: Security
 
     @classmethod
@@ -64,11 +64,11 @@ class Settings(Options):
         environment: Mapping[str, str] | None = None,
         **options: Any,
     ) -> Settings:
-        """Fill what is not given from the environment. ``options`` are fields of ``Options``.
+        """Build the settings, taking missing arguments from the environment. ``options`` are fields of ``Options``.
 
         Raises:
-            SettingsError: something is missing or no two values of it fit.
-            ConnectionError: the Lighthouse's name did not come to exist within ``timeout_ms``.
+            SettingsError: If a setting is missing or invalid, or conflicts with another.
+            ConnectionError: If the Lighthouse's host name does not resolve within ``timeout_ms``.
         """
         env = os.environ if environment is None else environment
         lighthouse_address = lighthouse_address or env.get("TORCHFT_LIGHTHOUSE", "")
@@ -144,9 +144,9 @@ def _bind_host(wanted: str | None, lighthouse_address: str, timeout_ms: int) -> 
 
 
 def _own_host(lighthouse_address: str, timeout_ms: int) -> str:
-    """The numeric address of the interface that leads to the Lighthouse: loopback when the run is local.
+    """Return the numeric address of the interface that leads to the Lighthouse; loopback in a local run.
 
-    Numeric, because a resolver that drops a query costs seconds now and then.
+    It is numeric because a name lookup occasionally costs seconds, when the resolver drops a query.
     """
     try:
         return _route(lighthouse_address, timeout_ms)
@@ -160,7 +160,10 @@ def _own_host(lighthouse_address: str, timeout_ms: int) -> str:
 
 
 def _route(address: str, timeout_ms: int) -> str:
-    """A scheduler makes the name of a service when it starts it, which may be after this process."""
+    """Find the local address that leads to ``address``, retrying a host name that does not resolve.
+
+    A scheduler registers a service's name when it starts the service, which may be after this process.
+    """
     end_s = time.monotonic() + timeout_ms / 1000
     for attempt in itertools.count():
         choices = candidates(address)

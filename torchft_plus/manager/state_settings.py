@@ -1,4 +1,4 @@
-"""How this rank serves and fetches state: what its settings come to on this host."""
+"""The settings for serving and fetching state, resolved for this rank's host."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class StateSettings:
     """See the Manager's ``state_interfaces``, ``state_transport`` and ``catch_up_max_mb``."""
 
     hosts: tuple[str, ...]
-    """Where the state is served. A second one is for joiners that cannot reach a first one that nobody has configured."""
+    """The addresses that serve the state. If the first was chosen automatically, a second is the joiners' fallback."""
     why: str
     transport: PieceTransport | None
     catch_up_max_bytes: int
@@ -37,7 +37,7 @@ class StateSettings:
         gpu: torch.device | None,
         environment: Mapping[str, str] = os.environ,
     ) -> StateSettings:
-        """Raises SettingsError."""
+        """Resolve the settings for this host. Raise SettingsError if one is invalid."""
         try:
             hosts, why = _hosts(
                 settings,

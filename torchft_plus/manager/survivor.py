@@ -1,8 +1,9 @@
-"""A rank that outlives its group: it keeps its process, and runs its program again as part of the next life.
+"""A rank that survives its group: it keeps its process, and reruns its program in the next incarnation.
 
-With ``launch.restart = "rank"`` the launcher replaces only the rank that has died (docs/operations.md). The others break their
-connections as a death would, unwind, and take the variables of the next incarnation from their standard input. What they keep is
-what belongs to the process (imports, device context, compiled code) and a copy of their shard (``state.joiner.kept``).
+With ``launch.restart = "rank"`` the launcher replaces only the rank that died (docs/operations.md). The other ranks
+break their connections as if they had died, unwind, and read the next incarnation's environment variables from
+standard input. They keep what belongs to the process (imports, device context, compiled code) and a copy of their
+shard (``state.joiner.kept``).
 """
 
 from __future__ import annotations
@@ -34,9 +35,13 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 ORDER_S = 2.0
-"""A launcher sees a death within milliseconds. If no order has come by this time, nobody has died but this rank."""
+"""How long to wait for the launcher's order. It detects a death in milliseconds, so no order means no other rank
+died.
+"""
 UNWIND_S = 60.0
-"""The launcher's own deadline comes first, unless the lost rank only stands still and the launcher knows of nothing."""
+"""The deadline for unwinding. The launcher's own expires first, unless it is unaware because the lost rank only
+stalled.
+"""
 
 
 class _Life:
@@ -45,7 +50,7 @@ class _Life:
     def __init__(self) -> None:
         self.spared = open_descriptors()
         self.lost = ""
-        """Why the group has ended, once the agent knows."""
+        """Why the group has ended; empty until the agent detects it."""
         self.deadline = threading.Timer(
             UNWIND_S,
             lambda: exit_status.end_now(f"{self.lost}, and this rank did not unwind in {UNWIND_S:g} s"),
@@ -62,14 +67,14 @@ def run(program: Callable[[], T]) -> T:
     Without ``launch.restart = "rank"`` it is called once.
 
     Args:
-        program: initialises ``torch.distributed`` from the environment, builds the model, makes a Manager and trains. It
-            must leave no reference to its model behind, since the next call builds another.
+        program: Initialises ``torch.distributed`` from the environment, builds the model, creates a Manager and
+            trains. It must leave no reference to its model behind, since the next call builds another.
 
     Returns:
-        What ``program`` returns.
+        The return value of ``program``.
 
     Raises:
-        Exception: what ``program`` raises while all other ranks live.
+        Exception: Whatever ``program`` raises while all other ranks are alive.
     """
     if not os.environ.get(standby.SURVIVOR_VARIABLE):
         return program()
@@ -94,7 +99,10 @@ def run(program: Callable[[], T]) -> T:
 
 
 def outlives_group(sentence: str) -> bool:
-    """Another rank is lost (agent thread). Returns True if this process stays; its collectives then fail at once."""
+    """Handle the loss of another rank (agent thread).
+
+    Return True if this process survives it. Its collectives then fail immediately.
+    """
     for life in _present:
         if not life.lost:
             life.lost = sentence
@@ -105,22 +113,22 @@ def outlives_group(sentence: str) -> bool:
 
 
 def is_unwinding() -> bool:
-    """True while an exception is on its way out of a program that may be called again."""
+    """Return True while an exception propagates out of a program that may be called again."""
     return bool(_present) and isinstance(sys.exception(), Exception)
 
 
 def keep_shard(state: StateRegistry, head: Head) -> None:
-    """The Manager has ended: keep the bytes of its state, and let the model be collected."""
+    """Keep a copy of the state's bytes after the Manager has ended, and let the model be collected."""
     kept.keep(state, head)
     faults.forget_state()
     for optimizer in state.optimizers():
         for parameter in (one for group in optimizer.param_groups for one in group["params"]):
-            # The garbage collector cannot see a cycle that goes through these, as that of a reducer does.
+            # The garbage collector cannot see a cycle through these hooks, and a reducer forms one.
             (parameter._post_accumulate_grad_hooks or {}).clear()
 
 
 def _break_connections(life: _Life) -> None:
-    """gloo has no abort, and a rank may wait for one that lives."""
+    """Fail pending collectives by breaking their sockets. gloo has no abort, and a rank may wait for a live peer."""
     break_connections(life.spared)
     if dist.is_initialized() and "nccl" in dist.get_backend_config():
         with contextlib.suppress(RuntimeError, AssertionError):
@@ -128,7 +136,7 @@ def _break_connections(life: _Life) -> None:
 
 
 def _release() -> None:
-    """Free the memory of the last life. DTensor's caches would also hand its meshes to the next."""
+    """Free the last incarnation's memory. Also clear DTensor's caches, which would leak its meshes into the next."""
     from torch.distributed.tensor.debug import _clear_sharding_prop_cache  # pyright: ignore[reportPrivateUsage]
 
     process_end.release_sigterm()
