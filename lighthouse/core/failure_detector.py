@@ -22,9 +22,7 @@ class FailureDetector:
         """Until this time, a process may be missing only because the Lighthouse was paused."""
         limit_ms = self._config.timeouts.heartbeat_timeout_ms
         self._long_silence_ms = max(limit_ms - 2 * self._config.timeouts.heartbeat_interval_ms, limit_ms // 2)
-        """Shorter than the heartbeat timeout, because the last heartbeats before a partition arrive at different
-        times.
-        """
+        """Below the heartbeat timeout, because the last heartbeats before a partition arrive at different times."""
 
     # --- inputs ---------------------------------------------------------------------------------------------
 

@@ -54,18 +54,14 @@ class Peer:
     liveness: Liveness = Liveness.EXPECTED
     lost_because: str | None = None
     back_by_ms: int | None = None
-    """The deadline to reconnect after all members were silent or a handshake was incomplete. Granted once per
-    handshake.
-    """
+    """The deadline to reconnect after all members were silent or a handshake was incomplete. One per handshake."""
     suspected: bool = False
     """A fault in the current quorum blames this peer, so it is lost as soon as its stream breaks."""
     position: Position = NOWHERE
     waiting_since_ms: int | None = None
     """When the training thread began to wait for other groups; None if it is not waiting."""
     overdue: bool = False
-    """Other groups have waited too long for the training thread. Independent of the stream, and kept across
-    reconnects.
-    """
+    """Others have waited too long for the training thread. Independent of the stream, and kept across reconnects."""
     had_quorum: bool = False
     """The peer has been in a quorum, so its requests count only if it has fenced the last one (rule L3)."""
     protocol: int | None = None

@@ -35,12 +35,14 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 ORDER_S = 2.0
-"""How long to wait for the launcher's order. It detects a death in milliseconds, so no order means no other rank
-died.
+"""How long to wait for the launcher's order.
+
+The launcher detects a death within milliseconds, so if no order arrives, no other rank has died.
 """
 UNWIND_S = 60.0
-"""The deadline for unwinding. The launcher's own expires first, unless it is unaware because the lost rank only
-stalled.
+"""The deadline for unwinding.
+
+The launcher's own deadline expires first, unless the lost rank has only stalled and the launcher has not noticed.
 """
 
 

@@ -10,8 +10,9 @@ from lighthouse.common import wire
 
 FLUSH_S = 0.2
 KEPT_LINES = 2_000
-"""The most lines kept while the Lighthouse is unreachable. Older ones are dropped, which it detects by
-their numbers.
+"""The most lines kept while the Lighthouse is unreachable.
+
+Older lines are dropped, and the Lighthouse counts them from the gap in the line numbers.
 """
 
 

@@ -150,9 +150,7 @@ class LeaderAgent(Agent):
             logger.debug("the last events did not reach the Lighthouse: %s", error)
 
     def report_end(self, timeout_ms: int) -> None:
-        """Report to the Lighthouse, if it is reachable, that this process will never act again. Call after
-        ``close``.
-        """
+        """After ``close``, report to the Lighthouse, if reachable, that this process will never act again."""
         if self.alive or self._client is None:
             return
         settings = self._settings

@@ -24,9 +24,7 @@ class Round:
     arrivals_ms: list[int] = field(default_factory=list[int])
     """The arrival time of each other group's block."""
     ended: dict[tuple[int, int], int] = field(default_factory=dict[tuple[int, int], int])
-    """By (replica rank, group rank): the number of finished reductions when that script reported waiting for the
-    next.
-    """
+    """By (replica rank, group rank): how many reductions had ended when that script began to wait for the next."""
 
     def add_block(self, rank: int, block: pb.ControlBlock, members: int) -> None:
         """Add this member's own block, or one received over a full mesh."""

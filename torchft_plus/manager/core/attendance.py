@@ -12,9 +12,7 @@ LEAVE_PATIENCE_MS = 400
 LOOK_MS = 100
 SCRIPT_PHASE = "reduce"
 RECOVERY_PHASE = "recover"
-"""The phase of a joiner that waits for one of its own ranks. It is not a waiting phase, so the group can become
-overdue.
-"""
+"""The phase of a joiner that waits for one of its own ranks. Unlike in a waiting phase, it can become overdue."""
 MAX_BUSY_GRACE_MS = 5_000
 
 

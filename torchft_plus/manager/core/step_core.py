@@ -529,9 +529,7 @@ class StepCore:
             self._member.update_request()
 
     def _is_donor(self) -> bool:
-        """Return True if joiners need this group's state. A quorum below the minimum size never connects to
-        fetch it.
-        """
+        """Return True if joiners need this group's state. In a quorum too small to connect, none can fetch it."""
         needed = bool(self._pins) or self._attendance.kept_back
         return self.in_sync and needed and self._member.standing is not Standing.TOO_FEW
 

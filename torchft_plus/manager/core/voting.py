@@ -144,9 +144,7 @@ class Voting:
         member.fence(f"{member.names[rank]} stopped")
 
     def hear_verdict(self, fenced: pb.PeerFenced) -> None:
-        """Apply the verdicts in a peer's fence. The peer may have found a divergence before this group had all
-        blocks.
-        """
+        """Apply the verdicts in a peer's fence. The peer may have had all blocks of a round before this group."""
         member, watch = self._member, self._watch
         self._replica.exact_recovery |= fenced.exact_recovery
         ends = fenced.ends and member.standing is not Standing.ENDED
@@ -460,9 +458,7 @@ class Voting:
         self._begin()
 
     def _follow_fetches(self, head: Head, summary: Summary) -> None:
-        """Update the pins before the commit is sent, so that the ranks keep the new head from its boundary
-        (rule M6).
-        """
+        """Update the pins before the commit, so that the ranks keep the new head from its boundary on (rule M6)."""
         self._pins.keep_only(summary.bases)
         if summary.refetching and self._replica.in_sync and not summary.change_wanted:
             self._pins.keep(head, len(summary.refetching))
