@@ -1,8 +1,8 @@
 """Pure functions that decide which samples a replica group trains on, and in which order.
 
 Each epoch is a permutation of the dataset that depends only on the seed and the epoch number. The *share* of group
-``g`` of ``n`` is every n-th sample of it, starting at ``g``. No sample is repeated or dropped to make the shares
-equally long. The *position* of a share counts its samples over all epochs.
+``g`` of ``n`` is every n-th sample of it, starting at ``g``. Shares differ by at most one sample, and nothing is
+repeated to make them equal. The *position* of a share counts its samples over all epochs.
 """
 
 from __future__ import annotations

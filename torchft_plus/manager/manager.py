@@ -303,7 +303,7 @@ class Manager:
             self._refusals += 1
             return outcome
         if outcome.catching_up:
-            # Load the base state's plain values before recording anything: they are sent only once.
+            # Load the base state's plain values before recording anything: they are never loaded again.
             self._healing.begin_recording()
             if outcome.skipped:
                 self._healing.record([])

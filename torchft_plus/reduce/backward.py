@@ -1,10 +1,12 @@
-"""Where a backward ends: told by the autograd engine, whatever the forward returned.
+"""Detects the end of a backward through the autograd engine, independently of what the forward returned.
 
-The engine runs the callbacks of a *graph task* (one call of ``backward``) when the task is complete. A callback queued
-from a hook belongs to the innermost running task: under reentrant checkpointing, or in a custom function that calls
-``backward``, that is one inside the script's own backward, and its end is not the step's. While the callbacks of such a
-nested task run, the node that started it is still being evaluated on this thread; so a task without such a node is the
-outermost, and for a nested one the question moves on to whatever the outer task evaluates next.
+The engine runs the callbacks of a *graph task* (one call of ``backward``) when the task completes. A callback queued
+from a hook belongs to the innermost running task. Under reentrant checkpointing, or in a custom function that calls
+``backward``, that task is nested in the script's own backward, and its end is not the end of the step.
+
+While the callbacks of a nested task run, the node that started it is still being evaluated on this thread. So a task
+without such a node is the outermost one. For a nested task, the check is repeated for the outer task, from the next
+node that it evaluates.
 """
 
 from __future__ import annotations
@@ -18,26 +20,27 @@ import torch
 
 _engine: Any = torch.autograd.Variable._execution_engine  # pyright: ignore
 current_task: Callable[[], int] = torch._C._current_graph_task_id  # pyright: ignore
-"""Id of the innermost graph task that runs on this thread, -1 outside of every backward."""
+"""Return the id of the innermost graph task on this thread, or -1 outside any backward."""
 _current_node: Callable[[], Any] = torch._C._current_autograd_node  # pyright: ignore
 untraced: Any = torch.compiler.disable  # pyright: ignore[reportUnknownMemberType]
-"""Runs a function, and what it calls, as it is, also where a script compiles its whole step."""
+"""Decorator that keeps a function and its callees out of ``torch.compile``, even if a script compiles its whole step."""
 
 
 def at_end_of_task(callback: Callable[[], None]) -> None:
-    """Call ``callback`` when the graph task that runs on this thread is complete, and before the step ends with it."""
+    """Call ``callback`` when this thread's graph task completes, before the step is finished."""
     _engine.queue_callback(callback)
 
 
 class BackwardWatch:
-    """Calls ``ended`` once at the end of a backward that ends the step, for all wrapped models of one Manager.
+    """Call ``ended`` once at the end of the backward that ends a step, for all wrapped models of one Manager.
 
-    Which backward that is, is said by ``ends``, from hooks that run in it or in a task nested in it. All methods may
-    be called on any thread of the engine.
+    Hooks identify that backward by calling ``ends``, from the backward itself or from a task nested in it. All methods
+    may be called on any thread of the engine.
 
     Args:
-        ended: called when the engine has done all else in that backward; what it raises comes out of ``backward()``.
-        began: called in a task that becomes known while no other one is.
+        ended: called after the engine has finished everything else in that backward. Its exceptions propagate out of
+            ``backward()``.
+        began: called when a task is entered while no other task is tracked.
     """
 
     def __init__(self, ended: Callable[[], None], began: Callable[[], None] = lambda: None) -> None:
@@ -45,10 +48,10 @@ class BackwardWatch:
         self._began = began
         self._lock = threading.Lock()
         self._running: dict[int, bool] = {}
-        """Tasks of which is known that they run, and whether their end is the step's."""
+        """The tasks that are known to be running, each with whether its end is the end of the step."""
 
     def enter(self) -> int:
-        """The task that runs here is known from now on until it ends; returns its id."""
+        """Track the current task until it ends, and return its id."""
         task = current_task()
         with self._lock:
             if task in self._running:
@@ -61,7 +64,7 @@ class BackwardWatch:
         return task
 
     def ends(self, task: int) -> None:
-        """The end of ``task``, or of the outermost one that it is nested in, is the end of the step."""
+        """Make the step end with ``task``, or with the outermost task that encloses it."""
         with self._lock:
             if task in self._running:
                 self._running[task] = True
@@ -71,12 +74,12 @@ class BackwardWatch:
         return task in self._running
 
     def forget_failed(self) -> None:
-        """No backward runs on this thread: tasks that are still known were ended by an exception."""
+        """Forget tasks that an exception has ended. Call only while no backward runs on this thread."""
         with self._lock:
             self._running.clear()
 
     def _last_of(self, task: int) -> None:
-        """Callbacks that others have queued meanwhile (FSDP2's, which completes gradients) come first."""
+        """Requeue the callback behind those queued in the meantime, such as FSDP2's, which completes the gradients."""
         _engine.queue_callback(partial(self._task_ended, task))
 
     @untraced
@@ -92,7 +95,7 @@ class BackwardWatch:
             self._follow(outer)
 
     def _follow(self, outer: Any) -> None:
-        """The task was nested in ``outer``: note it for the task that evaluates ``outer``, at the node after that."""
+        """Pass the end of the step from a nested task to the task that evaluates the node ``outer``, at its next node."""
         handles: list[Any] = []
 
         def next_node_begins(gradients: Any) -> None:

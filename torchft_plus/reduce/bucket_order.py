@@ -1,4 +1,4 @@
-"""Which buckets a step posts, in which order, and how far it has come."""
+"""Tracks which buckets a step posts, in which order, and how many are posted."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from torchft_plus.reduce.layout import BucketLayout
 class BucketOrder:
     """The order of the buckets of ``layout``, which is the same on every replica.
 
-    Parameters that were frozen at the start lie in buckets of their own, which sleep: they take no memory and are not
-    posted. A replica that finds a gradient there (the parameter was unfrozen) asks for its bucket by a flag in the last
-    of the other buckets, and lets the round end as stale. All replicas read the same flags, and post that bucket, too,
-    from then on. Each communicator begins with all of them asleep, so that a replica that comes later agrees.
+    Parameters that were frozen at the start have their own buckets, which *sleep*: they take no memory and are not
+    posted. A replica that finds a gradient in one (the parameter was unfrozen) requests that bucket through a flag in
+    the last regular bucket, and marks the round as stale. All replicas read the same flags, and post that bucket too
+    from then on. On a new communicator all such buckets sleep again, so that a replica that has just joined agrees with
+    the others.
     """
 
     def __init__(self, layout: BucketLayout) -> None:
@@ -38,14 +39,14 @@ class BucketOrder:
         return self.posted == len(self.buckets)
 
     def first_unready(self, is_full: Callable[[int], bool]) -> int:
-        """Place of the first bucket that cannot be posted yet. Requests are complete only when the backward has ended."""
+        """Return the index of the first bucket that is not ready. A bucket with requests waits for the end of the backward."""
         place, end = self.posted, len(self.buckets) - (self._layout.sleeping > 0)
         while place < end and is_full(self.buckets[place]):
             place += 1
         return place
 
     def asleep(self) -> list[int]:
-        """The buckets that this round leaves out."""
+        """Return the buckets that this round skips."""
         return [
             one for one in range(self._layout.always, len(self._layout.buckets)) if one not in self.places
         ]

@@ -1,4 +1,4 @@
-"""How numbers are written for the wire in fewer bytes: plain torch operations, on any device.
+"""Codecs that compress numbers for the wire, using plain torch operations on any device.
 
 Measured on one CPU core, per 2^20 values: bf16 0.1 ms each way; int8 0.6 ms to encode, 0.1 ms to decode; fp8 1 and 3 ms (a
 float32 copy: 0.1 ms). ``torch.compile`` decoded int8 as fast and encoded it twenty times slower, so nothing is compiled.
@@ -13,16 +13,16 @@ from typing import Protocol
 import torch
 
 BLOCK = 256
-"""Values that share a scale."""
+"""Number of values that share a scale."""
 _INT8_MOST = 127.0
 _FP8_MOST = 448.0
 _SCALE_BYTES = 4
 
 
 class Codec(Protocol):
-    """Deterministic, and per block: what becomes of a value depends on its block alone.
+    """A deterministic block codec: the encoding of a value depends only on its own block.
 
-    Whatever is not finite must stay so: a block with an infinity or NaN may become NaN as a whole, but never finite.
+    Non-finite values must stay non-finite. A block with an infinity or NaN may become all NaN, but never finite.
     """
 
     @property
@@ -30,11 +30,11 @@ class Codec(Protocol):
 
     @property
     def block(self) -> int:
-        """Values that are encoded together. Who cuts values into parts cuts between blocks."""
+        """Number of values that are encoded together. Split data only at block boundaries."""
         ...
 
     def payload_bytes(self, elements: int) -> int:
-        """Bytes that ``elements`` values take."""
+        """Return the encoded size of ``elements`` values."""
         ...
 
     def encode(self, values: torch.Tensor, payload: torch.Tensor) -> None:
@@ -42,12 +42,12 @@ class Codec(Protocol):
         ...
 
     def decode(self, payload: torch.Tensor, values: torch.Tensor) -> None:
-        """Read ``payload`` back into ``values`` (flat, float32), which are as many as were encoded."""
+        """Decode ``payload`` into ``values`` (flat, float32), which must have as many elements as were encoded."""
         ...
 
 
 class Bf16Codec:
-    """bfloat16: half the bytes of float32; relative error up to 2^-8. What lies beyond its range becomes infinite."""
+    """bfloat16: half the size of float32, with a relative error of up to 2^-8. Values out of range become infinite."""
 
     name = "bf16"
     block = 1
@@ -63,7 +63,7 @@ class Bf16Codec:
 
 
 class _ScaledCodec:
-    """One byte a value, after the float32 scales of the blocks. The last block may be a short one."""
+    """A payload of one float32 scale per block, followed by one byte per value. The last block may be short."""
 
     block = BLOCK
 
@@ -83,7 +83,7 @@ class _ScaledCodec:
             scaled = part / torch.where(scale > 0, scale, 1.0).unsqueeze(1)
             if self._dtype == torch.int8:
                 scaled.round_()
-            # A subnormal scale is coarse; and an infinity, whose block will be NaN, has no integer.
+            # Clamp because a subnormal scale is coarse. An infinity has no integer encoding; its block decodes to NaN.
             scaled.nan_to_num_(nan=0.0).clamp_(-self._most, self._most)
             numbers.copy_(scaled)
 
@@ -95,7 +95,7 @@ class _ScaledCodec:
     def _parts(
         self, payload: torch.Tensor, values: torch.Tensor
     ) -> list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]]:
-        """Scales, numbers and values of the full blocks, then those of the short one; rows are blocks."""
+        """Return (scales, numbers, values) for the full blocks, then for the short block. Each row is one block."""
         elements = values.numel()
         blocks, rest = divmod(elements, BLOCK)
         start = _SCALE_BYTES * (blocks + (rest > 0))
@@ -113,7 +113,7 @@ class _ScaledCodec:
 class Int8Codec(_ScaledCodec):
     """Blocks of 256 signed bytes with a scale: error up to 1/254 of the block's largest magnitude.
 
-    (Blocks whose largest magnitude is below 1e-36 have a coarser scale; they lose no more than themselves.)
+    Blocks whose largest magnitude is below 1e-36 have a coarser scale. Their error is at most that magnitude.
     """
 
     def __init__(self) -> None:
@@ -121,11 +121,13 @@ class Int8Codec(_ScaledCodec):
 
 
 class Fp8Codec(_ScaledCodec):
-    """Blocks of 256 float8_e4m3fn with a scale: relative error up to 2^-4, and what is 2^14 below the block's largest
-    magnitude an absolute one of 2^-10 / 448 of that.
+    """Blocks of 256 float8_e4m3fn values with a scale. The relative error is at most 2^-4.
+
+    Values more than a factor of 2^14 below the block's largest magnitude instead have an absolute error of up to 2^-10
+    / 448 of that magnitude.
 
     Raises:
-        ValueError: this torch has no such numbers.
+        ValueError: this build of torch lacks float8_e4m3fn.
     """
 
     def __init__(self) -> None:
@@ -140,10 +142,10 @@ NAMES = tuple(_CODECS)
 
 
 def codec(name: str) -> Codec:
-    """The codec called ``name``.
+    """Return the codec called ``name``.
 
     Raises:
-        ValueError: there is none of that name, or this torch lacks what it needs.
+        ValueError: the name is unknown, or this build of torch does not support the codec.
     """
     if name not in _CODECS:
         near = difflib.get_close_matches(name.lower(), NAMES, n=1, cutoff=0.4)

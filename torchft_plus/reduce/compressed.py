@@ -1,8 +1,8 @@
-"""A sum over the members of a communicator that is never wider on the wire than a codec makes it.
+"""A sum over the members of a communicator in which values are sent only in encoded form.
 
-Each member owns one part. Stage 1, all-to-all: everybody encodes its values and sends each owner its part. The owner decodes
-and sums in float32, in the order of ranks, and encodes the sum. Stage 2, all-gather: everybody receives every encoded
-sum. All decode the same bytes, so the result is the same everywhere, bit for bit.
+Each member owns one part of the values. Stage 1 is an all-to-all: every member encodes its values and sends each part
+to its owner. The owner decodes the parts, sums them in float32 in rank order, and encodes the sum. Stage 2 is an
+all-gather of the encoded sums. All members decode the same bytes, so their results are bitwise identical.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ _ALIGNMENT = 8
 _EXACT_BYTES = 4
 
 _worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compressed-reduction")
-"""Computes between the stages, in the order in which these end; a process ends it when it ends."""
+"""Runs the computation after each stage, in the order in which the stages end. Shut down at process exit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """How ``elements`` values and ``exact`` numbers are cut among ``members``, at multiples of the codec's block.
+    """How ``elements`` values and ``exact`` numbers are split among ``members``, at multiples of the codec's block.
 
-    Where blocks begin does not depend on the number of members, and so not what becomes of a value in stage 1.
+    Block boundaries do not depend on the number of members, so neither does the encoding of a value in stage 1.
     """
 
     elements: int
@@ -43,12 +43,12 @@ class Parts:
 
     @property
     def part(self) -> int:
-        """Values of each part but the last ones, which may be shorter, or empty."""
+        """Number of values per part. The last parts may be shorter, or empty."""
         return -(-self.elements // (self.block * self.members)) * self.block
 
     @property
     def exact_part(self) -> int:
-        """Exact numbers of each part, padded with zeros."""
+        """Number of exact numbers per part, including zero padding."""
         return -(-self.exact // self.members)
 
     def of(self, rank: int) -> slice:
@@ -62,18 +62,18 @@ class Parts:
 
 
 class CompressedReduction:
-    """Sums float32 values over the members of a communicator, in place; itself an ``Operation``.
+    """An ``Operation`` that sums float32 values over the members of a communicator, in place.
 
-    Whatever is not to be lost to rounding (counts, flags) follows the values as exact numbers and travels as float32.
+    Numbers that must not be rounded (counts, flags) follow the values, and are sent as float32. They are called exact.
 
     Args:
-        communicator: of two members or more.
-        codec: for the values.
-        flat: float32, contiguous: the values, then the exact numbers. Holds the sums when it has ended well, anything
-            while it runs and after a failure.
-        exact: number of exact numbers.
-        last: no further compressed reduction follows soon on this communicator: see ``Communicator.reserve``.
-        keep_error: keep what encoding takes away from the input, and (for the own part) from the sum, in ``error``.
+        communicator: must have at least two members.
+        codec: compresses the values.
+        flat: contiguous float32 tensor of the values followed by the exact numbers. It holds the sums after success,
+            and is undefined while the operation runs and after a failure.
+        exact: how many exact numbers there are.
+        last: whether no further compressed reduction follows soon on this communicator. See ``Communicator.reserve``.
+        keep_error: keep the encoding error of the input, and of the sum of this member's part, in ``rounding_error``.
     """
 
     def __init__(
@@ -102,28 +102,28 @@ class CompressedReduction:
 
     @property
     def rounding_error(self) -> torch.Tensor | None:
-        """What was not sent of the values, and of the sum of the own part; complete when it has ended well."""
+        """The encoding error of the input, plus that of the sum of this member's part. Complete only after success."""
         return self._error
 
     # --- Operation -----------------------------------------------------------------------------------------------------
 
     def poll(self) -> bool:
-        """True once it has ended. Never blocks."""
+        """Return whether the operation has ended. Never blocks."""
         return self._operation.poll()
 
     @property
     def error(self) -> CommunicatorError | None:
-        """Why it failed; None while it runs and after success."""
+        """The failure, or None while the operation runs and after success."""
         return self._operation.error
 
     def add_done_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once when it has ended, on any thread, at once if it has ended already."""
+        """Call ``callback`` once, on any thread, when the operation ends; immediately if it has already ended."""
         self._operation.add_done_callback(callback)
 
     # --- the stages ----------------------------------------------------------------------------------------------------
 
     def _encode_all(self, keep_error: bool) -> torch.Tensor:
-        """On the caller's thread, and its stream: the parts of all owners, encoded."""
+        """Encode the parts for all owners, on the caller's thread and stream."""
         sent = torch.zeros(
             self._parts.members * self._row_bytes, dtype=torch.uint8, device=self._values.device
         )
@@ -140,7 +140,7 @@ class CompressedReduction:
         return sent
 
     def _sum(self, received: torch.Tensor) -> None:
-        """Stage 1 has ended: sum the own part, and gather the sums."""
+        """After stage 1, sum this member's part, and start gathering the sums."""
         rank = self._communicator.spec.rank
         own, own_exact = self._parts.of(rank), self._parts.exact_of(rank)
         total = torch.zeros_like(self._values[own])
@@ -172,13 +172,13 @@ class CompressedReduction:
         self._operation.finish()
 
     def _next(self, ended: Operation, stage: Callable[[], None]) -> None:
-        """A collective has ended, on a thread of its library, which must not compute: have the worker do it."""
+        """Hand ``stage`` to the worker. A collective ends on a thread of its library, which must not compute."""
         if ended.error is not None:
             self._operation.finish(ended.error)
             return
         try:
             _worker.submit(self._compute, stage)
-        except RuntimeError as error:  # the process ends
+        except RuntimeError as error:  # the process is exiting
             self._fail(error)
 
     def _compute(self, stage: Callable[[], None]) -> None:
@@ -186,7 +186,7 @@ class CompressedReduction:
             become_helper("codec")  # What is launched on that stream waits for nothing that could hang.
             with torch.no_grad():
                 stage()
-        except Exception as error:  # out of memory, say: the peers wait for this member
+        except Exception as error:  # out of memory, say: abort, because the peers are waiting for this member
             logger.exception("a compressed reduction failed")
             self._fail(error)
 

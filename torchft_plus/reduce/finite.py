@@ -11,12 +11,12 @@ SAMPLE_SIZE = 4096
 
 
 def extremes(tensor: torch.Tensor, sample: bool) -> tuple[torch.Tensor, ...]:
-    """The least and the greatest value, which are finite if all are.
+    """Return the minimum and the maximum, which are finite only if all examined values are.
 
     Args:
-        tensor: floating, of any shape.
-        sample: look only at some thousand values that are spread evenly. What comes from a loss or an activation spoils whole
-            tensors, and a pass over all gradients takes 4 % of a step on a CPU.
+        tensor: a floating-point tensor of any shape.
+        sample: examine only a few thousand evenly spaced values. A non-finite loss or activation corrupts whole
+            tensors, and a full pass over all gradients takes 4 % of a step on a CPU.
     """
     if sample and tensor.numel() > 2 * SAMPLE_SIZE:
         tensor = tensor.reshape(-1)[:: tensor.numel() // SAMPLE_SIZE | 1]
@@ -24,7 +24,7 @@ def extremes(tensor: torch.Tensor, sample: bool) -> tuple[torch.Tensor, ...]:
 
 
 def are_finite(values: Iterable[torch.Tensor]) -> bool:
-    """Of the results of ``extremes``; waits once for each device that they are on."""
+    """Return whether the results of ``extremes`` are all finite. Synchronises once with each of their devices."""
     by_device: dict[torch.device, list[torch.Tensor]] = {}
     for value in values:
         by_device.setdefault(value.device, []).append(value)

@@ -13,12 +13,13 @@ from torchft_plus.reduce.fingerprints import content, read, version
 class LateChanges:
     """Compares each gradient as its hook saw it with what it is at the end of the backward.
 
-    Version counters are compared in every step. They miss ``.data`` and collectives, so the first backward that counts
-    also compares contents, and a hook that runs after the reducer's is taken to change its gradient.
+    Version counters are compared in every step. They miss writes through ``.data`` and by collectives, so the first
+    backward with nonzero weight also compares contents, and any hook that runs after the reducer's is assumed to change
+    its gradient.
 
     Args:
-        parameters: of the reducer.
-        hooks: the id of the reducer's hook on each.
+        parameters: the reducer's parameters.
+        hooks: the id of the reducer's hook on each parameter.
     """
 
     def __init__(self, parameters: Sequence[torch.Tensor], hooks: Sequence[int]) -> None:
@@ -30,7 +31,7 @@ class LateChanges:
         self._contents: dict[int, torch.Tensor | None] | None = {}
 
     def fired(self, index: int) -> None:
-        """The reducer's hook runs for this parameter."""
+        """Record the gradient of parameter ``index`` as the reducer's hook sees it."""
         if self.found:
             return
         parameter = self._parameters[index]
@@ -41,16 +42,16 @@ class LateChanges:
             self.found = True
 
     def forget(self) -> None:
-        """The gradients so far are dropped, or will be posted again."""
+        """Forget the recorded gradients, which were dropped or will be posted again."""
         self._versions.clear()
         if self._contents:
             self._contents.clear()
 
     def check(self, counts: bool) -> bool:
-        """At the end of a backward: whether a gradient may have changed since a hook could post it.
+        """Return, at the end of a backward, whether a gradient may have changed since a hook could have posted it.
 
         Args:
-            counts: the gradients have weight, so they are those of a real model.
+            counts: whether the gradients have nonzero weight, and so come from a real model.
         """
         if not self._versions:
             return False

@@ -1,7 +1,7 @@
-"""Which tensor travels in which bucket, and where: pure arithmetic, the same on every replica.
+"""Assigns tensors to buckets and offsets. Pure arithmetic, with the same result on every replica.
 
-Buckets follow the *reversed* order of registration, which is about the order in which gradients appear, and depend on nothing
-that is observed at run time: so every replica posts the same operations, whatever its hooks do.
+Buckets follow the *reverse* order of registration, which is roughly the order in which gradients appear. They depend on
+nothing observed at run time, so every replica posts the same operations, whenever its hooks fire.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FIRST_BUCKET_BYTES = MEBIBYTE
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """One tensor (of a DTensor: the local shard)."""
+    """Description of one tensor (of its local shard, for a DTensor)."""
 
     name: str
     shape: tuple[int, ...]
@@ -35,7 +35,7 @@ class TensorSpec:
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """Where the tensor ``index`` of the entries lies in its bucket; offsets in elements."""
+    """Location of the entry ``index`` in its bucket. Offsets are in elements."""
 
     index: int
     offset: int
@@ -68,7 +68,7 @@ class BucketLayout:
     digest: str
     """Equal on two replicas if and only if entries and buckets are."""
     sleeping: int = 0
-    """So many buckets, the last ones, are posted only when a replica asks for them: see ``with_sleeping``."""
+    """Number of trailing buckets that are posted only when a replica requests them. See ``with_sleeping``."""
 
     @property
     def always(self) -> int:
@@ -77,7 +77,7 @@ class BucketLayout:
 
     @property
     def size_bytes(self) -> int:
-        """Of the buckets that are posted in every step; a sleeping one takes no memory."""
+        """Size of the buckets that are posted in every step. Sleeping buckets take no memory."""
         return sum(bucket.size_bytes for bucket in self.buckets[: self.always])
 
 
@@ -87,12 +87,12 @@ def plan(
     first_bucket_bytes: int = FIRST_BUCKET_BYTES,
     flags: bool = True,
 ) -> BucketLayout:
-    """Cut ``entries`` into buckets, each of one dtype and device.
+    """Split ``entries`` into buckets, each of a single dtype and device type.
 
     Args:
-        entries: in order of registration.
-        bucket_bytes: a bucket is closed when it holds at least so much.
-        first_bucket_bytes: the same for the first bucket of each dtype and device.
+        entries: the tensors, in registration order.
+        bucket_bytes: a bucket is closed once it holds at least this many bytes.
+        first_bucket_bytes: the same limit for the first bucket of each dtype and device type.
         flags: whether each bucket ends with one presence flag per tensor.
 
     Raises:
@@ -114,9 +114,9 @@ def plan(
 def with_sleeping(layout: BucketLayout, sleeping: BucketLayout) -> BucketLayout:
     """Add the buckets of tensors that have no gradient yet (frozen parameters).
 
-    The last bucket of ``layout`` gets one more slot of one element for each sleeping bucket: its presence flag counts
-    the replicas that ask for that bucket. Entries of ``sleeping`` come after those of ``layout``, the slots that ask
-    after both.
+    The last bucket of ``layout`` gets an extra one-element slot for each sleeping bucket. That slot's presence flag
+    counts the replicas that request the bucket. Entries are numbered in this order: ``layout``, ``sleeping``, then the
+    request slots.
     """
     if not sleeping.buckets:
         return layout
@@ -146,7 +146,7 @@ def with_sleeping(layout: BucketLayout, sleeping: BucketLayout) -> BucketLayout:
 
 
 def _cut(entries: Sequence[TensorSpec], bucket_bytes: int, first_bucket_bytes: int) -> list[list[int]]:
-    """Indices of each bucket, in the order in which buckets were filled, the unfilled last."""
+    """Return the entry indices of each bucket, in the order in which the buckets filled up. Partial buckets come last."""
     closed: list[list[int]] = []
     filling: dict[tuple[torch.dtype, str], list[int]] = {}
     filled_bytes: dict[tuple[torch.dtype, str], int] = {}

@@ -14,12 +14,12 @@ REDUCIBLE = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float
 
 
 def local_part(tensor: torch.Tensor) -> torch.Tensor:
-    """Of a DTensor the local shard, else the tensor itself. No collective, no autograd."""
+    """Return the local shard of a DTensor, or else the tensor itself. Involves no collective and no autograd."""
     return tensor._local_tensor if isinstance(tensor, DTensor) else tensor  # pyright: ignore[reportPrivateUsage]
 
 
 def gradient_entry(name: str, parameter: Parameter) -> TensorSpec:
-    """What travels for ``parameter``: its local shape in the dtype of its gradient.
+    """Describe the gradient that is sent for ``parameter``: its local shape and its gradient dtype.
 
     Raises:
         ValueError: that dtype cannot be averaged.
@@ -32,7 +32,7 @@ def gradient_entry(name: str, parameter: Parameter) -> TensorSpec:
 
 
 def may_be_averaged(parameter: Parameter) -> bool:
-    """Its gradient, if it gets one, is of a dtype that can be averaged."""
+    """Return whether the parameter's gradient dtype can be averaged."""
     return _gradient_dtype(parameter) in REDUCIBLE
 
 
@@ -42,10 +42,10 @@ def _gradient_dtype(parameter: Parameter) -> torch.dtype:
 
 
 def local_gradient(name: str, parameter: Parameter) -> torch.Tensor | None:
-    """The local part of ``parameter.grad``, or None if there is no gradient.
+    """Return the local part of ``parameter.grad``, or None if there is no gradient.
 
     Raises:
-        ValueError: its layout is not that of the parameter.
+        ValueError: the gradient is not dense, or its local shape differs from the parameter's.
     """
     if parameter.grad is None:
         return None

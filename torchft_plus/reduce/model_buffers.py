@@ -19,14 +19,14 @@ _INTEGERS = frozenset({torch.uint8, torch.int8, torch.int32, torch.int64})
 
 @dataclass(frozen=True, slots=True)
 class BufferPlace:
-    """A buffer by its owner and its key: a forward may bind another tensor to it (``self.mean = ...``)."""
+    """A buffer identified by its module and key, since a forward may bind another tensor to it (``self.mean = ...``)."""
 
     name: str
     owner: nn.Module
     key: str
 
     def tensor(self) -> torch.Tensor | None:
-        """What is bound there now; of a DTensor the local shard."""
+        """Return the currently bound tensor (its local shard, for a DTensor), or None."""
         bound = self.owner._buffers.get(self.key)  # pyright: ignore[reportPrivateUsage]
         return None if bound is None else local_part(bound.detach())
 
@@ -37,17 +37,17 @@ def persistent_buffers(module: nn.Module) -> list[BufferPlace]:
 
 
 class ModelBuffers:
-    """A step's buffers: floats become the weighted mean over the contributors, integers and bools the maximum.
+    """A model's buffers in a step. Floats become the weighted mean over the contributors; integers and bools the maximum.
 
-    A step that is refused leaves no trace in them, reduced or not.
+    A refused step rolls back all buffers, whether they are reduced or local.
 
     Args:
-        reduced: those that all replicas are to share.
-        local: those that are only put back after a refused step.
-        module: whose persistent buffers ``reduced`` are: one that comes later is refused.
+        reduced: buffers that all replicas share.
+        local: buffers that are only rolled back after a refused step.
+        module: the module that owns ``reduced``. Persistent buffers that are added to it later are rejected.
 
     Raises:
-        ValueError: one of ``reduced`` has a dtype that has neither mean nor maximum.
+        ValueError: a buffer in ``reduced`` has a dtype that cannot be reduced.
     """
 
     def __init__(
@@ -81,22 +81,22 @@ class ModelBuffers:
                 saved.copy_(tensor)
 
     def saved(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """All buffers (of DTensors what this rank holds), each with what ``save`` remembered of it; empty before."""
+        """Return each buffer (its local shard, for a DTensor) with its saved copy. Empty before the first ``save``."""
         pairs = [(place.tensor(), saved) for place, saved in zip(self._all, self._saved, strict=False)]
         return [(tensor, saved) for tensor, saved in pairs if tensor is not None]
 
     def reduced(self) -> list[torch.Tensor]:
-        """Those that are reduced (of DTensors what this rank holds)."""
+        """Return the reduced buffers (local shards, for DTensors)."""
         return [self._tensor(index) for index in range(len(self._reduced))]
 
     def all(self) -> list[torch.Tensor]:
-        """All buffers that hold a tensor, reduced or put back."""
+        """Return all reduced and local buffers that hold a tensor."""
         held = [place.tensor() for place in self._all]
         return [tensor for tensor in held if tensor is not None]
 
     @torch.no_grad()
     def restore(self) -> None:
-        """Put back what ``save`` remembered."""
+        """Restore the values that ``save`` stored."""
         for saved, place in zip(self._saved, self._all, strict=False):
             tensor = place.tensor()
             if tensor is not None and _alike(saved, tensor):
@@ -104,7 +104,7 @@ class ModelBuffers:
 
     @torch.no_grad()
     def post(self, communicator: Communicator, factor: float) -> tuple[Operation, ...]:
-        """Post all of them on ``communicator``; floats times ``factor``, which is 0 for who contributes nothing."""
+        """Post the reduced buffers. Floats are multiplied by ``factor``, which is 0 if this replica does not contribute."""
         for staged in self._buckets:
             tensors: list[torch.Tensor | None] = [self._tensor(slot.index) for slot in staged.bucket.slots]
             if staged.bucket.dtype in REDUCIBLE:
@@ -118,10 +118,10 @@ class ModelBuffers:
 
     @torch.no_grad()
     def write_back(self, factor: float) -> None:
-        """Results replace the content of the buffers, of whatever is bound there now.
+        """Write the results into the tensors that are currently bound to the buffers.
 
         Args:
-            factor: makes a float's mean of what was summed.
+            factor: turns the sum of a floating-point buffer into its mean.
         """
         for staged in self._buckets:
             for slot, view in zip(staged.bucket.slots, staged.views(), strict=True):
@@ -131,7 +131,7 @@ class ModelBuffers:
                     self._tensor(slot.index).copy_(view)
 
     def _tensor(self, index: int) -> torch.Tensor:
-        """The buffer as it is bound now, which must lie as it did when the layout was made."""
+        """Return the currently bound tensor, which must have the shape, dtype and device type that the layout expects."""
         place, entry = self._reduced[index], self._entries[index]
         tensor = place.tensor()
         if tensor is None or _entry(place) != entry:
@@ -145,16 +145,16 @@ class ModelBuffers:
         return tensor
 
     def _count_bound(self) -> int:
-        """How many buffers hold a tensor; cheap enough for every step."""
+        """Count the buffers that hold a tensor. Cheap enough for every step."""
         return sum(
             1 for buffers in self._bound if buffers for tensor in buffers.values() if tensor is not None
         )
 
     def check(self) -> None:
-        """Look at them before anybody waits for others, who find the same.
+        """Check the buffers before this rank waits for its peers, which would find the same problem.
 
         Raises:
-            ValueError: a buffer is not what it was when the model was wrapped, or has come since.
+            ValueError: a buffer has changed its shape, dtype or device since the model was wrapped, or was added since.
         """
         for index in range(len(self._reduced)):
             self._tensor(index)

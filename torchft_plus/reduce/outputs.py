@@ -1,4 +1,4 @@
-"""Tensors in whatever a forward returns: containers, dataclasses, plain objects."""
+"""Finds the tensors in a forward's output, which may be nested in containers, dataclasses or plain objects."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _LEAVES: Any = (
 
 
 def graph_tensors(output: object) -> Iterator[torch.Tensor]:
-    """The tensors within ``output`` that autograd has computed, each once.
+    """Yield each tensor in ``output`` that has a ``grad_fn``, once.
 
-    Looks into mappings, sequences, sets and the attributes of objects (``__dict__`` and ``__slots__``), ``MAX_DEPTH``
-    deep and at ``MAX_OBJECTS`` objects at most. Runs no code of theirs: a generator keeps what it has not yet made.
+    The search covers mappings, sequences, sets and object attributes (``__dict__`` and ``__slots__``), up to
+    ``MAX_DEPTH`` levels and ``MAX_OBJECTS`` objects. It does not evaluate properties or advance generators.
     """
     seen: set[int] = set()
     level: list[object] = [output]

@@ -1,4 +1,4 @@
-"""When is a bucket full? When its parameters have fired as often as in the last step: nobody announces micro-batches."""
+"""Predicts when a bucket is full from the last step's hook counts, since scripts do not announce micro-batches."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 class Readiness:
-    """Counts of hooks per parameter, and what the last step taught.
+    """Counts how often each parameter's hook fires, and compares that with the counts learned from the last step.
 
     Args:
         bucket_of: bucket of each parameter.
@@ -21,7 +21,7 @@ class Readiness:
         self._missing = [0] * buckets
 
     def begin(self) -> None:
-        """A step starts with nothing fired. A parameter that did not fire in the last step is not waited for."""
+        """Reset the counts for a new step. Parameters that did not fire in the last step are not waited for."""
         self._counts = [0] * len(self._bucket_of)
         self._missing = [0] * self._buckets
         for bucket, expected in zip(self._bucket_of, self._learned or (), strict=False):
@@ -48,6 +48,6 @@ class Readiness:
         return any(self._counts)
 
     def learn(self) -> None:
-        """The step's counts are complete. Steps without any, like a joiner's, teach nothing."""
+        """Adopt this step's complete counts as the prediction, unless no hook fired, as on a joiner."""
         if self.any_fired():
             self._learned = list(self._counts)

@@ -1,9 +1,9 @@
-"""Reductions that a training loop asks for one by one (``Manager.allreduce``), recorded so that they can be repeated.
+"""Reductions that a training loop starts one by one (``Manager.allreduce``), recorded so that they can be retried.
 
-Each operation is kept with its input. When a communicator breaks, all of them are posted again on the next one, from
-the first on and in their order: at once, so that a script which waits for one of them is shown the final result, or at
-the end of the step. A result that was shown and then had to be replaced (others had not all of it) makes every member
-refuse the step alike: P1 goes before P3.
+Each operation is saved with its input. When a communicator breaks, all operations of the step are posted again on the
+next one, in their original order. That happens either at once, so that a waiting script sees the final result, or at
+the end of the step. If the script has seen a result that must be replaced, because other members did not receive all of
+it, every member refuses the step: P1 takes precedence over P3.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ _BITWISE = (ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR)
 
 
 class Repeater(Protocol):
-    """Looks after a step's operations while it is open (``manager.retrier``). Any thread; nothing here blocks."""
+    """Retries a step's operations while the step is open (``manager.retrier``). Callable on any thread; never blocks."""
 
     def look(self) -> None:
-        """There are operations that have failed, lack a communicator, or may be waited for long (see ``awaited``)."""
+        """Check the operations: some have failed, lack a communicator, or may be awaited for a long time (see ``awaited``)."""
         ...
 
 
 class RecordedOperations:
-    """The ``Reduction`` of everything started by ``start`` in one step.
+    """The ``Reduction`` of all operations that ``start`` begins in one step.
 
-    All replicas must start the same reductions in the same order. Contributions are counted per operation, with the
-    operation: an average is over those who really contributed, and known when ``wait`` returns.
+    All replicas must start the same reductions in the same order. Each average carries its own count of contributors,
+    so it covers exactly the groups that contributed, and is known when ``wait`` returns.
 
-    Locks: this one's comes after the step loop's, and before those of the reductions that it follows and of its works.
+    Lock order: the step loop's lock, then this object's, then the locks of its predecessors and of its works.
     """
 
     def __init__(self) -> None:
@@ -51,12 +51,12 @@ class RecordedOperations:
         self._contributes = True
         self._retry = False
         self._released = 0
-        """This counts the entries of ``_works`` that have been posted on the communicator."""
+        """Number of entries of ``_works`` that have been posted on the communicator."""
         self._closed = False
-        """There will be no results before the step is finished."""
+        """Whether no more results will arrive before the step is finished."""
         self._reposts = 0
         self._waiting = 0
-        """So many threads wait for a result."""
+        """Number of threads that are waiting for a result."""
         self._looked_after = False
         """The repeater knows that there may be a wait."""
         self._known = False
@@ -68,27 +68,27 @@ class RecordedOperations:
     def follow(self, predecessor: AttachedReduction) -> None:
         """Post nothing of a step before ``predecessor`` has posted everything of it: see ``AttachedReduction``.
 
-        What is started earlier than that is posted, with all of the predecessor's, when somebody waits for it after
-        the backward, or when the step is finished.
+        An operation that starts earlier is posted, after all of the predecessor's, when a caller waits for it after the
+        backward, or when the step is finished.
         """
         self._predecessor = predecessor
 
     def repeat_by(self, repeater: Repeater) -> None:
-        """Who is told when operations fail, and calls ``repost``."""
+        """Set the repeater, which is notified when operations fail and then calls ``repost``."""
         self._repeater = repeater
 
     def start(
         self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, codec: Codec | None = None
     ) -> RecordedWork:
-        """Reduce ``tensor`` (of a DTensor: the local shard) in place over the contributors of the quorum.
+        """Reduce ``tensor`` (its local shard, for a DTensor) in place over the quorum's contributors.
 
         Args:
-            tensor: dense; its content is copied now, and replaced by the result in ``wait`` or at the commit.
+            tensor: a dense tensor. Its content is saved now, and replaced by the result in ``wait`` or at the commit.
             op: SUM, AVG, PRODUCT, MIN, MAX, BAND, BOR or BXOR. An average that fits the dtype does not overflow.
-            codec: sum or average a floating tensor in fewer bytes.
+            codec: compress a floating-point sum or average.
 
         Raises:
-            ValueError: ``op`` is another one, does not fit the dtype or the codec, or averages integers.
+            ValueError: ``op`` is unsupported, does not suit the dtype or the codec, or would average integers.
         """
         _check(tensor, op, codec)
         with self._lock:
@@ -111,7 +111,7 @@ class RecordedOperations:
         return work
 
     def is_empty(self) -> bool:
-        """Nothing was started in this step."""
+        """Return whether no operation was started in this step."""
         return not self._works
 
     def has_posted(self) -> bool:
@@ -121,10 +121,12 @@ class RecordedOperations:
     # --- while the step is open, from any thread -----------------------------------------------------------------------
 
     def repost(self, communicator: Communicator) -> bool:
-        """Post all on a new communicator, from the first on; False if it is posted there, or may not be yet.
-        ``deliver`` comes next.
+        """Post all operations again on a new communicator. Call ``deliver`` afterwards.
 
-        What a predecessor posts goes first. That one is touched only while somebody waits: its inputs may still grow.
+        The predecessor posts first. Its inputs may still grow, so it is made to post only while a caller is waiting.
+
+        Returns:
+            False if the operations are already posted there, or cannot be posted now.
         """
         with self._lock:
             if not self._works or self._closed or (communicator is self._communicator and not self._retry):
@@ -137,14 +139,14 @@ class RecordedOperations:
             return True
 
     def give_up(self) -> None:
-        """There will be no results before the step is finished: whoever waits goes on with the input. ``deliver`` next."""
+        """Stop waiting for results until the step is finished: waiters continue with their input. Call ``deliver`` next."""
         with self._lock:
             self._closed = True
             for work in self._works:
                 work.close()
 
     def deliver(self) -> None:
-        """Complete the futures that are due. Without any lock: callers' code runs here."""
+        """Complete the futures that are ready. Call with no lock held, because user callbacks run here."""
         with self._lock:
             works = list(self._works)
         _watch(works)
@@ -152,11 +154,11 @@ class RecordedOperations:
             work.complete()
 
     def replaces_shown(self) -> bool:
-        """The caller was shown something else than the results of the last posting."""
+        """Return whether the caller has seen anything other than the results of the last posting."""
         return any(work.replaces_shown() for work in self._works)
 
     def awaited(self) -> int | None:
-        """None if the script waits for no result, in whatever way; else how many operations, from the first on, have one."""
+        """Return how many leading operations have a result, or None if the script is not waiting, polling or holding a future."""
         with self._lock:
             if not self._is_awaited():
                 self._looked_after = False
@@ -166,7 +168,7 @@ class RecordedOperations:
 
     @contextmanager
     def after_inputs(self) -> Generator[None]:
-        """What is queued on accelerators within the block comes after what the script had queued when it started the first."""
+        """Order the block's device work after what the script had queued when it started its first operation on that device."""
         with ExitStack() as stack:
             with self._lock:
                 works = list(self._works)
@@ -178,16 +180,16 @@ class RecordedOperations:
 
     @property
     def reposts(self) -> int:
-        """This counts how often the reductions of this step were posted again from the start."""
+        """How often the reductions of this step were posted again from the start."""
         return self._reposts
 
     # --- for the works -------------------------------------------------------------------------------------------------
 
     def demand(self, now: bool = True) -> None:
-        """Somebody wants a result: post what may be posted.
+        """Post whatever can be posted, because a caller wants a result.
 
         Raises:
-            RuntimeError: it is wanted ``now``, and nothing may be posted before the step has had its backward.
+            RuntimeError: the result is wanted ``now``, but nothing can be posted before the step's backward.
         """
         with self._lock:
             lost = self._is_lost()
@@ -207,7 +209,7 @@ class RecordedOperations:
 
     @contextmanager
     def waiting(self) -> Generator[None]:
-        """Somebody waits for a result within the block."""
+        """Count the caller as waiting for a result within the block."""
         with self._lock:
             self._waiting += 1
         try:
@@ -218,7 +220,7 @@ class RecordedOperations:
                 self._waiting -= 1
 
     def failed(self) -> None:
-        """An operation has failed, or waits for a communicator: without a repeater it has no result before ``post``."""
+        """Handle an operation that failed or lacks a communicator. Without a repeater it has no result before ``post``."""
         if self._repeater is not None:
             self._repeater.look()
         else:
@@ -226,7 +228,7 @@ class RecordedOperations:
             self.deliver()
 
     def look_after(self) -> None:
-        """Somebody may wait for long."""
+        """Notify the repeater that a caller may wait for a long time."""
         with self._lock:
             new, self._looked_after = not self._looked_after, True
         if new and self._repeater is not None:
@@ -235,14 +237,14 @@ class RecordedOperations:
     # --- Reduction -----------------------------------------------------------------------------------------------------
 
     def digest(self) -> str:
-        """What a step reduces is up to the caller's loop: nothing to compare."""
+        """Return a constant. The caller's loop decides what a step reduces, so there is no layout to compare."""
         return hashlib.sha256(b"recorded operations").hexdigest()[:16]
 
     def set_scale(self, exponent: int) -> None:
-        """Contributions are counted here, not weighted: nothing to scale by weights."""
+        """Do nothing. Contributions here are counted, not weighted."""
 
     def begin(self, communicator: Communicator | None, weight: float) -> None:
-        """A step starts; or, within one, this group's contribution is taken back (weight 0) or changed."""
+        """Start a step. Within a step, change this group's contribution, or withdraw it with weight 0."""
         with self._lock:
             self._communicator = communicator
             self._contributes = weight > 0
@@ -251,7 +253,7 @@ class RecordedOperations:
             self._retry = bool(self._works)
 
     def post(self, communicator: Communicator) -> Posted:
-        """Post what ``start`` has not posted on this very communicator."""
+        """Post the operations that are not yet posted on ``communicator``."""
         with self._lock:
             if self._predecessor is not None:
                 self._predecessor.post(communicator)
@@ -262,30 +264,30 @@ class RecordedOperations:
         return Posted(operations)
 
     def retry(self) -> None:
-        """The next ``post`` posts everything again."""
+        """Make the next ``post`` post everything again."""
         with self._lock:
             self._retry = True
 
     def write_back(self, total_weight: float) -> None:
-        """Results replace what the tensors hold, unless it is the same."""
+        """Write the results into the tensors that do not hold them yet."""
         del total_weight
         self._end(committed=True)
 
     def discard(self) -> None:
-        """The step was refused; the tensors are the caller's and stay as they are."""
+        """End a refused step. The tensors belong to the caller, and are left unchanged."""
         self._end(committed=False)
 
-    # --- inside ------------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------------
 
     def _is_lost(self) -> bool:
-        """There are works, and no communicator on which they could end well."""
+        """Return whether there are works, but no healthy communicator to run them on."""
         return bool(self._works) and (self._communicator is None or self._communicator.error is not None)
 
     def _is_awaited(self) -> bool:
         return self._waiting > 0 or any(work.is_awaited for work in self._works)
 
     def _release(self) -> list[RecordedWork]:
-        """Post what is started, with all of the predecessor's, on the communicator at hand; returns what was posted."""
+        """Post the pending works on the current communicator, after all of the predecessor's, and return them."""
         communicator = self._communicator
         if communicator is None or self._retry or self._released == len(self._works):
             return []
@@ -325,7 +327,7 @@ class RecordedOperations:
 
 
 def _watch(posted: Sequence[RecordedWork]) -> None:
-    """Without any lock: an operation may have ended, and then callers' code runs here."""
+    """Watch the posted works. Call with no lock held: if an operation has already ended, user callbacks run here."""
     for work in posted:
         work.watch()
 

@@ -1,4 +1,4 @@
-"""One recorded reduction: its saved input, what it was posted as, and what of it the caller was shown."""
+"""One recorded reduction: its saved input, its posted operation, and which result the caller has seen."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from torchft_plus.reduce.scale import contribution_factor
 from torchft_plus.reduce.streams import Streams
 
 PATIENCE_S = 0.1
-"""A wait that lasts longer is looked after."""
+"""A wait longer than this, in seconds, is reported to the repeater."""
 
 _NO_OPERATION = ended(
     CommunicatorError("there is no communicator yet: the operation is posted when there is one")
@@ -33,34 +33,36 @@ _NO_OPERATION = ended(
 
 
 class WorkOwner(Protocol):
-    """What a work asks of the ``RecordedOperations`` that it belongs to. Any thread; nothing here blocks."""
+    """What a work needs from the ``RecordedOperations`` that owns it. Callable on any thread; never blocks."""
 
     def demand(self, now: bool = True) -> None:
-        """Somebody wants a result: post what may be posted.
+        """Post whatever can be posted, because a caller wants a result.
 
         Raises:
-            RuntimeError: it is wanted ``now``, and cannot come before the caller has gone on.
+            RuntimeError: the result is wanted ``now``, but cannot arrive until the caller has run the backward.
         """
         ...
 
     def waiting(self) -> AbstractContextManager[None]:
-        """Somebody waits for a result within the block."""
+        """Count the caller as waiting for a result within the block."""
         ...
 
     def failed(self) -> None:
-        """An operation has failed: it is to be posted again, if that can be."""
+        """Report a failed operation, so that it is posted again if possible."""
         ...
 
     def look_after(self) -> None:
-        """Somebody may wait for long."""
+        """Report that a caller may wait for a long time."""
         ...
 
 
 class RecordedWork(Work):
-    """Handle of one recorded reduction, in torch's form. Never raises for a broken communicator: the vote decides.
+    """The torch ``Work`` handle of one recorded reduction.
 
-    What the caller *is shown* is final, or the step is committed by nobody: a failure is repeated under the next quorum before
-    ``wait`` returns. If there is no result in this step (this group has fallen behind, say), the tensor keeps the input.
+    A broken communicator never causes an exception: the vote decides the step. A result that the caller has seen (was
+    *shown*) is final, or else no group commits the step. To that end a failed operation is retried under the next
+    quorum before ``wait`` returns. If this step yields no result, say because this group has fallen behind, the tensor
+    keeps its input.
     """
 
     def __init__(
@@ -81,12 +83,12 @@ class RecordedWork(Work):
         self._op = op
         self._saved = self._local.clone(memory_format=torch.contiguous_format)
         self._saved_mark = streams.mark()
-        """Whoever posts it, on whatever thread, does so behind the copy of the input."""
+        """Marks the copy of the input. Posting, on any thread, is ordered after it."""
         self._contributes = contributes
         self._lock = threading.Lock()
         self._staging: torch.Tensor | None = None
         self._world_size = 1
-        """Of the communicator of the last posting."""
+        """Size of the communicator of the last posting."""
         self._operation: Operation = _NO_OPERATION
         self._watched: Operation = _NO_OPERATION
         self._written_from: torch.Tensor | None = None
@@ -96,30 +98,30 @@ class RecordedWork(Work):
         self._shown = False
         """``wait`` has returned, with whatever outcome, or the future was completed."""
         self._superseded = False
-        """It was posted again after it was shown; for good, also if the caller waits again and is given the new result."""
+        """Whether it was posted again after being shown. Stays set even if the caller waits again and gets the new result."""
         self._closed = False
-        """Nothing more will come of it in this step, or it is settled."""
+        """Whether the work is settled, or will get no further result in this step."""
         self._settled = threading.Event()
-        """Set while there is a result, and when it is closed."""
+        """Set while there is a result, and once the work is closed."""
         self._future: Any = None
         self._completed = False
         self._polled = False
-        """The caller asked whether it is done, and it was not."""
+        """Whether the caller's last poll found the work unfinished."""
 
     # --- for the caller ----------------------------------------------------------------------------------------------
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block until the tensor holds the reduction's result, over as many quorums as it takes; True if it does.
+        """Block until the tensor holds the result, across as many quorums as needed, and return whether it does.
 
-        The caller's current stream waits for it, as with torch's own.
+        As with torch's works, the caller's current stream is ordered after the result.
 
         Args:
-            timeout: how long at most; None or zero: until the deadlines of a step end it. A wait that ends too early gives
-                False and leaves the input. If the script does not wait for this work again, its step is refused: others
-                may have gone on with the result.
+            timeout: maximum time to wait. With None or zero, only the step's deadlines apply. On a timeout, the result
+                is False and the tensor keeps its input. Unless the script waits for this work again, its step is then
+                refused, because other groups may have continued with the result.
 
         Raises:
-            RuntimeError: the result comes after gradients that this step has not computed yet.
+            RuntimeError: the reduction is ordered after gradients that this step has not computed yet.
         """
         end = time.monotonic() + timeout.total_seconds() if timeout else None
         with self._owner.waiting():
@@ -132,10 +134,10 @@ class RecordedWork(Work):
                 self._owner.look_after()
 
     def look(self, late: bool = False) -> bool | None:
-        """What ``wait`` would return now, which is shown then; None: it would wait on. Never blocks.
+        """Return what ``wait`` would return now and mark it as shown, or None if ``wait`` would block. Never blocks.
 
         Args:
-            late: it would wait no longer.
+            late: whether the wait has timed out.
         """
         with self._lock:
             if not late and not self._is_over():
@@ -157,11 +159,11 @@ class RecordedWork(Work):
         return found is not None
 
     def is_completed(self) -> bool:
-        """torch's name of ``is_done``."""
+        """torch's name for ``is_done``."""
         return self.is_done()
 
     def is_success(self) -> bool:
-        """Returns whether the tensor holds the result.
+        """Return whether the tensor holds the result.
 
         The name is torch's. A result that has arrived is written to the tensor by this call and counts as seen by the
         script, because a caller that gets True may read it.
@@ -173,16 +175,16 @@ class RecordedWork(Work):
             return self._write()
 
     def exception(self) -> CommunicatorError | None:
-        """Why there is no result in this step, if there will be none."""
+        """Return the error that prevents a result in this step, or None if a result exists or may still arrive."""
         with self._lock:
             return None if self._has_result() or not self._closed else self._operation.error
 
     def result(self) -> list[torch.Tensor]:
-        """The tensor, in torch's form."""
+        """Return the tensor in a list, as torch does."""
         return [self._tensor]
 
     def get_future(self) -> Any:
-        """A future of the tensor, completed when it holds the result or keeps the input; never with an error."""
+        """Return a future that completes once the tensor holds the result or is known to keep its input. It never fails."""
         with self._lock:
             if self._future is not None:
                 return self._future
@@ -200,12 +202,12 @@ class RecordedWork(Work):
 
     @property
     def device(self) -> torch.device:
-        """Where the tensor is."""
+        """The tensor's device."""
         return self._local.device
 
     @property
     def input_mark(self) -> Any:
-        """Of the caller's stream, when the input was saved."""
+        """Mark of the caller's stream at the time that the input was saved."""
         return self._saved_mark
 
     @property
@@ -215,21 +217,21 @@ class RecordedWork(Work):
 
     @property
     def is_awaited(self) -> bool:
-        """There is a future, or the caller polls, and there is no result."""
+        """Whether the caller holds a future or is polling, and the work has not ended."""
         with self._lock:
             return (self._polled or self._future is not None) and not self._is_over()
 
     def has_ended_well(self) -> bool:
-        """Its last posting has a result."""
+        """Return whether the last posting has a result."""
         with self._lock:
             return self._has_result()
 
     def set_contributes(self, contributes: bool) -> None:
-        """Whether the next posting carries the input, or the neutral element."""
+        """Choose whether the next posting carries the input or the neutral element."""
         self._contributes = contributes
 
     def post(self, communicator: Communicator) -> None:
-        """Post it on ``communicator`` from the saved input, into fresh staging. ``watch`` comes next, without any lock."""
+        """Post the saved input on ``communicator``, in fresh staging. Call ``watch`` next, with no lock held."""
         staging: torch.Tensor | None = None
         if communicator.error is not None:
             operation: Operation = ended(communicator.error)
@@ -239,7 +241,7 @@ class RecordedWork(Work):
                 self._streams.keep(self._saved)
                 if (
                     communicator.spec.world_size == 1
-                ):  # That operation has ended before the device has filled the staging.
+                ):  # A lone replica's operation ends before the device has filled the staging.
                     self._staged_mark = self._streams.mark()
         with self._lock:
             self._superseded = self._superseded or self._shown
@@ -252,7 +254,7 @@ class RecordedWork(Work):
                 self._settled.clear()
 
     def watch(self) -> None:
-        """Hear of the end of the last posting, once. It may have ended: futures complete here, and callers' code runs."""
+        """Register a callback, once, for the end of the last posting. If it has ended, futures and user callbacks run here."""
         with self._lock:
             operation = self._operation
             if self._watched is operation:
@@ -261,24 +263,24 @@ class RecordedWork(Work):
         operation.add_done_callback(partial(self._ended, operation))
 
     def replaces_shown(self) -> bool:
-        """What the caller was shown is not what the last posting gives."""
+        """Return whether the caller has seen anything other than the result of the last posting."""
         with self._lock:
             return self._superseded or (self._shown and self._written_from is not self._staging)
 
     def close(self) -> None:
-        """Nothing more will come: whoever waits is given what there is. ``complete`` comes next, without any lock."""
+        """Release the waiters with whatever result there is. Call ``complete`` next, with no lock held."""
         with self._lock:
             self._closed = True
             self._settled.set()
 
     def settle(self) -> None:
-        """The step is committed: the result replaces what the tensor holds, unless it is the same. Then as ``close``."""
+        """At the commit, write the result into the tensor unless it is already there, and ``close`` the work."""
         with self._lock:
             self._write()
         self.close()
 
     def complete(self) -> None:
-        """Complete the future if it is due."""
+        """Complete the future if the work has ended."""
         with self._lock:
             future = self._future
             if future is None or self._completed or not self._is_over():
@@ -287,7 +289,7 @@ class RecordedWork(Work):
             self._write()
         future.set_result([self._tensor])
 
-    # --- inside ------------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------------
 
     def _start(self, communicator: Communicator) -> tuple[torch.Tensor, Operation]:
         world_size, average = communicator.spec.world_size, self._op == ReduceOp.AVG
@@ -328,13 +330,13 @@ class RecordedWork(Work):
         return True
 
     def _ended(self, operation: Operation) -> None:
-        """On the thread that ended the operation; what became of an older posting is nobody's business any more."""
+        """Handle the end of ``operation``, on the thread that ended it. Earlier postings are ignored."""
         with self._lock:
             if operation is not self._operation:
                 return
             failed, future = operation.error is not None, self._future
             if not failed:
-                self._settled.set()  # who waits needs the interpreter now: nothing more is done here for it
+                self._settled.set()  # the waiter now needs the GIL, so do no more work for it on this thread
         if failed:
             self._owner.failed()
         elif future is not None:
@@ -351,15 +353,16 @@ NEUTRAL: dict[ReduceOp.RedOpType, Callable[[torch.dtype], float | int]] = {
     ReduceOp.BOR: lambda dtype: 0,
     ReduceOp.BXOR: lambda dtype: 0,
 }
-"""What a joiner contributes."""
+"""The neutral element of each operation, which a joiner contributes."""
 
 
 def _stage(
     saved: torch.Tensor, op: ReduceOp.RedOpType, contributes: bool, world_size: int, factor: float
 ) -> torch.Tensor:
-    """The input or the neutral element; an average is scaled, and followed by the number of contributors.
+    """Return a copy of the input, or the neutral element. For an average, scale it and append a contributor count.
 
-    That number travels in the same dtype, and so exactly: bfloat16 counts to 256, then float32 takes over.
+    The count is reduced in the same dtype, and must be exact. bfloat16 counts exactly to 256; above that, float32 is
+    used.
     """
     if op != ReduceOp.AVG:
         return saved.clone() if contributes else torch.full_like(saved, NEUTRAL[op](saved.dtype))
@@ -373,7 +376,7 @@ def _stage(
 
 
 def _stage_exactly(saved: torch.Tensor, average: bool, contributes: bool, factor: float) -> torch.Tensor:
-    """For a codec: the input in float32, or zeros; an average is scaled, and followed by the number of contributors."""
+    """Return float32 staging for a codec: the input, or zeros. For an average, scale it and append a contributor count."""
     staging = torch.zeros(saved.numel() + average, dtype=torch.float32, device=saved.device)
     if contributes:
         torch.mul(saved.view(-1).to(torch.float32), factor, out=staging[: saved.numel()])
@@ -382,6 +385,6 @@ def _stage_exactly(saved: torch.Tensor, average: bool, contributes: bool, factor
 
 
 def _average(staging: torch.Tensor, world_size: int, like: torch.Tensor) -> torch.Tensor:
-    """The scaled sum divided by the number of contributors; without any it is zero already."""
+    """Unscale the sum, and divide it by the number of contributors. With no contributors the sum is already zero."""
     contributors = staging[-1].clamp(min=1)
     return (staging[:-1] / (contributors * contribution_factor(1.0, world_size, 0))).view(like.shape)

@@ -1,4 +1,4 @@
-"""Gradients of one step, reduced over the replicas while backward goes on."""
+"""Reduces the gradients of a step over the replicas, overlapped with the backward."""
 
 from __future__ import annotations
 
@@ -48,33 +48,37 @@ logger = logging.getLogger(__name__)
 class GradientReducer:
     """The ``Reduction`` of a model's gradients.
 
-    Local gradients (of a DTensor: the local shard) are packed into flat buckets and summed over the replicas. Hooks only count,
-    and launch buckets in their fixed order when they are full; whatever they have not launched, ``post`` does. ``.grad``
-    keeps the local gradient until the step is committed, so that everything can be posted again.
+    Local gradients (local shards, for DTensors) are packed into flat buckets and summed over the replicas. Hooks count
+    the gradients, and launch full buckets in a fixed order. ``post`` launches the rest. ``.grad`` keeps the local
+    gradient until the step is committed, so that everything can be posted again after a failure.
 
-    For each parameter a presence flag travels along: a gradient that nobody had stays None everywhere, one that
-    somebody had exists everywhere afterwards. Frozen parameters cost nothing until they thaw: see ``BucketOrder``.
+    A presence flag is reduced with each gradient. A gradient that no replica had stays None everywhere; one that any
+    replica had exists everywhere afterwards. Frozen parameters cost nothing until they are unfrozen (see
+    ``BucketOrder``).
 
     Args:
-        parameters: names and parameters in order of registration, the same on every replica. Repeated (tied) ones are
-            left out, and frozen ones that can have no gradient that could be averaged.
+        parameters: names and parameters in registration order, the same on every replica. Repeated (tied) parameters
+            are skipped, as are frozen ones whose gradient dtype cannot be averaged.
         bucket_bytes: size of a bucket.
-        first_bucket_bytes: size of the first one.
-        check_finite: look for infinities and NaNs in the local gradients; costs one pass over them, a "sample" nothing.
-        buffers: those that a forward changes and that are reduced with the step.
-        local_buffers: the same, but kept local: only put back if the step is refused.
-        module: whose persistent buffers ``buffers`` are, if it may get more of them.
-        before_gradient: called with index and parameter on whatever thread accumulates a gradient, before it counts; what it
-            raises comes out of the backward.
-        codec: sum gradients in fewer bytes (``codec.codec("int8")``); counts, weights and buffers stay exact. A lone replica's
-            gradient stays as it is: nothing is sent. Staging is float32 then.
-        error_feedback: add to each step's gradients what the codec took away in the last committed one. Takes memory of
-            one float32 copy of the gradients, two while a step is reduced.
-        late_changes: look for code that changes a gradient after its hook, and post only at the end of the backward once
-            there is some. Always on with ``module``; without either, the caller must ``hold`` if there may be such code.
+        first_bucket_bytes: size of the first bucket.
+        check_finite: check the local gradients for infinities and NaNs. True costs one pass over them, "sample" almost
+            nothing.
+        buffers: buffers that a forward changes and that are reduced with the step.
+        local_buffers: buffers that a forward changes and that stay local. They are only rolled back if the step is
+            refused.
+        module: the module that owns ``buffers``. Pass it to detect persistent buffers that are added later.
+        before_gradient: called with the index and the parameter before a gradient is counted, on the thread that
+            accumulates it. Its exceptions propagate out of the backward.
+        codec: compress the gradients, for example with ``codec.codec("int8")``. Staging is then float32. Counts,
+            weights and buffers stay exact. A lone replica sends nothing, so its gradient is unchanged.
+        error_feedback: add the codec's rounding error from the last committed step to each step's gradients. Needs
+            memory for one float32 copy of the gradients, and for two while a step is reduced.
+        late_changes: detect code that changes a gradient after its hook, and from then on post only at the end of the
+            backward. Always on with ``module``. Without either, the caller must call ``hold`` if such code may exist.
 
     Raises:
-        ValueError: nothing to reduce, a tensor of a dtype that cannot be reduced, or error feedback without a codec.
+        ValueError: there is nothing to reduce, a tensor's dtype cannot be reduced, or ``error_feedback`` is set without
+            a codec.
     """
 
     def __init__(
@@ -131,8 +135,7 @@ class GradientReducer:
         self.ranks_are_summed = False
         """The script sums the gradients of the group's ranks itself, so they must not be averaged."""
         self.share = 1.0
-        """The factor that the results of the last step still lack. A lone group weights nothing, though its ranks' weights
-        may differ."""
+        """The factor that the last step's results still need. A lone group skips weighting, but its ranks' weights may differ."""
         self._replaced: set[int] = set()
         hooks = [
             _add_hook(parameter, functools.partial(self._fired, index))
@@ -154,7 +157,7 @@ class GradientReducer:
 
     @property
     def staging_bytes(self) -> int:
-        """Memory that staging takes besides the local gradients."""
+        """Memory used for staging, in addition to the local gradients."""
         return self._layout.size_bytes + self._buffers.layout.size_bytes
 
     def memory_bytes(self) -> dict[str, int]:
@@ -173,7 +176,7 @@ class GradientReducer:
     # --- Reduction -----------------------------------------------------------------------------------------------------
 
     def digest(self) -> str:
-        """Digest of the layout and of the codec: equal on all replicas."""
+        """Return a digest of the layout and the codec, which must be equal on all replicas."""
         both = f"{self._layout.digest} {self._buffers.layout.digest}"
         if self._codec is not None:
             dtypes = " ".join(map(str, self._dtypes))
@@ -186,7 +189,7 @@ class GradientReducer:
             self._scale_exponent = exponent
 
     def begin(self, communicator: Communicator | None, weight: float) -> None:
-        """A step starts; or, within one, the weight changes and everything is to be posted again."""
+        """Start a step. Within a step, change the weight, so that everything is posted again."""
         with self._lock:
             if not self._in_step:
                 self._buffers.save()
@@ -199,7 +202,7 @@ class GradientReducer:
             self._restart(communicator)
 
     def post(self, communicator: Communicator) -> Posted:
-        """Post what hooks have not posted on this very communicator; everything, if it is another one or after ``retry``.
+        """Post what the hooks have not posted on ``communicator``. Post everything if it is new, or after ``retry``.
 
         Raises:
             ValueError: a gradient cannot be reduced (sparse, or in another layout than its parameter).
@@ -225,7 +228,7 @@ class GradientReducer:
             return Posted(operations, stale=stale, finite=self._is_finite())
 
     def retry(self) -> None:
-        """The next ``post`` posts everything again, and what replicas asked for in the round that has just ended."""
+        """Make the next ``post`` post everything again, plus the sleeping buckets that replicas requested in this round."""
         with self._lock:
             self._retry = True
             self._wake()
@@ -239,7 +242,7 @@ class GradientReducer:
         return self._in_step and (self._order.posted > 0 or self._buffer_operations is not None)
 
     def inputs_changed(self) -> None:
-        """The script has dropped gradients of this step and computes others: what was posted is stale."""
+        """Mark what was posted as stale, because the script has dropped this step's gradients and computes new ones."""
         with self._lock:
             self._stale = self._stale or self._order.posted > 0
             self._readiness.begin()
@@ -248,7 +251,7 @@ class GradientReducer:
 
     @torch.no_grad()
     def write_back(self, total_weight: float) -> None:
-        """Averages replace the local gradients, and exist where somebody had one; buffers likewise."""
+        """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
         self._in_step, self.share = False, 1.0
         if self._communicator is None or _alone(self._communicator):
             self.share = self._weight / total_weight
@@ -278,10 +281,10 @@ class GradientReducer:
 
     @torch.no_grad()
     def discard(self) -> None:
-        """Drop the local gradients; buffers become what they were before the step.
+        """Zero the local gradients, and roll the buffers back to their values before the step.
 
-        Gradients become zero and not None: the script's code between the backward and the optimizer's step still runs, and
-        ``clip_grad_value_`` and ``GradScaler.step`` raise if no parameter has one.
+        Gradients are not set to None, because the script's code between the backward and the optimizer's step still
+        runs, and ``clip_grad_value_`` and ``GradScaler.step`` raise if no parameter has a gradient.
         """
         if self._in_step:
             self._buffers.restore()
@@ -306,14 +309,14 @@ class GradientReducer:
         """True once this step's inputs are there: it has had a backward, or there will be none (weight 0)."""
         return self._weight == 0 or self._readiness.any_fired()
 
-    # --- for its owner ---------------------------------------------------------------------------------------------
+    # --- for the owner -----------------------------------------------------------------------------------------------
 
     def check_buffers(self) -> None:
-        """The inputs are complete: see ``ModelBuffers.check``."""
+        """Check the buffers once the step's inputs are complete. See ``ModelBuffers.check``."""
         self._buffers.check()
 
     def flush(self) -> None:
-        """Backward has ended: post all buckets now, unless more backwards are expected in this step."""
+        """Post all buckets at the end of a backward, unless more backwards are expected in this step."""
         with self._lock:
             self._check_late_changes()
             if self._communicator is not None and not self._held and self._readiness.as_often_as_learned():
@@ -324,13 +327,13 @@ class GradientReducer:
         self._held = held
 
     def note_replaced(self, module: nn.Module) -> None:
-        """Parameters that ``module`` no longer holds (the script has tied them to others, say) need not be registered."""
+        """Exempt from registration the parameters that ``module`` no longer holds, for example after weight tying."""
         kept = set(map(id, module.parameters()))
         # FSDP takes its sharded parameters out of the module while they are gathered.
         self._replaced = {id(one) for _, one in self._parameters if local_part(one) is one} - kept
 
     def reduced_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """Names and parameters, as given, without repeated and replaced ones, and frozen ones that never had a gradient."""
+        """Return the named parameters, except repeated ones, replaced ones, and frozen ones whose bucket is asleep."""
         return [
             named
             for named, bucket in zip(self._parameters, self._layout.bucket_of, strict=True)
@@ -338,7 +341,7 @@ class GradientReducer:
         ]
 
     def held_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """Names and parameters of which every gradient is averaged, those that are frozen now included."""
+        """Return all named parameters whose gradients would be averaged, including currently frozen ones."""
         return self._parameters
 
     def kept_buffers(self) -> list[torch.Tensor]:
@@ -354,15 +357,15 @@ class GradientReducer:
         return self._buffers.reduced()
 
     def caught_up(self) -> None:
-        """What this group had not sent yet (error feedback) belonged to the state that was replaced, and is dropped."""
+        """Drop the error-feedback residuals, which belong to the state that was replaced."""
         for staged in self._buckets:
             if isinstance(staged, CompressedBucket):
                 staged.forget()
 
-    # --- inside ------------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------------
 
     def _fired(self, index: int, parameter: torch.Tensor) -> None:
-        """Autograd has accumulated a gradient; on whatever thread. Posting must not raise: backward would lose gradients."""
+        """Count an accumulated gradient, on any thread. Posting must not raise here, or the backward would lose gradients."""
         if self._streams.capturing():
             return
         if self._before_gradient is not None:
@@ -373,7 +376,7 @@ class GradientReducer:
                 self._late.fired(index)
             place = self._order.places.get(bucket)
             if place is None:
-                return  # asleep: ``post`` asks for it
+                return  # the bucket is asleep: ``post`` requests it
             if place < self._order.posted:
                 self._stale = True
                 return
@@ -382,7 +385,7 @@ class GradientReducer:
                 self._guarded_launch(self._order.first_unready(self._readiness.is_full))
 
     def _check_late_changes(self) -> None:
-        """The backward has ended. If a gradient has changed since its hook, what the hooks have posted is stale."""
+        """At the end of a backward, mark what the hooks have posted as stale if a gradient has changed since its hook."""
         if self._late is not None and self._late.check(counts=self._weight > 0):
             self._stale = self._stale or self._order.posted > 0
 
@@ -399,7 +402,7 @@ class GradientReducer:
             return
         try:
             self._launch(end)
-        except Exception as error:  # noqa: BLE001 - told by post(), on the training thread
+        except Exception as error:  # noqa: BLE001 - re-raised by post(), on the training thread
             self._hook_failure = error
 
     @torch.no_grad()
@@ -425,7 +428,7 @@ class GradientReducer:
             self._order.posted += 1
 
     def _factor(self, communicator: Communicator) -> float:
-        """Weighted, and divided so that no sum overflows whose average fits."""
+        """Return this rank's weight, scaled down so that the sum cannot overflow if the average fits."""
         return contribution_factor(self._weight, communicator.spec.world_size, self._scale_exponent)
 
     def _gradients(self, staged: StagedBucket) -> list[torch.Tensor | None]:
@@ -440,13 +443,13 @@ class GradientReducer:
         ]
 
     def _request(self, bucket: int, staged: StagedBucket) -> torch.Tensor | None:
-        """What stands in the slot that asks for a sleeping bucket."""
+        """Return the content of the slot that requests the sleeping ``bucket``, or None for no request."""
         if bucket in self._order.awake or not self._is_asked_for(bucket):
             return None
         return torch.ones(1, dtype=staged.bucket.dtype, device=self._device_of(staged.bucket.slots[0].index))
 
     def _wake(self) -> None:
-        """Read what replicas have asked for in the round that has ended: the same on each of them."""
+        """Wake the buckets that were requested in the finished round. All replicas read the same requests."""
         communicator, last = self._communicator, self._buckets[self._layout.always - 1]
         if (
             not self._layout.sleeping
@@ -459,12 +462,12 @@ class GradientReducer:
             self._order.wake(last.flags()[-self._layout.sleeping :].tolist())
 
     def _is_asked_for(self, bucket: int) -> bool:
-        """This replica has a gradient in it."""
+        """Return whether this replica contributes a gradient in ``bucket``."""
         slots = self._layout.buckets[bucket].slots
         return self._weight > 0 and any(self._parameters[slot.index][1].grad is not None for slot in slots)
 
     def _posted(self) -> list[StagedBucket]:
-        """The buckets of this step."""
+        """Return the buckets of this step."""
         return [self._buckets[bucket] for bucket in self._order.buckets]
 
     def _restart(self, communicator: Communicator | None) -> None:
@@ -501,7 +504,7 @@ class GradientReducer:
 
 
 def _alone(communicator: Communicator) -> bool:
-    """A lone replica's average is its own gradient, bit for bit."""
+    """Return whether this replica has no peers. Its average is then its own gradient, bit for bit."""
     return communicator.spec.world_size == 1
 
 
@@ -516,7 +519,7 @@ def _distinct(parameters: Sequence[tuple[str, Parameter]]) -> list[tuple[str, Pa
 
 
 def _add_hook(parameter: Parameter, hook: Callable[[torch.Tensor], None]) -> int:
-    """Register a gradient hook and return its id. torch refuses one on a frozen parameter, so that is thawed meanwhile."""
+    """Register a gradient hook, and return its id. torch rejects hooks on frozen parameters, so unfreeze temporarily."""
     frozen = not parameter.requires_grad
     if frozen:
         parameter.requires_grad_(True)

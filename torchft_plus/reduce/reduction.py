@@ -1,7 +1,7 @@
-"""What one step reduces, in a form that can be reduced again.
+"""The interface of a step's reduction, which can be repeated after a failure.
 
-The Manager drives reductions; it knows nothing of buckets. ``GradientReducer`` (gradients) and ``RecordedOperations``
-(``Manager.allreduce``) are the two implementations.
+The Manager drives reductions through this interface, and knows nothing of buckets. The main implementations are
+``GradientReducer`` (gradients) and ``RecordedOperations`` (``Manager.allreduce``).
 """
 
 from __future__ import annotations
@@ -18,66 +18,73 @@ from torchft_plus.compat.old_names import with_old_names
 
 @dataclass(frozen=True, slots=True)
 class Posted:
-    """Everything that this rank had to post is posted."""
+    """The result of ``Reduction.post``, once this rank has posted all its operations."""
 
     operations: tuple[Operation, ...]
     stale: bool = False
-    """What was posted does not match the local inputs any more (a parameter fired after its bucket had left):
-    everybody posts everything again, in the same quorum."""
+    """Whether the posted data no longer matches the local inputs, as when a hook fires after its bucket was sent.
+
+    All members then post everything again, in the same quorum.
+    """
     finite: bool = True
 
 
 @with_old_names
 class Reduction(Protocol):
-    """One step's reduction on one rank. Methods run on the training thread, and ``post`` also, while that waits, on the one
-    that repeats what a broken communicator has left."""
+    """One step's reduction on one rank.
+
+    Methods run on the training thread. While that thread waits, ``post`` may also run on the thread that retries the
+    operations of a broken communicator.
+    """
 
     def digest(self) -> str:
-        """Digest of layout and implementation flags; equal on all replicas, or the quorum is refused."""
+        """Return a digest of the layout and implementation flags. The quorum is refused unless it is equal on all replicas."""
         ...
 
     def set_scale(self, exponent: int) -> None:
-        """From the next posting on, weighted contributions are divided by 2 to this power besides: see ``scale``."""
+        """From the next posting on, also divide weighted contributions by 2^``exponent``. See the ``scale`` module."""
         ...
 
     def begin(self, communicator: Communicator | None, weight: float) -> None:
-        """A step starts. With a communicator, data may be posted on it as soon as it is ready; without, only counted.
+        """Start a step. With a communicator, data may be posted as soon as it is ready; without one, it is only
+        counted.
 
-        ``weight`` is this group's contribution weight; 0 means zeros (a joiner).
+        ``weight`` is the weight of this group's contribution. With 0 the group contributes zeros, as a joiner does.
         """
         ...
 
     def post(self, communicator: Communicator) -> Posted:
-        """The inputs are complete: post what has not been posted on this very communicator in this attempt.
+        """Post whatever this attempt has not yet posted on ``communicator``. The inputs must be complete.
 
-        On another communicator than the one of ``begin`` or the last ``post``, or after ``retry``, everything is posted from
-        the local inputs into fresh staging; the abandoned staging is kept until its operations have ended. Never raises
-        for a broken communicator.
+        After ``retry``, or if ``communicator`` differs from that of ``begin`` or the last ``post``, everything is
+        packed again from the local inputs into fresh staging. Abandoned staging is kept until its operations have
+        ended. A broken communicator never causes an exception here.
         """
         ...
 
     def retry(self) -> None:
-        """Somebody was stale: the next ``post`` posts everything again, also on the same communicator."""
+        """Make the next ``post`` post everything again, even on the same communicator, because a member's data was stale."""
         ...
 
     def write_back(self, total_weight: float) -> None:
-        """All operations of the last ``post`` ended well and the step is committed: results replace the inputs."""
+        """Replace the inputs by the results. All operations of the last ``post`` have succeeded, and the step is committed."""
         ...
 
     def discard(self) -> None:
-        """The step was refused: local inputs are dropped, nothing is left behind."""
+        """Drop the local inputs of a refused step, and undo its effects."""
         ...
 
     def has_posted(self) -> bool:
-        """Something of this step was posted on its communicator, and cannot be taken back."""
+        """Return whether anything of this step was posted on its communicator. Posted data cannot be withdrawn."""
         ...
 
 
 class AttachedReduction(Reduction, Protocol):
     """A reduction that shares its communicator with others (``Manager.attach``).
 
-    A communicator matches operations by their order. When hooks post depends on what a replica has learned so far, so the
-    reductions of a step follow each other: none posts before the one before it has posted everything.
+    A communicator matches operations by their order, but the moment at which a hook posts depends on what its replica
+    has learned so far. So the reductions of a step form a chain: none posts before its predecessor has posted
+    everything.
     """
 
     def follow(self, predecessor: AttachedReduction) -> None:
@@ -93,38 +100,37 @@ class AttachedReduction(Reduction, Protocol):
         ...
 
     def has_inputs(self) -> bool:
-        """A part of this step's inputs has been computed."""
+        """Return whether any of this step's inputs have been computed."""
         ...
 
     def inputs_changed(self) -> None:
-        """The script has dropped inputs of this step, and may compute others: nothing that was posted counts."""
+        """Invalidate what was posted, because the script has dropped this step's inputs and may compute new ones."""
         ...
 
     def reduced_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """Names and parameters that its results move: a joiner must receive them."""
+        """Return the named parameters that the results update. A joiner must receive them."""
         ...
 
     def held_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """Names and parameters of which every gradient is reduced, those that have none as yet included."""
+        """Return all named parameters whose gradients would be reduced, including those that have no gradient yet."""
         ...
 
     def kept_buffers(self) -> Sequence[torch.Tensor]:
-        """Buffers that it reduces, or puts back after a refused step: a forward may change them."""
+        """Return the buffers that are reduced, or rolled back after a refused step. A forward may change them."""
         ...
 
     def buffers_at_boundary(self) -> Sequence[tuple[torch.Tensor, torch.Tensor]]:
-        """These buffers, each with a copy of what it was before the running, or the last, step; at first none."""
+        """Return each kept buffer with a copy of its value before the running or last step. Empty before the first step."""
         ...
 
     def reduced_buffers(self) -> Sequence[torch.Tensor]:
-        """Buffers that every committed step sets, at a joiner, too: always in the same order."""
+        """Return the buffers that every committed step overwrites, also on a joiner, in a fixed order."""
         ...
 
     def memory_bytes(self) -> dict[str, int]:
-        """What it takes beside the model, by where, when and what for."""
+        """Return the memory used in addition to the model, keyed by location, lifetime and purpose."""
         ...
 
     def caught_up(self) -> None:
-        """A fetched state has replaced this replica's, and recorded steps were replayed on it: forget what belonged to the
-        old one."""
+        """Forget what belonged to the old state, now that a fetched state and the replayed steps have replaced it."""
         ...

@@ -20,9 +20,9 @@ from torchft_plus.reduce.layout import Bucket
 
 
 def scaled_copy(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], factor: float) -> None:
-    """Set each (target, source) pair's target to ``factor`` times its source, rounded once, in the wider dtype.
+    """Set the target of each (target, source) pair to ``factor`` times its source, rounded once, in the wider dtype.
 
-    A GPU does all in two launches. A CPU does each in one pass.
+    This takes two kernel launches in total on a GPU, and one pass per tensor on a CPU.
     """
     batched: list[tuple[torch.Tensor, torch.Tensor]] = []
     for target, source in pairs:
@@ -39,17 +39,18 @@ def scaled_copy(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], factor: floa
 
 
 def read_flags(buckets: Sequence[StagedBucket]) -> list[list[bool]]:
-    """For each bucket, which of its tensors somebody had. At most one copy from the device, and mostly none."""
+    """Return, per bucket, which tensors any replica contributed. Needs at most one copy from the device, usually none."""
     unknown = [staged.flags() for staged in buckets if not staged.had_all]
     counts = iter(torch.cat([flags.to(unknown[0].device) for flags in unknown]).tolist() if unknown else ())
     return [[staged.had_all or next(counts) > 0 for _ in staged.bucket.slots] for staged in buckets]
 
 
 class StagedBucket:
-    """The staging of one bucket and the operation that works on it.
+    """The staging memory of one bucket, and the operation that works on it.
 
-    The memory is kept from step to step, but never used again while its operation runs, nor after it failed: who knows
-    what still writes into it. Then there is new memory, and the communicator keeps the old alive as long as it must.
+    The memory is reused from step to step, but never while its operation runs or after it has failed, because a failed
+    operation may still write to it. New memory is allocated then, and the communicator keeps the old alive for as long
+    as necessary.
     """
 
     def __init__(self, bucket: Bucket, device: torch.device) -> None:
@@ -59,7 +60,7 @@ class StagedBucket:
         self._views: list[torch.Tensor] = []
         self.extremes: tuple[torch.Tensor, ...] = ()
         self.had_all = False
-        """This replica has contributed every tensor, so no flag of the sum is 0."""
+        """Whether this replica contributed every tensor, so that no flag of the sum can be 0."""
         self._user: Operation = ended()
         """The operation that works, or last worked, on the memory."""
         self.operation: Operation = self._user
@@ -68,7 +69,7 @@ class StagedBucket:
     def pack(self, tensors: list[torch.Tensor | None], factor: float, absent: float = 0) -> None:
         """Fill the staging with ``factor`` times each tensor, ``absent`` where there is none, and the flags.
 
-        Factor 1 multiplies nothing; factor 0 counts as if there were no tensors.
+        Factor 1 skips the multiplication. Factor 0 treats all tensors as absent.
         """
         flat = self._writable()
         pairs = [
@@ -89,7 +90,7 @@ class StagedBucket:
             torch._foreach_zero_([flags[place] for place, tensor in enumerate(tensors) if tensor is None])
 
     def note_extremes(self, sample: bool) -> None:
-        """Have the least and greatest packed value computed, into ``extremes``."""
+        """Queue the computation of the minimum and maximum packed value, into ``extremes``."""
         self.extremes = extremes(self._memory()[: self.bucket.flags_offset], sample)
 
     def post(self, communicator: Communicator, op: ReduceOp.RedOpType = ReduceOp.SUM) -> None:
@@ -97,15 +98,15 @@ class StagedBucket:
         self.operation = self._user = communicator.allreduce(self._memory(), op)
 
     def refuse(self, error: CommunicatorError) -> None:
-        """Do not even start: the communicator is broken."""
+        """Fail with ``error`` without starting, because the communicator is broken."""
         self.operation = ended(error)
 
     def flags(self) -> torch.Tensor:
-        """How many contributors had each tensor."""
+        """Return the presence flags. After the reduction they count the contributors that had each tensor."""
         return self._memory()[self.bucket.flags_offset :]
 
     def views(self) -> list[torch.Tensor]:
-        """The reduced tensors, in slot order."""
+        """Return the views of the reduced tensors, in slot order."""
         return self._views
 
     def _memory(self) -> torch.Tensor:
@@ -114,7 +115,8 @@ class StagedBucket:
 
     def _writable(self) -> torch.Tensor:
         if self._flat is None or not self._user.poll() or self._user.error is not None:
-            # The old memory can be taken again if the communicator has let it go.
+            # Drop the references first, so that the allocator can reuse the old memory if the communicator has released
+            # it.
             self._flat, self._views = None, []
             self._flat = torch.empty(self.bucket.elements, dtype=self.bucket.dtype, device=self._device)
             self._views = [
@@ -126,13 +128,13 @@ class StagedBucket:
 
 
 class CompressedBucket(StagedBucket):
-    """A bucket of float32 that is summed through a codec, its flags exactly.
+    """A float32 bucket whose values are summed through a codec. Its flags are summed exactly.
 
     Args:
-        bucket: of float32, whatever its tensors are.
-        codec: for the values.
-        last: no bucket follows it in its step.
-        error_feedback: add to each step's input what encoding took away in the last committed one.
+        bucket: the layout, in float32 whatever the dtype of the tensors.
+        codec: compresses the values.
+        last: whether this is the last bucket of a step.
+        error_feedback: add the rounding error of the last committed step to each step's input.
     """
 
     def __init__(
@@ -145,16 +147,16 @@ class CompressedBucket(StagedBucket):
         self._contributes = False
         self._absent: list[slice] = []
         self._residual: torch.Tensor | None = None
-        """Of the weighted input: whatever a step divides by before the sum, it means the same."""
+        """Rounding error of the weighted input, stored unscaled, so that it stays valid when the divisor changes."""
         self._divisor = 1.0
         self._reduction: CompressedReduction | None = None
 
     def divide_by(self, divisor: float) -> None:
-        """What the factor of the next ``pack`` divides by, besides weighting: a power of two."""
+        """Set the power of two by which the factor of the next ``pack`` scales the weighted input down."""
         self._divisor = divisor
 
     def pack(self, tensors: list[torch.Tensor | None], factor: float, absent: float = 0) -> None:
-        """As for any bucket, and add the residual where there is a tensor. The same input in each attempt of a step."""
+        """Pack the tensors, and add the residual to those that are present. Every attempt of a step packs the same input."""
         super().pack(tensors, factor, absent)
         self._contributes = factor != 0
         self._absent = []
@@ -180,18 +182,18 @@ class CompressedBucket(StagedBucket):
         self.operation = self._user = self._reduction
 
     def commit(self) -> None:
-        """The step is committed: from now on its residual counts, not the one before it."""
+        """Replace the residual by that of the committed step."""
         error = None if self._reduction is None else self._reduction.rounding_error
         if error is None:
             return
         error.mul_(self._divisor)
         if self._residual is not None:
-            for place in self._absent:  # it was not part of the input
+            for place in self._absent:  # the residual of an absent tensor was not sent
                 error[place] += self._residual[place]
-        # An infinite input has no residual; kept, it would spoil every step to come.
+        # Zero non-finite residuals, which would corrupt every later step.
         self._residual = error.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
         self._reduction = None
 
     def forget(self) -> None:
-        """This group has become another one's copy: what it had not sent is no longer its own."""
+        """Drop the residual, because this group's state was replaced by another group's."""
         self._residual = None

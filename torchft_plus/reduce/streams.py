@@ -1,4 +1,4 @@
-"""On which stream staging is packed: nothing to do on a CPU, a stream of its own on a GPU."""
+"""Orders the packing of staging memory: no-ops on a CPU, and a dedicated stream on a GPU."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from torchft_plus.device.threads import side_stream
 
 
 class Streams(Protocol):
-    """What a reducer asks of its device."""
+    """The stream operations that a reduction needs from its device."""
 
     def mark(self) -> Any:
-        """Note that what the current stream has been given so far makes a gradient."""
+        """Return a mark of the work queued on the current stream so far."""
         ...
 
     def produced(self) -> None:
-        """The current stream makes gradients, or reads the staging."""
+        """Record that the current stream produces gradients or reads the staging."""
         ...
 
     def producers(self) -> list[Any]:
-        """Marks of all streams that have ever done so: a few, whatever the number of parameters. Any thread."""
+        """Return a mark for each stream that ever called ``produced``. There are few, however many parameters. Any thread."""
         ...
 
     def packing(self, marks: list[Any]) -> AbstractContextManager[Any]:
@@ -30,20 +30,20 @@ class Streams(Protocol):
         ...
 
     def follow(self, mark: Any) -> None:
-        """Let the current stream go on behind ``mark``."""
+        """Make the current stream wait for ``mark``."""
         ...
 
     def keep(self, tensor: torch.Tensor) -> None:
-        """The current stream works with ``tensor``, which was made in another: its memory is not to be reused before."""
+        """Keep the memory of ``tensor``, allocated on another stream, from being reused until the current stream is done."""
         ...
 
     def capturing(self) -> bool:
-        """True while the current stream is captured into a graph: then nothing may be launched."""
+        """Return whether the current stream is being captured into a graph, in which case nothing may be launched."""
         ...
 
 
 class HostStreams:
-    """A CPU does things when it is told."""
+    """No-op streams for the CPU, which runs operations synchronously."""
 
     def mark(self) -> Any:
         return None
@@ -69,9 +69,9 @@ class HostStreams:
 
 
 class CudaStreams:
-    """Hooks may run in streams that are not the caller's (FSDP2's post-reduce stream): events carry the order.
+    """CUDA streams, ordered by events, because hooks may run on other streams (FSDP2's post-reduce stream).
 
-    ``.grad`` lives until the vote, which comes after the operations: no ``record_stream`` is needed.
+    ``.grad`` needs no ``record_stream``: it lives until the vote, which follows the operations.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -105,5 +105,5 @@ class CudaStreams:
 
 
 def streams_for(device: torch.device) -> Streams:
-    """The streams of ``device``."""
+    """Return the ``Streams`` for ``device``."""
     return CudaStreams(device) if device.type == "cuda" else HostStreams()

@@ -15,20 +15,21 @@ Named = Sequence[tuple[str, Parameter]]
 
 
 class Fragment:
-    """The global copy of some parameters, which moves only when a sync is committed, and what happens in a sync.
+    """The global copy of some parameters, and the operations of a sync. The copy changes only when a sync is committed.
 
-    The outer optimizer is turned to the global copy: what it was given as the model's parameters, it steps on the copies,
-    with the averaged pseudo-gradient in their ``.grad``. So it is an optimizer like any other for those who bring a
-    joiner up to date.
+    The outer optimizer is redirected from the model's parameters to the global copy, whose ``.grad`` holds the averaged
+    pseudo-gradient. So state transfer and replay can treat it like any other optimizer.
 
     Args:
-        named: the model's parameters that belong to this fragment; of a DTensor the local shard counts.
-        outer_optimizer: holds exactly these parameters.
-        alpha: share of the local parameters that stays after a sync; 0 takes the global ones (DiLoCo), 1 keeps the local.
-        elsewhere: parameters of other fragments; those that are tied to this one's module are theirs to step.
+        named: the model's parameters that belong to this fragment. For a DTensor, the local shard is used.
+        outer_optimizer: must hold exactly these parameters.
+        alpha: fraction of the local parameters that a sync keeps. 0 takes the global values (DiLoCo), and 1 keeps the
+            local ones.
+        elsewhere: parameters of other fragments. If tied into this fragment's module, they are still stepped only
+            there.
 
     Raises:
-        ValueError: the outer optimizer holds other parameters, or ``alpha`` is not within 0 and 1.
+        ValueError: the outer optimizer holds different parameters, or ``alpha`` is not between 0 and 1.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Fragment:
 
     @torch.no_grad()
     def save_pseudo_gradient(self) -> bool:
-        """Set ``.grad`` of the global copy to (global - local). What a retry reduces again is this, not a later one.
+        """Set ``.grad`` of the global copy to (global - local). A retry reduces this saved value, not a later one.
 
         Returns:
             True if all of it is finite.
@@ -67,13 +68,13 @@ class Fragment:
         return are_finite(found)
 
     def clear_pseudo_gradient(self) -> None:
-        """Free it."""
+        """Free the pseudo-gradient."""
         for shared in self.shared:
             shared.grad = None
 
     @torch.no_grad()
     def merge(self) -> None:
-        """Bring the outcome of a sync into the model: ``alpha`` of the local parameters, the rest from the global copy."""
+        """Apply a sync to the model: set it to ``alpha`` times the local plus ``1 - alpha`` times the global parameters."""
         for shared, local in zip(self.shared, self.local, strict=True):
             if self._alpha == 0:
                 local_part(local.detach()).copy_(local_part(shared.detach()))
@@ -82,13 +83,13 @@ class Fragment:
 
     @torch.no_grad()
     def reset(self) -> None:
-        """Take over the global copy as it is: local progress is dropped."""
+        """Overwrite the model's parameters with the global copy, dropping local progress."""
         for shared, local in zip(self.shared, self.local, strict=True):
             local_part(local.detach()).copy_(local_part(shared.detach()))
 
     @torch.no_grad()
     def copy_from_model(self) -> None:
-        """Take the model's parameters for the global ones: before the first step, when the model was loaded."""
+        """Initialise the global copy from the model. Call before the first step, once the model is loaded."""
         for shared, local in zip(self.shared, self.local, strict=True):
             local_part(shared.detach()).copy_(local_part(local.detach()))
 
@@ -99,7 +100,7 @@ def _turn_to(
     shared: Sequence[Parameter],
     elsewhere: Sequence[Parameter],
 ) -> None:
-    """Let ``optimizer`` step on the global copies of what it holds."""
+    """Replace the parameters of ``optimizer`` by their global copies."""
     copies: dict[int, torch.Tensor] = {
         id(parameter): copy for (_, parameter), copy in zip(named, shared, strict=True)
     }

@@ -18,8 +18,8 @@ class FragmentReduction:
     """One gradient reducer per fragment; a step reduces one of them.
 
     Args:
-        reducers: of the pseudo-gradients, by fragment.
-        turn: the fragment of the step after the last committed one.
+        reducers: the reducer of each fragment's pseudo-gradients.
+        turn: returns the index of the fragment for the step after the last committed one.
     """
 
     def __init__(self, reducers: Sequence[GradientReducer], turn: Callable[[], int]) -> None:
@@ -30,7 +30,7 @@ class FragmentReduction:
         self._weight = 1.0
 
     def launch(self) -> None:
-        """The pseudo-gradient of this step is there: it may be posted from now on."""
+        """Allow posting, now that this step's pseudo-gradient is computed."""
         self._launched = True
 
     def memory_bytes(self) -> dict[str, int]:
@@ -72,7 +72,7 @@ class FragmentReduction:
         self._current.retry()
 
     def write_back(self, total_weight: float) -> None:
-        """See ``Reduction``; averages are in ``.grad`` of the global copy then."""
+        """See ``Reduction``. The averages are written to ``.grad`` of the global copy."""
         self._launched = False
         self._current.write_back(total_weight)
 
@@ -97,11 +97,11 @@ class FragmentReduction:
         return self._current.is_posted()
 
     def may_post(self) -> bool:
-        """Only once the pseudo-gradient is there (within a window there is none), or if there will be none."""
+        """Return True once the pseudo-gradient is computed, or if this group contributes none. Within a window there is none."""
         return self._launched or self._weight == 0
 
     def has_inputs(self) -> bool:
-        """See ``AttachedReduction``; a pseudo-gradient is there all at once."""
+        """See ``AttachedReduction``. A pseudo-gradient is computed all at once."""
         return self._launched
 
     def inputs_changed(self) -> None:
@@ -117,7 +117,7 @@ class FragmentReduction:
         return [named for reducer in self._reducers for named in reducer.reduced_parameters()]
 
     def kept_buffers(self) -> list[torch.Tensor]:
-        """See ``AttachedReduction``: persistent buffers are each group's own."""
+        """Return no buffers: persistent buffers stay local to each group."""
         return []
 
     def buffers_at_boundary(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
@@ -129,6 +129,6 @@ class FragmentReduction:
         return []
 
     def caught_up(self) -> None:
-        """See ``AttachedReduction``; what error feedback still owed belonged to the state that was replaced."""
+        """Drop the error-feedback residuals, which belong to the state that was replaced."""
         for reducer in self._reducers:
             reducer.caught_up()

@@ -1,8 +1,8 @@
 """Runs windows of inner steps and the syncs between them, on any Manager.
 
-The step of the protocol is the *outer* step: it lasts from one sync to the next. Inner steps ask nobody anything. A peer that dies
-between two syncs is missed at the sync and no earlier; one that dies within a sync costs a second reduction of the saved
-pseudo-gradients, and no inner step.
+The protocol's step is the *outer* step, which lasts from one sync to the next. Inner steps involve no other group. If a
+peer dies between two syncs, this group is not affected until the sync. If it dies during a sync, the saved
+pseudo-gradients are reduced again, and no inner step is lost.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 
 class WindowManager(Protocol):
-    """What the outer loop needs of a ``Manager``."""
+    """The part of the Manager's interface that the outer loop uses."""
 
     state: StateRegistry
 
@@ -63,20 +63,20 @@ class OuterLoop:
     """The outer half of DiLoCo for one rank. All methods are for the training thread.
 
     Args:
-        manager: of this rank, before its first step.
-        fragments: parts of the model, in the order of their syncs; the same on every replica.
-        schedule: when they are synchronised.
-        timed: let windows end by time, too.
-        bucket_bytes: size of the buckets that pseudo-gradients travel in.
-        codec: send pseudo-gradients in fewer bytes.
-        error_feedback: add to a fragment's next pseudo-gradient what the codec took away.
-        syncs: the run ends with this one; a group that is still catching up then does not wait for its state.
+        manager: this rank's Manager, before its first step.
+        fragments: parts of the model, in the order of their syncs. Must be the same on every replica.
+        schedule: when the fragments are synchronised.
+        timed: also end windows by time.
+        bucket_bytes: size of the buckets for pseudo-gradients.
+        codec: compresses the pseudo-gradients.
+        error_feedback: add the codec's rounding error to the fragment's next pseudo-gradient.
+        syncs: number of the run's last sync. A group that is still catching up then stops waiting for its state.
         on_commit: called with each committed sync before the next window begins, also while this group is catching up.
         before_step: like ``on_commit``, but called before the outer optimizer steps.
-        clock: monotonic seconds.
+        clock: returns monotonic seconds.
 
     Raises:
-        ValueError: the schedule is for another number of fragments.
+        ValueError: the schedule is for a different number of fragments.
     """
 
     def __init__(
@@ -113,11 +113,11 @@ class OuterLoop:
         self._launched_weight = 0.0
         self._spoilt = False
         self._joined = False
-        """This window began between two syncs of the others, and ends when they come to theirs."""
+        """Whether this window began between two syncs of the other groups. It then ends when they reach their next sync."""
         self._origin = 0
-        """The sync that this run began after, if this group was there from its beginning: a checkpoint's."""
+        """The sync that this run resumed from (its checkpoint's), if this group was present from the start; otherwise 0."""
         self._since_set = [0] * len(fragments)
-        """Inner steps since each fragment was last taken over from the others."""
+        """Inner steps since each fragment was last updated from the global copy."""
         self._tokens_since_set = [0.0] * len(fragments)
         reducers = [
             GradientReducer(
@@ -146,20 +146,22 @@ class OuterLoop:
 
     @property
     def joined(self) -> bool:
-        """The running window began with the others' state, which has replaced this group's."""
+        """Whether the running window began with state fetched from the other groups."""
         return self._joined
 
     @property
     def spoilt(self) -> bool:
-        """The last inner step ended in a sync that dropped what this group had trained, because it was not finite; what its
-        inner optimizer remembers is not finite either."""
+        """Whether the last inner step ended in a sync that dropped this group's progress because it was not finite.
+
+        The inner optimizer's state is then not finite either.
+        """
         return self._spoilt and self._inner_steps == 0
 
     def open(self) -> bool:
-        """Enter the run: blocks for the first quorum and, if others are ahead, until their state is here. Repeatable.
+        """Join the run. Blocks for the first quorum and, if other groups are ahead, for their state. Idempotent.
 
         Returns:
-            True if this call replaced the model by theirs.
+            True if this call replaced the model by that of the other groups.
         """
         if self._opened:
             return False
@@ -175,15 +177,17 @@ class OuterLoop:
         positions: Mapping[str, int] | None = None,
         tokens: float = 1.0,
     ) -> StepOutcome | None:
-        """The inner optimizer has stepped. Synchronises if it is time.
+        """Count a step of the inner optimizer, and synchronise if a sync is due.
 
         Args:
-            scalars: called if there is a sync; gives plain numbers that are summed over all contributors.
-            positions: this group's data positions as of now.
-            tokens: of this inner step, the same on every rank of the group; they weigh it where windows end by time.
+            scalars: called at a sync. Returns plain numbers to be summed over all contributors.
+            positions: this group's current data positions.
+            tokens: tokens of this inner step, equal on all ranks of the group. They are its weight if windows end by
+                time.
 
         Returns:
-            How the sync ended, if there was one. If it was refused, this group has taken over the others' state.
+            The outcome of the sync, or None if there was none. After a refused sync, this group has loaded the other
+                groups' state.
         """
         self._manager.inner_step_done()
         self._inner_steps += 1
@@ -201,7 +205,7 @@ class OuterLoop:
         return self._sync(scalars, positions)
 
     def _ends_early(self) -> bool:
-        """This window ends here, before its number of inner steps is reached; the same on every rank of the group."""
+        """Return whether the window ends now, before its last inner step. The result is the same on all ranks of the group."""
         if self._inner_steps >= self._schedule.launch_after:
             return False
         timed = self._timed
@@ -235,7 +239,7 @@ class OuterLoop:
         self._manager.launch_step(self._launched_weight)
 
     def _weight(self, turn: int) -> float:
-        """What this group's pseudo-gradient counts."""
+        """Return the weight of this group's pseudo-gradient."""
         if self._timed is not None:
             return self._tokens_since_set[turn]
         full = self._schedule.is_full(self._manager.current_step() - self._origin, self._since_set[turn])
@@ -254,7 +258,7 @@ class OuterLoop:
                 self._fragments[turn].merge()
                 self._forget(turn)
             elif self._spoilt:
-                self.reset()  # what is not finite in one fragment spoils all others in the next forward
+                self.reset()  # non-finite values in one fragment would corrupt all others in the next forward
             else:
                 self._fragments[turn].reset()
                 self._forget(turn)
@@ -263,7 +267,7 @@ class OuterLoop:
         return outcome
 
     def _conclude(self, turn: int, outcome: StepOutcome) -> None:
-        """The sync is committed: the outer optimizer steps, or its step is recorded while this group is catching up."""
+        """Apply a committed sync: step the outer optimizer, or record its step while this group is catching up."""
         if self._before_step is not None:
             self._before_step(outcome)
         if outcome.applied:
@@ -292,7 +296,7 @@ class OuterLoop:
         self._started_s = self._clock()
 
     def _take_over(self) -> None:
-        """In sync again: train on from the global copy, and let the window end when the others' does."""
+        """Resume from the global copy after catching up, and end this window when the other groups end theirs."""
         logger.info(
             "in sync at sync %d: training goes on from the global parameters", self._manager.current_step()
         )
@@ -304,7 +308,7 @@ class OuterLoop:
         self._tokens_since_set[turn] = 0.0
 
     def reset(self) -> None:
-        """Take over the global copy as it is: what this group has trained since is dropped."""
+        """Overwrite the model with the global copy, dropping this group's local progress."""
         for turn, fragment in enumerate(self._fragments):
             fragment.reset()
             self._forget(turn)

@@ -1,4 +1,4 @@
-"""Which parameters belong to which fragment, and what of the model is not synchronised but has to reach a joiner."""
+"""Assigns parameters to fragments, and registers the state that is not synchronised but that a joiner needs."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from torchft_plus.state.model.registry import StateRegistry
 
 
 def trainable_parameters(modules: Sequence[nn.Module]) -> list[list[tuple[str, Parameter]]]:
-    """Names and trainable parameters of each module; a tied parameter belongs to the first that has it.
+    """Return the named trainable parameters of each module. A tied parameter belongs to the first module that has it.
 
     Raises:
-        ValueError: a module is left without any.
+        ValueError: a module has no trainable parameter of its own.
     """
     seen: set[int] = set()
     fragments: list[list[tuple[str, Parameter]]] = []
@@ -34,12 +34,12 @@ def trainable_parameters(modules: Sequence[nn.Module]) -> list[list[tuple[str, P
 
 
 def register_rest(state: StateRegistry, modules: Sequence[nn.Module]) -> None:
-    """Register frozen parameters, and the buffers and extra state, which stay local and which a joiner gets as they are."""
+    """Register frozen parameters, buffers and extra state. Buffers and extra state stay local; a joiner copies its donor's."""
     frozen: dict[str, torch.Tensor] = {}
     buffers: dict[str, torch.Tensor] = {}
     for index, module in enumerate(modules):
         state.register_extra_state(f"local_extra_state_{index}", module, shared=False)
-        # Not by name: a wrapper for activation checkpointing leaves itself out of the keys.
+        # Match by identity, not by name: an activation-checkpointing wrapper removes its own prefix from the keys.
         kept = {id(tensor): tensor for tensor in module.state_dict(keep_vars=True).values()}
         for name, parameter in module.named_parameters():
             if not parameter.requires_grad:

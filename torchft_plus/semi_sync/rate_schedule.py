@@ -32,9 +32,9 @@ class RateSchedule:
     """The schedulers of some optimizers. All methods are for the training thread.
 
     Args:
-        name: of the registered state, and the prefix of the scalars.
-        optimizers: whose schedulers they are.
-        state: where the schedule is registered. It is left out of the digest, because groups may differ in it.
+        name: name of the registered state, and prefix of the scalars.
+        optimizers: the optimizers whose schedulers are followed.
+        state: the registry for the schedule. The schedule is excluded from the digest, because groups may differ in it.
     """
 
     def __init__(self, name: str, optimizers: Sequence[Optimizer], state: StateRegistry) -> None:
@@ -44,7 +44,7 @@ class RateSchedule:
         self._saved: dict[str, Any] = {"states": [], "options": []}
         """The schedulers' states and the optimizers' options at a sync, at or before ``_targets``."""
         self._own_saved = self._saved
-        """The same of this group, for when the donor's cannot be sent."""
+        """This group's own saved state, used if the donor's cannot be sent."""
         self._targets: list[int] = []
         """The run's positions at the last sync."""
         self._strides: list[int] = []
@@ -72,14 +72,14 @@ class RateSchedule:
             )
 
     def step_done(self) -> None:
-        """An optimizer has stepped, and the script has not yet stepped the schedulers."""
+        """Measure the schedulers' strides. Call after an optimizer has stepped, before the script steps the schedulers."""
         positions = self._positions()
         if self.schedulers and len(self._previous) == len(positions) == len(self._strides):
             self._strides = [now - before for now, before in zip(positions, self._previous, strict=True)]
         self._previous = positions
 
     def scalars(self) -> dict[str, float]:
-        """Return this rank's positions, for a sync to sum up. A group whose own may be wrong sends none."""
+        """Return this rank's scheduler positions, to be summed in a sync. A group whose positions may be wrong sends none."""
         if self._returning or not self.schedulers:
             return {}
         scalars = {f"{self._prefix}ranks": 1.0}
@@ -91,7 +91,7 @@ class RateSchedule:
         return scalars
 
     def committed(self, outcome: StepOutcome) -> None:
-        """A sync was committed, possibly while this group is catching up."""
+        """Update the targets and the saved state after a committed sync, also while this group is catching up."""
         if ranks := outcome.scalars.get(f"{self._prefix}ranks"):
             count = sum(name.startswith(f"{self._prefix}position") for name in outcome.scalars)
             if outcome.catching_up or self._returning:
@@ -109,7 +109,7 @@ class RateSchedule:
         self._targets = self._positions()
 
     def take_over(self, in_step: bool) -> None:
-        """This group has taken over the others' state: continue the schedule from the last sync.
+        """Continue the schedule from the last sync, after this group has loaded the other groups' state.
 
         Args:
             in_step: a step is just ending, so the script will step the schedulers before the next one.
@@ -197,7 +197,7 @@ class OuterRateSchedule(RateSchedule):
             self._use_options_of_script()
 
     def before_outer_step(self, outcome: StepOutcome) -> None:
-        """A sync was committed. Give the optimizers the options with which the other groups step."""
+        """Give the optimizers the options that the other groups use for the committed sync."""
         self._use_options_of_script()
         self.committed(outcome)
         if outcome.catching_up:

@@ -1,7 +1,7 @@
-"""When which fragment is synchronised: pure arithmetic on the number of committed syncs and of inner steps.
+"""Decides when each fragment is synchronised. Pure arithmetic on the numbers of committed syncs and inner steps.
 
-Nothing here counts syncs by itself. The number of the next one is the Manager's step, which all groups share, so a group that
-comes back is at the same fragment as everybody (F36).
+This module keeps no count of syncs. It uses the Manager's step, which all groups share, so a restarted group is at the
+same fragment as the others (F36).
 """
 
 from __future__ import annotations
@@ -13,15 +13,16 @@ from dataclasses import dataclass
 class TimedWindow:
     """Windows that end by time, for groups of different speed (Decoupled DiLoCo, arXiv 2604.21428).
 
-    Pseudo-gradients are then averaged by the tokens behind them.
+    Pseudo-gradients are then weighted by the number of tokens that they were trained on.
 
     Args:
-        seconds: after which a group ends its window, if it has not done all inner steps of one before.
-        least_groups: the minimum quorum: so many groups must wait at the sync to make others end theirs earlier.
-        grace_seconds: and they wait so long for the others to come by themselves.
+        seconds: a group ends its window after this time, unless it has completed all inner steps earlier.
+        least_groups: the minimum quorum: how many groups must be waiting at the sync before the others end their
+            windows early.
+        grace_seconds: how long those groups wait before the others end their windows early.
 
     Raises:
-        ValueError: an argument that makes no sense.
+        ValueError: an argument is out of range.
     """
 
     seconds: float
@@ -40,10 +41,10 @@ class TimedWindow:
 def timed_window(
     seconds: float | None, least_groups: int = 1, grace_seconds: float = 0.0
 ) -> TimedWindow | None:
-    """A ``TimedWindow``, or None without ``seconds``.
+    """Return a ``TimedWindow``, or None if ``seconds`` is None.
 
     Raises:
-        ValueError: an argument makes no sense, or not without ``seconds``.
+        ValueError: an argument is out of range, or is set without ``seconds``.
     """
     if seconds is not None:
         return TimedWindow(seconds, least_groups, grace_seconds)
@@ -61,11 +62,11 @@ class Schedule:
 
     Args:
         sync_every: inner steps between two syncs of the same fragment.
-        fragments: how many there are.
+        fragments: number of fragments.
         delay: inner steps between sending a pseudo-gradient and using the average (``fragment_sync_delay``).
 
     Raises:
-        ValueError: an argument that does not fit the others.
+        ValueError: the arguments are inconsistent.
     """
 
     sync_every: int
@@ -97,15 +98,18 @@ class Schedule:
         return self.window - self.delay
 
     def fragment(self, committed_syncs: int) -> int:
-        """Which fragment the sync after ``committed_syncs`` is about."""
+        """Return the index of the fragment that is synchronised after ``committed_syncs`` syncs."""
         return committed_syncs % self.fragments
 
     def is_full(self, committed_syncs: int, inner_steps: int) -> bool:
-        """Has a group done its whole share before the sync after ``committed_syncs``?
+        """Return whether a group has trained all the inner steps that are due before the next sync.
 
         Args:
-            committed_syncs: since the run began, or went on from a checkpoint.
-            inner_steps: since it last took over this fragment (or the whole model) from the others.
+            committed_syncs: syncs committed since the run began, or resumed from a checkpoint.
+            inner_steps: inner steps since the group last loaded this fragment, or the whole model, from the global
+                copy.
         """
-        windows = min(committed_syncs + 1, self.fragments)  # at first a fragment's turn comes early
+        windows = min(
+            committed_syncs + 1, self.fragments
+        )  # in the first round, a fragment's turn comes early
         return inner_steps >= windows * self.window - self.delay
