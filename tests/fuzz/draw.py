@@ -202,9 +202,15 @@ _CONFLICTS: tuple[tuple[Callable[[Loop], bool], str], ...] = (
     _apart("layout=seeds", "ema", "the copy is made before the ranks are made equal"),
     _apart(_TORCH_LAYOUTS, "buffers", "torch does not average buffers"),
     _apart(_TORCH_LAYOUTS, "grad_call replaced_at frozen=thaw frozen=freeze", "torch's hooks are set once"),
+    (
+        lambda it: (
+            it.model.checkpoint == "reentrant" and it.frozen == "start" and it.layout in ("ddp", "zero")
+        ),
+        "the checkpointed layers get no gradient, which torch's DDP refuses",
+    ),
     _apart(
         f"{_FSDP} layout=tp",
-        f"{_UNUSUAL} optimizer=adamw_fused compile penalty sam ema scaler huge",
+        f"{_UNUSUAL} optimizer=adamw_fused optimizer=adafactor compile penalty sam ema scaler huge",
         "written for plain tensors",
     ),
     _apart(_FSDP, "output=object module=transposed module=weight_norm", "FSDP2 does not take it"),

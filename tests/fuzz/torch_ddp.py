@@ -25,6 +25,10 @@ _BEYOND: tuple[tuple[Callable[[Loop], bool], str], ...] = (
         lambda loop: bool(set(loop.model.buffers) & {"inplace", "rebind", "local"}),
         "it copies rank 0's buffers",
     ),
+    (
+        lambda loop: loop.model.checkpoint == "reentrant" and loop.frozen == "start",
+        "it refuses layers that get no gradient",
+    ),
     (lambda loop: loop.check_finite, "it refuses no step"),
     (lambda loop: loop.loss.grad_call, "it does not see autograd.grad"),
     (lambda loop: bool(loop.replaced_at) or loop.frozen in ("thaw", "freeze"), "its parameters are fixed"),
