@@ -37,7 +37,7 @@ MAX_METRICS = 64
 
 
 class ExchangeWatch:
-    """Watches from its construction until ``stop``.
+    """Watches for exchanges between ranks, from its construction until ``stop``.
 
     Args:
         before: called before each exchange starts, on its thread.
@@ -59,7 +59,7 @@ class ExchangeWatch:
                 self._library.impl(name, kernel, "BackendSelect", with_keyset=True)
 
     def stop(self) -> None:
-        """Remove the kernels. Repeatable."""
+        """Remove the kernels. Idempotent."""
         library, self._library = self._library, None
         if library is not None:
             library._destroy()

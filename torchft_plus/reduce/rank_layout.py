@@ -1,4 +1,4 @@
-"""Whether the plain tensors of a group's ranks are copies of one model or parts of it. Pure.
+"""Pure functions that decide whether the plain tensors of a group's ranks are copies of one model or parts of it.
 
 A DTensor says how it is placed, and a plain tensor does not. The evidence is what the ranks hold at the start, and whether
 they exchange activations in the first step. docs/architecture.md has the table.
@@ -27,7 +27,7 @@ class Held(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RankReport:
-    """What a rank tells the others of its group."""
+    """What a rank reports to the other ranks of its group."""
 
     tensors: dict[str, Held]
     """Plain tensors that the script has not declared rank-local, and that torch's DDP does not keep equal."""

@@ -24,13 +24,13 @@ _CLOSE_S = 1.0
 
 
 class WithinGroup:
-    """All ranks of the group make the same calls in the same order, on their training threads.
+    """Collectives within one group. All its ranks must make the same calls in the same order, on their training threads.
 
     Args:
-        store: the group's, with a prefix that is new in each of its incarnations.
-        rank, ranks: inside the group.
-        host: to bind to.
-        timeout_ms: for each wait.
+        store: the group's store, with a prefix that is unique to this incarnation of the group.
+        rank, ranks: rank within the group, and size of the group.
+        host: address to bind.
+        timeout_ms: limit for each wait.
         check: raises if the group has lost a rank. Its argument is a failure that was seen here, or "".
     """
 

@@ -187,7 +187,7 @@ class OuterLoop:
 
         Returns:
             The outcome of the sync, or None if there was none. After a refused sync, this group has loaded the other
-                groups' state.
+            groups' state.
         """
         self._manager.inner_step_done()
         self._inner_steps += 1
