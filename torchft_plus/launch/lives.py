@@ -1,4 +1,4 @@
-"""The incarnations of all groups: it turns the policy's effects into orders for hosts, and their reports into its events."""
+"""Tracks the incarnations of all groups. Turns policy effects into host orders, and host reports into policy events."""
 
 from __future__ import annotations
 
@@ -22,30 +22,30 @@ class Life:
     incarnation: str
     hosts: tuple[str, ...]
     origin: str = ""
-    """"standby" or "rank"; otherwise its hosts tell whether it is a fork."""
+    """How it started: "standby", "rank" (one rank was replaced), or empty, in which case its hosts report if it was forked."""
     number: int = 0
-    """Its place among the lives of its group, from 1 on; 0 while it stands by."""
+    """Its ordinal among the group's incarnations, starting at 1. It is 0 for a standby."""
     parts: dict[str, pb.LifeState] = field(default_factory=dict[str, pb.LifeState])
     lost: dict[str, bool] = field(default_factory=dict[str, bool])
-    """The hosts that will tell no more of it, and whether its ranks there are known to be dead."""
+    """Maps each host that will send no more reports about it to whether its ranks there are known to be dead."""
     start: pb.StartLife | None = None
-    """The order for its further hosts, while they wait for the first one to choose a port."""
+    """The start order for the remaining hosts, held until the first host has chosen a port."""
     ending: str = ""
-    """The last signal by which it was to end, for a host that has missed it."""
+    """The last terminating signal, kept to resend to a host that missed it."""
     predecessor: Life | None = None
-    """The life whose ranks it has taken over, until they have left that."""
+    """The previous incarnation, until its surviving ranks have unwound."""
     seen_exits: set[int] = field(default_factory=set[int])
     told: set[str] = field(default_factory=set[str])
-    """What has been told of it, of all that is told once."""
+    """The one-time transitions that have been handled; see ``once``."""
     injected: bool = False
     told_to_leave: bool = False
-    """A fault that ends it was injected, so an exit with status 0 does not mean that the work is done."""
+    """An operator or an injected fault made it exit, so status 0 does not mean that the work is done."""
     asked: bool = False
-    """It was asked to end because the run is over."""
+    """It was asked to exit because the run is over."""
     failed: bool = False
-    """A rank has ended with something else than status 0, or a host is lost."""
+    """A rank failed, or a host was lost."""
     doomed: bool = False
-    """A fault was injected that ends all its ranks."""
+    """An injected fault will terminate all its ranks."""
 
     @property
     def pids(self) -> list[int]:
@@ -54,42 +54,42 @@ class Life:
 
     @property
     def is_gone(self) -> bool:
-        """Nothing is left to wait for."""
+        """Whether every host is lost or has reported the incarnation as gone, so that there is nothing to wait for."""
         return all(host in self.lost or (host in self.parts and self.parts[host].gone) for host in self.hosts)
 
     @property
     def is_over(self) -> bool:
-        """It is certain that no rank will act again. A host that is only out of reach gives no such certainty."""
+        """Whether it is certain that no rank will act again. A host that is merely unreachable does not guarantee that."""
         return all(
             self.lost.get(host) or (host in self.parts and self.parts[host].over) for host in self.hosts
         )
 
     @property
     def is_ready(self) -> bool:
-        """A standby is built, or the ranks that were taken over have unwound."""
+        """Whether a standby has finished building, or the surviving ranks have unwound."""
         return all(host in self.parts and self.parts[host].ready for host in self.hosts)
 
     def once(self, what: str) -> bool:
-        """True at the first call with this word."""
+        """Return True only on the first call with ``what``."""
         is_new = what not in self.told
         self.told.add(what)
         return is_new
 
     def take_exits(self) -> list[pb.RankExit]:
-        """Those that were not taken before."""
+        """Return the rank exits that no earlier call has returned."""
         exits = [one for part in self.parts.values() for one in part.exits if one.rank not in self.seen_exits]
         self.seen_exits.update(one.rank for one in exits)
         return exits
 
 
 class Lives:
-    """Knows the present life and the standby of each group, and the ended lives until they are gone.
+    """Tracks each group's current incarnation and standby, and ended incarnations until they are gone.
 
     Args:
-        replica_ids: the groups.
-        fleet: their hosts.
-        log: the launcher's event log.
-        report_exit: is called once with each incarnation that has certainly ended.
+        replica_ids: The names of the groups.
+        fleet: The hosts that run them.
+        log: The launcher's event log.
+        report_exit: Called once for each incarnation that has definitely ended.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class Lives:
         self._changed: dict[Life, None] = {}
 
     def adopt(self, spawn: Event) -> None:
-        """Take over the life that an earlier launcher has told of by this event."""
+        """Adopt the incarnation that an earlier launcher logged in the event ``spawn``."""
         life = Life(
             spawn.subject, spawn.text("incarnation"), spawn.texts("hosts"), number=spawn.integer("life")
         )
@@ -113,25 +113,25 @@ class Lives:
     # --- orders ---------------------------------------------------------------------------------------------
 
     def start(self, replica_id: str, hosts: tuple[str, ...]) -> None:
-        """Start a new life in the place of the present one."""
+        """Start a new incarnation that replaces the current one."""
         life = Life(replica_id, uuid.uuid4().hex, hosts)
         self._succeed(life)
         self._start(life)
 
     def start_standby(self, replica_id: str, hosts: tuple[str, ...]) -> None:
-        """Start a life that waits for ``promote``."""
+        """Start an incarnation that waits for ``promote``."""
         self.standbys[replica_id] = Life(replica_id, uuid.uuid4().hex, hosts, "standby")
         self._start(self.standbys[replica_id])
 
     def promote(self, replica_id: str) -> None:
-        """The standby takes the place of the present life."""
+        """Replace the current incarnation with the standby."""
         life = self.standbys.pop(replica_id)
         self._succeed(life)
         self._announce(life)
         self._send(life, pb.HostOrder(begin=pb.BeginLife(incarnation=life.incarnation, number=life.number)))
 
     def replace_rank(self, replica_id: str, rank: int) -> None:
-        """Start a new life of the present one's processes, and of a new one for ``rank``."""
+        """Start a new incarnation that reuses the surviving processes, with a new process for ``rank``."""
         old = self.present[replica_id]
         life = Life(replica_id, uuid.uuid4().hex, old.hosts, "rank", old.number + 1, predecessor=old)
         self.present[replica_id] = life
@@ -186,7 +186,7 @@ class Lives:
     # --- reports --------------------------------------------------------------------------------------------
 
     def update(self, host: str, state: pb.LifeState) -> None:
-        """A host has told how a life stands there."""
+        """Apply a host's report of an incarnation's state."""
         life = self._all.get(state.incarnation)
         if life is None or host not in life.hosts:
             if not state.gone:
@@ -198,7 +198,7 @@ class Lives:
         self._announce(life)
 
     def arrived(self, host: str, incarnations: Collection[str], certain: bool) -> list[Life]:
-        """A host is back with these lives. Repeats the orders that it may have missed, and returns the lives that it lacks."""
+        """Handle a reconnected host that has ``incarnations``. Resend orders that it missed, and return those it has lost."""
         lacking: list[Life] = []
         for life in self._on(host):
             if life.incarnation not in incarnations:
@@ -211,17 +211,17 @@ class Lives:
         return [life for life in lacking if self._lose(life, host, certain)]
 
     def lose(self, host: str, certain: bool) -> None:
-        """Nothing more is expected of any life on ``host``."""
+        """Mark ``host`` as lost for all its incarnations. ``certain`` means that their ranks there are known to be dead."""
         for life in self._on(host):
             self._lose(life, host, certain)
 
     def runs(self, host: str, replica_id: str) -> bool:
-        """Whether ``host`` has a part of the group's present life. It is also true of a log that is no group's."""
+        """Return whether ``host`` runs part of the group's current incarnation. Also True for a name that has none."""
         life = self.present.get(replica_id)
         return life is None or (host in life.hosts and host not in life.lost)
 
     def take_changed(self) -> Iterator[Life]:
-        """The present lives and standbys that have changed since the last call. The end of all others is reported here."""
+        """Yield the current incarnations and standbys that changed since the last call, and report those that have ended."""
         while self._changed:
             del self._changed[life := next(iter(self._changed))]
             if life in (self.present.get(life.replica_id), self.standbys.get(life.replica_id)):
@@ -232,7 +232,7 @@ class Lives:
         return [life for life in self._all.values() if host in life.hosts]
 
     def _lose(self, life: Life, host: str, certain: bool) -> bool:
-        """Returns True if that is news, and the life was still running there."""
+        """Mark ``host`` as lost for ``life``. Returns True if it was not lost yet and ``life`` was still running there."""
         was_running = host not in life.lost and not (host in life.parts and life.parts[host].gone)
         life.lost[host] = certain or life.lost.get(host, False)
         life.failed |= was_running
@@ -286,7 +286,7 @@ class Lives:
             )
 
     def _settle(self, life: Life) -> None:
-        """The ranks that a successor has taken over are not in their old life's reports any more."""
+        """Report and forget ended incarnations. A predecessor is settled through its successor, which reports its ranks."""
         old = life.predecessor
         if old is not None and (life.is_ready or life.is_over or life.is_gone):
             life.predecessor = None

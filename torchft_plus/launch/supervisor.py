@@ -1,7 +1,7 @@
-"""The supervisor: carries out the restart policy and the injected faults on the hosts of a run.
+"""The supervisor, which applies the restart policy and injects faults on the hosts of a run.
 
-One thread, one loop: take the news of all hosts, ask the policy, give orders. What is told to the Lighthouse goes through a
-thread of its own, so that nothing here waits for a network.
+It is a single-threaded loop: collect updates from all hosts, consult the policy, and send orders. Reports to the
+Lighthouse go through a separate thread, so the loop never waits for the network.
 """
 
 from __future__ import annotations
@@ -64,18 +64,18 @@ _END_BY_FORCE_S = 10.0
 
 
 class Observer(Protocol):
-    """Who shows the run to people."""
+    """Displays the run to the user."""
 
     def say(self, text: str) -> None:
-        """A sentence."""
+        """Show a message."""
         ...
 
     def see(self, event: Event) -> None:
-        """An event of any log, in order of time as far as known."""
+        """Receive an event from any log. Events arrive in time order, as far as that is known."""
         ...
 
     def refresh(self, history: RunHistory) -> None:
-        """Called in every turn of the loop, about a hundred times a second."""
+        """Update the display. Called in every iteration of the loop, about a hundred times per second."""
         ...
 
 
@@ -89,23 +89,23 @@ class RunResult:
 
     summary: Summary
     last_lines: dict[str, list[str]]
-    """Ends of the logs of ranks that failed without having been asked to, by "logs/replica_1.0"."""
+    """Last log lines of ranks that failed unexpectedly, keyed by log name, such as "logs/replica_1.0"."""
 
 
 class Supervisor:
-    """Runs one run file to its end.
+    """Runs one run file to completion.
 
     Args:
-        run: the checked run file, with a [launch] table.
-        folder: the run folder.
-        environment: of the launcher.
-        observer: who shows it.
-        security: of the run; ``environment`` has it, too.
-        history: empty, or what an earlier launcher has left of this run.
-        chaos: the faults to make; by default those of the run file.
+        run: The validated run file, with a [launch] table.
+        folder: The run folder.
+        environment: The launcher's environment.
+        observer: Displays the run.
+        security: The run's credentials, which ``environment`` also contains.
+        history: Empty, or the history that an earlier launcher left for this run.
+        chaos: The faults to inject. Defaults to those of the run file.
 
     Raises:
-        ConfigError: the hosts of the run file cannot be had.
+        ConfigError: The run file's hosts cannot be obtained.
     """
 
     def __init__(
@@ -145,13 +145,13 @@ class Supervisor:
         self._end: End | None = None
         self._is_stopping = False
         self._leaves_ranks = False
-        """The run goes on, under another launcher."""
+        """Whether the ranks keep running after this launcher exits, for another launcher to adopt."""
 
     def run(self) -> RunResult:
-        """Start everything, keep it running, end everything. Must be called on the main thread.
+        """Start the run, supervise it and shut it down. Must be called on the main thread.
 
         Raises:
-            LighthouseFailed: the Lighthouse did not come up; nothing else was started.
+            LighthouseFailed: The Lighthouse did not start. Nothing else was started.
         """
         # Under nohup, SIGHUP stays ignored.
         hangup = () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)
@@ -245,7 +245,7 @@ class Supervisor:
             self._decide(StopRequested(f"{name}: everything is being ended."), now_s)
 
     def _wait(self) -> None:
-        """Until there is news, or the next look at /proc and the logs is due."""
+        """Block until a host or the Lighthouse has input, or the next poll of /proc and the logs is due."""
         poller = select.poll()
         for descriptor in self._fleet.descriptors + (self._keeper.descriptors if self._keeper else []):
             poller.register(descriptor, select.POLLIN)
@@ -282,7 +282,7 @@ class Supervisor:
                 self._decide(Busy(event.replica_id, begins=bool(event.text("activity"))), now_s)
 
     def _obey(self, life: Life, order: str, now_s: float) -> None:
-        """Each group tells of an order to stop, and a second request would end them by force."""
+        """Handle an operator's order. Every group logs a stop, so request it only once: a second request would kill them."""
         life.told_to_leave = True
         if order == "drain":
             self._decide(Drained(life.replica_id), now_s)
@@ -295,7 +295,7 @@ class Supervisor:
             self._decide(StopRequested(reason), now_s)
 
     def _decide(self, event: PolicyEvent | None, now_s: float) -> None:
-        """Give the policy an event, or only the time, and carry out its effects."""
+        """Pass an event to the policy, or a clock tick if ``event`` is None, and apply the effects."""
         now_ms, lives = int(1000 * now_s), self._lives
         for effect in self._policy.tick(now_ms) if event is None else self._policy.handle(event, now_ms):
             match effect:
@@ -312,7 +312,9 @@ class Supervisor:
                 case Terminate(replica_id):
                     lives.present[replica_id].asked = True
                     lives.signal(lives.present[replica_id], "SIGTERM")
-                    lives.signal(lives.present[replica_id], "SIGCONT")  # A frozen one must wake to obey.
+                    lives.signal(
+                        lives.present[replica_id], "SIGCONT"
+                    )  # A stopped process must resume to exit.
                 case Kill(replica_id):
                     lives.signal(lives.present[replica_id], "SIGKILL")
                 case Say(text):
@@ -327,9 +329,8 @@ class Supervisor:
     # --- replica groups -------------------------------------------------------------------------------------
 
     def _watch_lives(self, now_s: float) -> None:
-        for standby in list(
-            self._lives.standbys.values()
-        ):  # This comes first, so that a dead one is not promoted.
+        # Check the standbys first, so that a dead one is not promoted.
+        for standby in list(self._lives.standbys.values()):
             self._watch_standby(standby, now_s)
         for life in self._lives.take_changed():
             if not life.number:
@@ -366,7 +367,7 @@ class Supervisor:
         if is_cause and not life.injected:
             place = "" if self._run.launch.is_local else f"hosts/{host}/"
             self._last_lines[f"{place}logs/{life.replica_id}.{exit_.rank}"] = list(exit_.last_lines)
-        # Otherwise the exit of another rank has promoted its standby.
+        # If this incarnation is no longer current, another rank's exit has already promoted the standby.
         if self._lives.present[life.replica_id] is life:
             announced = self._history.progress.replicas[life.replica_id].status
             is_done = self._is_done(life)
@@ -376,7 +377,7 @@ class Supervisor:
             )
 
     def _is_done(self, life: Life) -> bool:
-        """A rank that ends with status 0 has done its work, and was not only made to leave."""
+        """Return whether an exit with status 0 means that the group finished its work, rather than that it was told to leave."""
         replica, steps = self._history.progress.replicas[life.replica_id], self._run.commits
         if steps is not None:
             return replica.step >= steps
@@ -430,7 +431,7 @@ class Supervisor:
         for host in [life.hosts[(rank or 0) // self._run.launch.ranks_per_host]] if is_one else life.hosts:
             self._fleet.send(host, pb.HostOrder(inject=fault))
 
-    # --- the Lighthouse, and the end ------------------------------------------------------------------------
+    # --- the Lighthouse, and shutdown -----------------------------------------------------------------------
 
     def _start_lighthouse(self) -> None:
         if self._keeper is None:
@@ -445,7 +446,7 @@ class Supervisor:
                 raise LighthouseFailed(f"The Lighthouse did not come up: {said}")
 
     def _publish_address(self) -> None:
-        """For ``torchft-plus top FOLDER`` and its like."""
+        """Write the Lighthouse's address to the run folder, for commands such as ``torchft-plus top FOLDER``."""
         address = self._run.fault_tolerance.lighthouse
         if self._keeper is not None:
             host, port = parse_address(self._keeper.address or "127.0.0.1:0")
@@ -462,8 +463,9 @@ class Supervisor:
             self._observer.say("The Lighthouse died and is restarted; training goes on without it.")
 
     def _end_all(self) -> None:
-        """Nothing that was started is left: the groups are ended already, except after an exception here."""
-        # A launcher of a cluster that fails by itself leaves the groups to its successor, if one can come.
+        """Stop every process that was started. The groups have already exited, unless the supervisor raised an exception."""
+        # If a cluster's launcher itself fails, it leaves the groups running for a successor, provided that one can
+        # adopt them.
         keep_ranks = self._leaves_ranks or (self._end is None and self._run.launch.cluster.adopt)
         is_closed = False
         for name, seconds in (("SIGTERM", self._run.launch.stop_grace_s), ("SIGKILL", _END_BY_FORCE_S)):

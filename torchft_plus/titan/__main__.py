@@ -23,8 +23,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Train one rank of one replica group.
 
     Returns:
-        Exit status: 0 when training ended, 2 when the run file, the command line, the environment or an installed
-        version is wrong (one sentence on stderr, no step taken).
+        The exit status: 0 when training has finished, or 2 if the run file, the command line, the environment or an
+            installed version is invalid. In that case a message is printed to stderr and no step is taken.
     """
     try:
         config, version = _read(sys.argv[1:] if arguments is None else arguments)
@@ -32,12 +32,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         unused = [adapter.settings(config)]
         for note in (*versions.warnings(), *config.warnings, *config.notes):
             print(f"torchft-plus: {note}", file=sys.stderr)
-        # These import torch, and mistakes are told before that.
+        # Imported late: these import torch, and configuration errors should be reported first.
         from torchft_plus.manager import survivor
         from torchft_plus.titan.seam import prepare_backend
 
         def train() -> None:
-            # A trainer writes into its settings, so each life of a rank that outlives its group needs its own.
+            # A trainer modifies its settings, so a rank that survives its group needs new ones for each incarnation.
             again = config if unused else _read(sys.argv[1:] if arguments is None else arguments)[0]
             adapter.train(again, unused.pop() if unused else adapter.settings(again))
 

@@ -14,13 +14,13 @@ ADAPTERS = {(0, 2): "torchft_plus.titan.v02.trainer", (0, 3): "torchft_plus.tita
 
 
 class Adapter(Protocol):
-    """What a module of ``ADAPTERS`` offers."""
+    """The interface of a module listed in ``ADAPTERS``."""
 
     def settings(self, config: TitanConfig) -> Any:
-        """torchtitan's own config object.
+        """Build torchtitan's own config object.
 
         Raises:
-            ConfigError: torchtitan refuses a value or has no place for it.
+            ConfigError: torchtitan rejects a value or has no equivalent setting.
         """
         ...
 
@@ -30,12 +30,12 @@ class Adapter(Protocol):
 
 
 def load_adapter(torchtitan: tuple[int, int]) -> Adapter:
-    """Import torchtitan, prepared for this machine, and its adapter.
+    """Patch torchtitan for this machine, and import its adapter.
 
     Args:
-        torchtitan: (major, minor), as ``versions.check`` gives it.
+        torchtitan: The (major, minor) version, as ``versions.check`` returns it.
     """
-    from torchft_plus.titan import cpu  # not above: it imports torch, and mistakes are to be told before that
+    from torchft_plus.titan import cpu  # imports torch; configuration errors should be reported first
 
     cpu.prepare(torchtitan)
     return cast(Adapter, importlib.import_module(ADAPTERS[torchtitan]))

@@ -1,4 +1,4 @@
-"""A small tokenizer and a small text set, made by a seed: a demo needs no download.
+"""Generate a small tokenizer and text dataset from a seed, so that a demo needs no download.
 
 ``python -m torchft_plus.titan.assets --out DIR`` writes ``DIR/tokenizer`` (for ``model.hf_assets_path``) and
 ``DIR/text`` (for ``training.dataset_path`` with ``training.dataset = "c4_test"``).
@@ -61,7 +61,7 @@ def write_tokenizer(folder: Path, texts: Sequence[str], vocabulary: int) -> int:
     Returns:
         The number of tokens it has.
     """
-    # The trainer's threads may break ties in another order each time; one thread gives one tokenizer.
+    # The trainer's threads may break ties in a different order each time. One thread makes it deterministic.
     os.environ["TOKENIZERS_PARALLELISM"] = "false"
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
@@ -96,13 +96,13 @@ def write_text(folder: Path, texts: Sequence[str]) -> None:
 
 
 def make(out: Path, *, seed: int = 1, count: int = 4000, vocabulary: int = 512) -> None:
-    """Write tokenizer and text set under ``out``.
+    """Write the tokenizer and the text dataset under ``out``.
 
     Args:
-        out: folder; gets ``tokenizer/`` and ``text/``.
-        seed: of the text.
-        count: number of texts, about 75 words each.
-        vocabulary: greatest number of tokens; torchtitan's debug model has room for 2048.
+        out: The folder in which to create ``tokenizer/`` and ``text/``.
+        seed: Random seed for the text.
+        count: Number of texts, of about 75 words each.
+        vocabulary: Maximum vocabulary size. torchtitan's debug model supports 2048.
     """
     texts = documents(seed, count)
     write_tokenizer(out / "tokenizer", texts[: min(count, 1000)], vocabulary)

@@ -1,4 +1,4 @@
-"""What torchtitan would find wrong only while it builds its trainer, or in its first step."""
+"""Early checks for errors that torchtitan would find only while building its trainer, or in its first step."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ _DEGREES = ("data_parallel_replicate", "context_parallel", "tensor_parallel", "p
 
 
 def check_run(run: RunFile, warnings: list[str], *, thorough: bool, elsewhere: bool) -> list[str]:
-    """TorchTitan's part of ``launch.check.check``.
+    """Run the TorchTitan part of ``launch.check.check``, and return descriptions of what was not checked.
 
     Args:
-        warnings: is extended by those that are found.
-        elsewhere: tokenizer, data and the variables in their paths need not be on this machine.
+        run: The run file.
+        warnings: Any warnings are appended to this list.
+        thorough: Also import torchtitan and build its config.
+        elsewhere: The run executes on another machine, so the tokenizer, the data and the variables in their paths
+            need not exist here.
     """
     version = versions.check_installed()
     environment = {
@@ -39,7 +42,7 @@ def check_run(run: RunFile, warnings: list[str], *, thorough: bool, elsewhere: b
     if config.function and not thorough and version >= (0, 3):
         warnings += _with_given_batch(config).warnings
         return [f"what {config.function} returns"]
-    # A user's own modules are looked for where the ranks will find them.
+    # Search for the user's modules where the ranks will find them.
     folders = [os.getcwd(), *run.launch.env.get("PYTHONPATH", "").split(os.pathsep), *sys.path]
     with mock.patch.object(sys, "path", folders):
         config = complete(config, version)
@@ -53,7 +56,7 @@ def check_run(run: RunFile, warnings: list[str], *, thorough: bool, elsewhere: b
 
 
 def _with_given_batch(config: TitanConfig) -> TitanConfig:
-    """Share the global batch that the file or an override sets in a config function's result, without calling it."""
+    """Split the global batch size that the run file or an override sets for a config function, without calling it."""
     training: Any = config.function_values.get("training")
     size = config.function_values["training"].get("global_batch_size") if isinstance(training, dict) else None
     for section, key, text in parse_overrides(config.native):
@@ -65,7 +68,7 @@ def _with_given_batch(config: TitanConfig) -> TitanConfig:
 
 
 def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | None) -> None:
-    """Degrees of parallelism and batch sizes must fit the ``ranks`` of a group, if those are known. Raises ConfigError."""
+    """Raise ConfigError unless the parallelism degrees and batch sizes fit a group of ``ranks`` ranks (None: unknown)."""
     table: dict[str, Any] = config.tables.get("parallelism", {})
     degrees = {name: table.get(f"{name}_degree", 1) for name in _DEGREES}
     if (

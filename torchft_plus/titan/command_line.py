@@ -1,4 +1,4 @@
-"""Which words of a trainer's command line are this plugin's, and which are torchtitan's."""
+"""Splits a trainer's command line into this plugin's arguments and torchtitan's."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ _SOURCES = ("--job.config_file", "--module", "--config")
 
 @dataclass(frozen=True, slots=True)
 class CommandLine:
-    """A command line, taken apart."""
+    """A parsed command line."""
 
     file: Path | None
     function: str | None
     """``--module`` and ``--config``, as "module:function"."""
     own: list[Override]
-    """Overrides of our tables, and of ``training.steps``, which the checks of those read."""
+    """Overrides of this plugin's tables, and of ``training.steps``, which the validation of those tables reads."""
     theirs: list[str]
-    """torchtitan's words, as they were given."""
+    """torchtitan's arguments, unchanged."""
 
 
 def split(arguments: Sequence[str]) -> CommandLine:
-    """Take ``arguments``, the command line without the program, apart.
+    """Split ``arguments``, the command line without the program name.
 
     Raises:
-        ConfigError: it does not say what to train.
+        ConfigError: The arguments name neither a run file nor both a module and a config.
     """
     sources: dict[str, str] = {}
     own: list[Override] = []
@@ -40,7 +40,7 @@ def split(arguments: Sequence[str]) -> CommandLine:
         words = [rest.pop(0)]
         name, equals, value = words[0].partition("=")
         name = name[:2] + name[2:].replace("-", "_")
-        # A word such as activation-checkpoint:none is a subcommand of torchtitan 0.3, and no value of a flag before it.
+        # A word such as activation-checkpoint:none is a torchtitan 0.3 subcommand, not the previous flag's value.
         if not equals and rest and not re.match(r"--|activation.checkpoint:", rest[0]):
             words.append(value := rest.pop(0))
         is_own = name.startswith(tuple(f"--{table}." for table in OWN_TABLES))

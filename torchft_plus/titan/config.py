@@ -1,6 +1,7 @@
-"""What one training process is told: run file, command line and environment, checked, as plain values.
+"""The validated configuration of one training process, from the run file, the command line and the environment.
 
-Nothing here imports torch or torchtitan; ``v02.config`` and ``v03.config`` make torchtitan's config of it.
+This module imports neither torch nor torchtitan. ``v02.config`` and ``v03.config`` convert the result to
+torchtitan's config.
 """
 
 from __future__ import annotations
@@ -24,28 +25,28 @@ from torchft_plus.titan.schema import Tables, check_tables, override
 
 @dataclass(frozen=True, kw_only=True)
 class TitanConfig:
-    """A checked run, as one replica group sees it."""
+    """The validated configuration of a run, for one replica group."""
 
     fault_tolerance: FaultTolerance
     tables: Tables = field(default_factory=dict[str, dict[str, object]])
-    """torchtitan's part, with overrides set; torchtitan 0.2.2's names."""
+    """torchtitan's tables with overrides applied, using the key names of torchtitan 0.2.2."""
     native: tuple[str, ...] = ()
-    """Arguments that only the installed torchtitan can know."""
+    """Arguments that are left for the installed torchtitan to parse."""
     function: str = ""
-    """What makes torchtitan's config, as "module:function". There are no ``tables`` before ``adapters.complete``."""
+    """The config function, as "module:function". If set, ``tables`` is empty until ``adapters.complete``."""
     function_values: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """What the run file sets in the function's result; torchtitan 0.3's names."""
+    """The run file's overrides of the function's result, using the key names of torchtitan 0.3."""
     made: Any = None
-    """That result, as this group trains with it."""
+    """The function's result, adjusted for this group."""
     replica_index: int = 0
     """Which share of the data this group reads, 0 to ``group_size - 1``."""
     lighthouse: str = ""
     """host:port."""
     security: Security = field(default_factory=Security)
     notes: tuple[str, ...] = ()
-    """For the log: where this differs from what the file seems to say."""
+    """Log messages about settings that take effect differently from how the run file states them."""
     warnings: tuple[str, ...] = ()
-    """About the file itself, on whichever machine it runs. ``check`` and ``run`` print them too."""
+    """Warnings about the run file that apply on any machine. ``check`` and ``run`` print them too."""
 
     @property
     def replica_name(self) -> str:
@@ -64,13 +65,13 @@ def read(
     """Read ``--job.config_file FILE``, ``--module M --config C`` or both, and ``[--section.key value]...``.
 
     Args:
-        arguments: the command line without the program.
-        environment: ``REPLICA_ID`` goes before the file's ``replica_id`` (an override before both),
-            ``TORCHFT_LIGHTHOUSE`` before its ``lighthouse``. Paths are expanded with its variables.
-        elsewhere: the run is only checked here, so the files and variables that it names need not exist.
+        arguments: The command line without the program name.
+        environment: ``REPLICA_ID`` overrides the file's ``replica_id`` (the command line overrides both), and
+            ``TORCHFT_LIGHTHOUSE`` overrides its ``lighthouse``. Also used to expand variables in paths.
+        elsewhere: The run is only being checked here, so the files and variables that it names need not exist.
 
     Raises:
-        ConfigError: one sentence that names the key and the mend.
+        ConfigError: The configuration is invalid. The message names the key and the fix.
     """
     line = split(arguments)
     if line.file is None:
@@ -113,7 +114,11 @@ def read(
 
 
 def for_group(config: TitanConfig) -> TitanConfig:
-    """Check ``tables`` against our own, and give this group its folder and its part of the batch. Raises ConfigError."""
+    """Validate ``tables`` against the fault tolerance settings, and set this group's folder and batch size.
+
+    Raises:
+        ConfigError: A value or a combination is invalid.
+    """
     tables = config.tables
     _check_finite(tables)
     if not config.fault_tolerance.enable:
@@ -146,7 +151,7 @@ def _overruled(written: FaultTolerance, config: TitanConfig) -> tuple[str, ...]:
 
 
 def share_batch(config: TitanConfig) -> TitanConfig:
-    """``training.global_batch_size`` counts over all groups; the stock trainer knows only its own."""
+    """Divide ``training.global_batch_size``, which covers all groups, because the stock trainer sees only one group."""
     training, groups = config.tables.get("training", {}), config.group_size
     size = training.get("global_batch_size", -1)
     if size <= 0 or config.fault_tolerance.batching.is_constant:
@@ -164,9 +169,9 @@ def share_batch(config: TitanConfig) -> TitanConfig:
 
 
 def own_folder(tables: Tables, replica_name: str) -> Tables:
-    """A folder for each group: ranks of several groups have the same numbers and would write the same files.
+    """Give each group its own folder, since ranks of different groups have equal numbers and would share file names.
 
-    ``job.dump_folder`` (logs, traces) gets a subfolder; ``checkpoint.folder`` stays where it was, for all
+    ``job.dump_folder`` (logs, traces) gets a subfolder. ``checkpoint.folder`` keeps its location, because all
     groups share it.
     """
     base = str(tables.get("job", {}).get("dump_folder", "./outputs"))
@@ -190,7 +195,7 @@ def _named_by_launcher(table: FaultTolerance, environment: Mapping[str, str]) ->
 
 
 def _index(table: FaultTolerance) -> int:
-    """Number at the end of the replica's name."""
+    """Return the number at the end of the replica's name."""
     if isinstance(table.replica_id, int):
         index: int | None = table.replica_id
     else:
@@ -211,7 +216,7 @@ def _index(table: FaultTolerance) -> int:
 
 
 def _check_enabled(config: TitanConfig) -> None:
-    """What fault tolerance cannot be combined with."""
+    """Reject settings that are incompatible with fault tolerance."""
     if not config.lighthouse:
         raise ConfigError(
             "No Lighthouse is named: set TORCHFT_LIGHTHOUSE=host:port or fault_tolerance.lighthouse, "
@@ -233,11 +238,11 @@ def _check_enabled(config: TitanConfig) -> None:
 
 
 DEFAULT_STEPS = 10_000
-"""torchtitan's own ``training.steps``."""
+"""torchtitan's default for ``training.steps``."""
 
 
 def _check_semi_sync(config: TitanConfig) -> None:
-    """What does not go together with windows of inner steps."""
+    """Reject settings that are incompatible with DiLoCo and LocalSGD."""
     table = config.fault_tolerance.windows
     if table.semi_sync_method is None:
         return

@@ -1,7 +1,7 @@
-"""What torchtitan needs that this machine or this torch lacks.
+"""Patches that let torchtitan run without a GPU, without triton, or on an older torch.
 
-torchtitan is written for GPUs, triton and the newest torch. Each patch is applied only where its reason is;
-on a GPU machine with triton and a new torch ``prepare`` does nothing. Call it before importing torchtitan.
+Each patch is applied only where it is needed; on a GPU machine with triton and a recent torch, ``prepare`` does
+nothing. Call it before importing torchtitan.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ TRITON_MODULES = {
     (0, 2): "torchtitan.models.moe.kernels",
     (0, 3): "torchtitan.distributed.minimal_async_ep.kernels",
 }
-"""The one module of each torchtitan version that imports triton when it is itself imported."""
+"""For each torchtitan version, the only module that imports triton at import time."""
 
 
 def prepare(torchtitan: tuple[int, int]) -> list[str]:
-    """Apply what is missing, once; call it before ``import torchtitan``.
+    """Apply the patches that this machine needs. Idempotent; call it before ``import torchtitan``.
 
     Args:
-        torchtitan: (major, minor) of the installed torchtitan.
+        torchtitan: The (major, minor) version of the installed torchtitan.
 
     Returns:
-        One short sentence for each patch that was applied.
+        A short description of each patch that was applied.
     """
     applied: list[str] = []
     if importlib.util.find_spec("triton") is None:
         name = TRITON_MODULES[torchtitan]
         if name not in sys.modules:
-            # A stand-in for triton itself would be found by torch._inductor, which then wants all of it.
+            # Do not stub triton itself: torch._inductor would find the stub and expect the whole package.
             sys.modules[name] = _Missing(name, "triton")
         applied.append(f"{name} is a stand-in, because triton is not installed")
     if not hasattr(dist, "set_timeout"):
@@ -61,7 +61,7 @@ def prepare(torchtitan: tuple[int, int]) -> list[str]:
 
 
 class _Missing(ModuleType):
-    """A module whose every function says what is missing when it is called."""
+    """A stub module whose functions raise an error that names the missing package."""
 
     def __init__(self, name: str, needs: str) -> None:
         super().__init__(name, f"Stand-in: {needs} is not installed.")
@@ -87,7 +87,7 @@ class _CpuDevice(ModuleType):
         return getattr(torch.cpu, name)
 
     def current_device(self) -> int:
-        """0: torch.cpu says "cpu", but ``barrier(device_ids=...)``, which gets it, wants a number."""
+        """Return 0. torch.cpu returns "cpu", but the value is passed to ``barrier(device_ids=...)``, which needs an int."""
         return 0
 
     def device_count(self) -> int:
@@ -121,7 +121,7 @@ class _CpuDevice(ModuleType):
 
 
 def _import_utilities_for_cpu() -> None:
-    """Import torchtitan.tools.utils while torch says "cpu": without a GPU torchtitan assumes "cuda"."""
+    """Import torchtitan.tools.utils with torch patched to report "cpu". Without a GPU, torchtitan assumes "cuda"."""
     device = _CpuDevice()
     with (
         mock.patch("torch._utils._get_available_device_type", lambda: "cpu"),
@@ -131,7 +131,7 @@ def _import_utilities_for_cpu() -> None:
 
 
 def _sum_without_premultiplication() -> None:
-    """torchtitan sets FSDP2's gradient divisor to 1; FSDP2 makes a PREMUL_SUM of it, which gloo lacks."""
+    """Force a plain sum. torchtitan sets FSDP2's gradient divisor to 1, and FSDP2 then uses PREMUL_SUM, which gloo lacks."""
     original = FSDPModule.set_gradient_divide_factor
     if hasattr(original, "__wrapped__"):
         return
@@ -146,7 +146,7 @@ def _sum_without_premultiplication() -> None:
 
 @functools.cache
 def _route_tokens_on_cpu() -> None:
-    """The experts of torchtitan 0.2 count tokens by a histogram of integers and sort them by triton: both need a GPU."""
+    """Patch the experts of torchtitan 0.2, whose integer histogram and triton sort both need a GPU."""
     histc = torch.histc
 
     def histogram(input: torch.Tensor, *arguments: Any, **named: Any) -> torch.Tensor:
@@ -155,7 +155,7 @@ def _route_tokens_on_cpu() -> None:
         return histc(input.double(), *arguments, **named).to(input.dtype)
 
     torch.histc = histogram
-    # The file of the kernel has a version for the CPU, too, which nobody asks for.
+    # The kernel's file also has a CPU implementation, which torchtitan never selects.
     file = Path(importlib.import_module("torchtitan").__path__[0], "models", "moe", "kernels.py")
     with mock.patch.dict(sys.modules, {"triton": mock.Mock(), "triton.language": mock.Mock()}):
         permute = runpy.run_path(str(file))["generate_permute_indices"]
@@ -165,7 +165,7 @@ def _route_tokens_on_cpu() -> None:
 
 @functools.cache
 def _profile_without_a_gpu() -> None:
-    """torchtitan 0.2 names None as the activity of a GPU that is not there, which the profiler refuses."""
+    """Remove the None that torchtitan 0.2 passes as the activity of a missing GPU, which the profiler rejects."""
     profile: Any = torch.profiler.profile
     original = profile.__init__
 

@@ -1,6 +1,6 @@
-"""Importing this module imports what a rank will need, and starts nothing. A zygote does that.
+"""Imports the modules that a rank will need, without starting anything. A zygote imports this module.
 
-What is to come is taken from ``sys.argv``. A mistake in it is left for ``__main__`` to tell.
+The model is determined from ``sys.argv``. Errors in the arguments are left for ``__main__`` to report.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The training part of a run file: torchtitan 0.2.2's section and key names, for every supported torchtitan.
+"""The schema of a run file's training tables. It uses torchtitan 0.2.2's names for every supported version.
 
-Kept as plain data, so that a mistake in the file is found before torchtitan (seven seconds of imports) is
-loaded, and with the same sentence under each version.
+The schema is plain data, so that an error in the file is found before torchtitan is imported (which takes seven
+seconds), and gets the same message under each version.
 """
 
 from __future__ import annotations
@@ -173,24 +173,26 @@ SECTIONS: dict[str, dict[str, Any]] = {
         "moe_force_load_balance": bool,
     },
 }
-"""Table -> key -> type; a dot in a table's name is a table inside a table; ``object``: left to torchtitan.
+"""Maps table to key to type. A dotted name is a nested table, and keys of type ``object`` are left to torchtitan.
 
-Choices beside ``str`` are the stock values, which are listed so that they are recognized in any letter case.
+Literals in a union with ``str`` are the stock values, which are listed so that they are recognized in any letter
+case.
 """
 
 Tables = dict[str, dict[str, Any]]
-"""Table -> key -> value, only what was given; tables inside tables under their dotted name."""
+"""Maps table to key to value, for the keys that were given. Nested tables appear under their dotted name."""
 
 
 def check_tables(document: Mapping[str, Any], *, open_ended: bool) -> Tables:
-    """Check the training part of a run file.
+    """Validate the training tables of a run file.
 
     Args:
-        document: all tables that are not ours, as tomllib gives them.
-        open_ended: leave unknown tables to torchtitan (it was given a custom config module).
+        document: All tables that do not belong to this plugin, as parsed by tomllib.
+        open_ended: Pass unknown tables on to torchtitan, which has a custom config module.
 
     Raises:
-        ConfigError: unknown table or key (the nearest known one is named), or wrong type.
+        ConfigError: A table or key is unknown (the message suggests the closest one), or a value has the wrong
+            type.
     """
     model: Any = document.get("model")
     if isinstance(model, dict) and str(document["model"].get("name")).lower() == "flux":
@@ -216,7 +218,7 @@ def check_tables(document: Mapping[str, Any], *, open_ended: bool) -> Tables:
 
 
 def _check(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
-    """Keys and types of one table; lists stay lists."""
+    """Validate the keys and types of one table. Lists are returned as lists."""
     kinds = SECTIONS[name]
     if not isinstance(cast(object, table), Mapping):
         raise ConfigError(f"{name} is a single value or a list, expected a table: write [{name}].")
@@ -274,7 +276,7 @@ def override(document: Mapping[str, Any], overrides: Sequence[Override]) -> tupl
 
 def _value(text: str | None, kind: Any, name: str) -> Any:
     if kind is Strings and text is not None and not text.startswith("["):
-        return [part for part in text.split(",") if part]  # as torchtitan's command line takes lists
+        return [part for part in text.split(",") if part]  # comma-separated, as on torchtitan's command line
     return override_value(text, kind, name)
 
 

@@ -1,4 +1,4 @@
-"""How the plugin makes its Manager, and what it asks the Lighthouse before."""
+"""Creates the plugin's Manager and gradient reducer, and queries the Lighthouse before training starts."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from torchft_plus.titan.config import TitanConfig
 
 
 def gradient_reducer(parameters: Sequence[tuple[str, torch.nn.Parameter]], held: bool) -> Any:
-    """What averages the gradients of ``parameters`` over the groups; a group whose own are not finite is left out.
+    """Return a reducer that averages gradients across groups, excluding a group whose gradients are not finite.
 
-    If it is ``held``, it sends nothing before the step's last backward has ended.
+    If ``held`` is True, it sends nothing until the step's last backward has finished.
     """
     from torchft_plus.reduce.reducer import GradientReducer
 
@@ -28,7 +28,10 @@ def gradient_reducer(parameters: Sequence[tuple[str, torch.nn.Parameter]], held:
 
 
 def prepare_backend(config: TitanConfig) -> None:
-    """Before torchtitan makes its communicators, with the first of which NCCL reads its variables. Raises ConfigError."""
+    """Set up the backend's environment. Raises ConfigError.
+
+    Call before torchtitan creates its first communicator, which is when NCCL reads its variables.
+    """
     table = config.fault_tolerance
     if table.enable:
         try:
@@ -64,7 +67,7 @@ def connect(config: TitanConfig) -> Any:
 
 
 def peers_hold_state(config: TitanConfig) -> bool:
-    """True if the Lighthouse knows another group that is there and holds the state of a committed step."""
+    """Return whether the Lighthouse knows another connected group that holds the state of a committed step."""
     try:
         reply = fetch_status(
             config.lighthouse, config.fault_tolerance.job_id, security=config.security, wait=False

@@ -1,4 +1,4 @@
-"""What goes wrong before the first step goes wrong in every life, whatever it is called in Python, unless it is the cluster's."""
+"""Classifies errors before the first step. Unless the cluster caused it, such an error recurs after every restart."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _SIGNS_OF_PEERS_AND_DEVICES = (
 
 
 class SetupError(ConfigError):
-    """The trainer could not be built; its cause is what torchtitan raised."""
+    """The trainer could not be built. ``__cause__`` is the exception that torchtitan raised."""
 
 
 def is_passing(error: BaseException) -> bool:
-    """True if another start may not meet ``error``: it comes from a network, a disk, a device or another rank."""
-    import torch  # Mistakes of the run file are told before torch is imported.
+    """Return whether ``error`` may be transient, because it comes from the network, a disk, a device or another rank."""
+    import torch  # Imported late, so that run file errors are reported first.
 
     if isinstance(error, OSError):
         return not isinstance(error, _WRONG_PATHS)
@@ -40,7 +40,7 @@ def is_passing(error: BaseException) -> bool:
 
 @contextmanager
 def setting_up() -> Generator[None]:
-    """Turn what no restart mends into a ``SetupError``."""
+    """Convert errors that a restart would not fix into ``SetupError``."""
     try:
         yield
     except Exception as error:

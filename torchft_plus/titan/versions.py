@@ -1,4 +1,4 @@
-"""Which torchtitan and torch this plugin works with, found out without importing either."""
+"""Checks that the installed torchtitan and torch are supported, without importing either."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from torchft_plus.strict_table import ConfigError
 LEAST_TORCHTITAN, BELOW_TORCHTITAN = (0, 2, 2), (0, 4, 0)
 LEAST_TORCH = (2, 13, 0)
 NEWEST_TESTED_TORCH = (2, 14)
-"""docs/torchtitan.md says what has run on it."""
+"""docs/torchtitan.md lists what was tested on this version."""
 BELOW_TOKENIZERS = (1, 0, 0)
-"""torchtitan takes any version, and 1.0 has neither ``Tokenizer.encode`` nor trainers."""
+"""torchtitan accepts any version, but tokenizers 1.0 has neither ``Tokenizer.encode`` nor trainers."""
 
 
 def numbers(version: str) -> tuple[int, int, int]:
-    """The first three numbers of a version; what follows them ("+cpu", "rc1", ".dev2026") does not count."""
+    """Return the first three numbers of a version, ignoring suffixes such as "+cpu", "rc1" and ".dev2026"."""
     match = re.match(r"(\d+)\.(\d+)(?:\.(\d+))?", version)
     if match is None:
         raise ConfigError(f"{version!r} is not a version number: reinstall the package.")
@@ -25,23 +25,23 @@ def numbers(version: str) -> tuple[int, int, int]:
 
 
 def check_installed() -> tuple[int, int]:
-    """``check`` what is installed here."""
+    """Run ``check`` on the installed versions."""
     return check(installed("torchtitan"), installed("torch"), installed("tokenizers"))
 
 
 def check(torchtitan: str | None, torch: str | None, tokenizers: str | None = None) -> tuple[int, int]:
-    """Refuse versions that have no adapter.
+    """Reject unsupported versions.
 
     Args:
-        torchtitan: installed version, None if it is not installed.
-        torch: the same.
-        tokenizers: the same; torchtitan brings it.
+        torchtitan: The installed version of torchtitan, or None if it is not installed.
+        torch: The same for torch.
+        tokenizers: The same for tokenizers, which is a dependency of torchtitan.
 
     Returns:
-        (major, minor) of torchtitan.
+        The (major, minor) version of torchtitan.
 
     Raises:
-        ConfigError: one of them is missing, too old or too new.
+        ConfigError: A package is missing, too old or too new.
     """
     if torchtitan is None:
         raise ConfigError('torchtitan is not installed: pip install "torchft-plus[titan]".')
@@ -63,7 +63,7 @@ def check(torchtitan: str | None, torch: str | None, tokenizers: str | None = No
 
 
 def warnings() -> list[str]:
-    """A sentence if the installed torch is newer than any that this plugin has run on."""
+    """Return a warning if the installed torch is newer than any that this plugin was tested with."""
     torch = installed("torch")
     if torch is None or numbers(torch)[:2] <= NEWEST_TESTED_TORCH:
         return []

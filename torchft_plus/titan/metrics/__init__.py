@@ -1,1 +1,1 @@
-"""The metrics of all replica groups as those of one run (docs/monitoring.md). Nothing here imports torchtitan."""
+"""Logs the metrics of all replica groups as a single run (docs/monitoring.md). Does not import torchtitan."""

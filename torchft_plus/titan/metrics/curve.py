@@ -1,4 +1,4 @@
-"""A logger that every group has, and that writes only while its group is the first of the quorum."""
+"""A metrics logger that runs in every group, but writes only while its group is the first in the quorum."""
 
 from __future__ import annotations
 
@@ -27,47 +27,48 @@ class Row(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """One group's time as the writer. Ids are those of the ``Ledger``, and steps are torchtitan's."""
+    """One group's period as the writer. The ids come from the ``Ledger``, and the steps are torchtitan's."""
 
     run_id: str
     start_id: str
     start_step: int
-    """What earlier starts wrote beyond this step was rolled back."""
+    """Rows that earlier starts of the run wrote beyond this step were rolled back."""
     from_step: int
-    """Rows before this step were for a predecessor to write."""
+    """The previous writer was responsible for the rows before this step."""
 
 
 class Sink(Protocol):
-    """Where rows go. Its methods are called on one thread, and may block or raise."""
+    """A destination for rows. Its methods are called on one thread, and may block or raise."""
 
     def open(self, term: Term) -> int:
-        """Begin to write; returns the first step that is still wanted."""
+        """Start writing, and return the first step that still needs to be written."""
         ...
 
     def write(self, rows: Sequence[Row]) -> None:
-        """Append rows, of which there is at least one."""
+        """Append one or more rows."""
         ...
 
     def close(self, done: bool) -> None:
-        """Stop writing, if it is open; ``done``: training has come to its end."""
+        """Stop writing, if the sink is open. ``done`` is True if training has finished."""
         ...
 
 
 class Curve:
-    """Stands in the place of one of torchtitan's loggers. Training never waits for the sink, which has its own thread.
+    """Replaces one of torchtitan's loggers. The sink runs on its own thread, so training never waits for it.
 
-    Every group keeps its last rows, so that a new writer can add those that its predecessor took with it.
+    Every group keeps its most recent rows, so that a new writer can add those that the previous writer did not
+    write.
 
     Args:
-        sink: where rows go.
-        tag: torchtitan's prefix of all names.
+        sink: The destination for rows.
+        tag: torchtitan's prefix for all metric names.
     """
 
     def __init__(self, sink: Sink, tag: str | None = None) -> None:
         self._sink = sink
         self._prefix = "" if tag is None else f"{tag}/"
         self._pending: list[Row] = []
-        """Rows to which a validation may still add, or whose window is not committed."""
+        """Rows that validation may still add to, or whose window is not committed yet."""
         self._committed_step = 0
         self._changed = threading.Condition()
         self._rows: list[Row] = []
@@ -75,21 +76,24 @@ class Curve:
         self._news = self._closing = self._done = False
         self._thread = threading.Thread(target=self._run, name="torchft_plus-metrics", daemon=True)
         self._thread.start()
-        atexit.register(self.close)  # torchtitan does not close its loggers when a group is made to leave.
+        atexit.register(self.close)  # torchtitan does not close its loggers when a group is told to leave.
 
     def log(self, metrics: Mapping[str, Any], step: int) -> None:
-        """Note values of ``step``. They are written after the next commit."""
+        """Record values for ``step``. They are written after the next commit."""
         while self._pending and self._pending[-1].step > step:
             self._pending.pop()
         if not self._pending or self._pending[-1].step < step:
             self._pending.append(Row(step, time.time(), {}))
         for name, value in metrics.items():
-            # A tensor may have changed by the time that it is written.
+            # Read a tensor now, because it may change before the row is written.
             number = hasattr(value, "numel") and value.numel() == 1
             self._pending[-1].values[self._prefix + name] = value.item() if number else value
 
     def committed(self, step: int, term: Term | None, done: bool = False) -> None:
-        """All up to ``step`` is committed. ``term`` is None if another group writes; ``done``: it is the last step."""
+        """Mark all rows up to ``step`` as committed.
+
+        ``term`` is None if another group is the writer. ``done`` is True for the last step.
+        """
         ready = [row for row in self._pending if row.step <= step]
         del self._pending[: len(ready)]
         with self._changed:
@@ -103,7 +107,7 @@ class Curve:
             self._committed_step, self._term, self._done = step, term, done
 
     def close(self) -> None:
-        """Write what is committed, for ``CLOSE_TIMEOUT_S`` at most. Repeatable."""
+        """Flush the committed rows, waiting at most ``CLOSE_TIMEOUT_S``. Idempotent."""
         with self._changed:
             if self._closing:
                 return
@@ -130,9 +134,8 @@ class Curve:
                     self._sink.close(done=False)
                     if term is not None:
                         wanted = self._sink.open(term)
-                        atexit.register(
-                            self.close
-                        )  # So it runs before the exit function that wandb has just added.
+                        # Register again, to run before the exit handler that wandb has just added.
+                        atexit.register(self.close)
                     opened = term
                 if term is not None and (new := [row for row in rows if row.step >= wanted]):
                     self._sink.write(new)

@@ -1,4 +1,4 @@
-"""What a run has done so far, as every group works it out from the committed steps. Pure."""
+"""Cumulative statistics of a run, which every group derives from the committed steps. No I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from statistics import median_low
 
 from torchft_plus.manager.training.outcome import StepOutcome
 
-# These are names of scalars of a step. All but the first are sent only when there is something to tell.
+# Names of step scalars. All but the first are sent only when there is something to report.
 BATCHES = "ft/batches"
 CLOCK = "ft/clock"
 HEALS = "ft/heals"
@@ -21,37 +21,37 @@ _STALL_FACTOR = 1.5
 
 @dataclass(slots=True)
 class Ledger:
-    """Plain values that joiners receive and checkpoints hold, so that no counter starts anew with a process.
+    """The run's counters. Joiners receive them and checkpoints store them, so they survive a process restart.
 
-    Times are seconds of the wall clock, because they pass from host to host.
+    Times are wall-clock seconds, because the values move between hosts.
     """
 
     run_id: str = ""
     """The time of the run's first commit, on which the groups agree by taking the mean of their clocks."""
     start_id: str = ""
-    """Tells this start of the run from those before a resume; empty until its first commit."""
+    """Distinguishes this start of the run from those before a resume. Empty until its first commit."""
     start_step: int = 0
-    """The head that this start went on from."""
+    """The step that this start resumed from."""
     contributors: int = 0
     most_contributors: int = 0
     quorum_id: int = 0
     quorums: int = 0
-    """Ids are too large for a chart, which has 32 bits, so they are counted."""
+    """Number of quorums so far. Quorum ids are too large for a chart's 32-bit values."""
     skips: int = 0
     refusals: int = 0
     heal_seconds: float = 0.0
     batches: int = 0
-    """The part of the sum of all data positions that was trained on."""
+    """Number of batches that were trained on, out of the sum of all data positions."""
     tokens: float = 0.0
     committed_at: float | None = None
     elapsed_s: float = 0.0
     useful_s: float = 0.0
     since_failure_s: float = 0.0
     costs: list[float] = field(default_factory=list[float])
-    """Seconds of one group for a token, in the last steps. They do not depend on how many groups there were."""
+    """Group-seconds per token in the most recent steps. This is independent of the number of groups."""
 
     def commit(self, outcome: StepOutcome, quorum_id: int, tokens: float, now: float) -> None:
-        """Enter a committed step, for which all groups together computed ``tokens``."""
+        """Record a committed step, in which all groups together processed ``tokens`` tokens."""
         scalars = outcome.scalars
         seconds = 0.0 if self.committed_at is None else max(0.0, now - self.committed_at)
         failed = outcome.contributors < self.contributors or (
@@ -84,7 +84,7 @@ class Ledger:
             )
 
     def values(self, batches_read: int) -> dict[str, float]:
-        """What is logged, if ``batches_read`` is the sum of all committed data positions."""
+        """Return the values to log. ``batches_read`` is the sum of all committed data positions."""
         return {
             "ft/contributors": self.contributors,
             "ft/quorums": self.quorums,

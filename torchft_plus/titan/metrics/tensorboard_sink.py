@@ -1,4 +1,4 @@
-"""One run of TensorBoard that many writers continue, each in a file of its own."""
+"""A single TensorBoard run that successive writers continue, each in its own file."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any
 
 from torchft_plus.titan.metrics.curve import Row, Term
 
-# TensorBoard reads files in the order of their names. Its own writer begins them with the host's clock in seconds, which
-# does not order a quick succession, so ours are numbered.
+# TensorBoard reads files in name order. Its own writer starts the names with the host's time in seconds, which cannot
+# order files created in quick succession, so ours have a sequence number.
 _NAME = re.compile(r"events\.out\.tfevents\.(\d{10})\.([\d-]+)\.\d+")
 _HEADER = struct.Struct("<QI")
 _CHECKSUM_BYTES = 4
@@ -47,7 +47,7 @@ class TensorBoardSink:
 
     def write(self, rows: Sequence[Row]) -> None:
         """See ``Sink``."""
-        # A TensorBoard that is running would drop all of the successor's points for one late point of a frozen writer.
+        # One late point from a frozen writer would make a running TensorBoard drop all of its successor's points.
         if any(name[0] > self._name for name in self._names()):
             raise FileExistsError(f"another group has begun to write into {self._folder}")
         events: list[Any] = []
@@ -55,7 +55,7 @@ class TensorBoardSink:
             self._file = self._gfile.GFile(os.path.join(self._folder, self._name), "wb")
             now = rows[0].wall_time
             events.append(self._event(wall_time=now, file_version="brain.Event:2"))
-            # This makes readers forget what older files hold from that step on.
+            # This makes readers discard the data of older files from that step on.
             events.append(self._event(wall_time=now, step=self._wanted, session_log={"status": "START"}))
         for row in rows:
             values = [{"tag": name, "simple_value": float(value)} for name, value in row.values.items()]
@@ -78,7 +78,7 @@ class TensorBoardSink:
         ]
 
     def _last_step(self, name: str) -> int | None:
-        """Of the last whole row. TensorBoard's own reader computes checksums in Python, too slowly for a long run."""
+        """Return the step of a file's last complete row. TensorBoard's reader checksums in Python, which is too slow."""
         last = b""
         with self._gfile.GFile(os.path.join(self._folder, name), "rb") as file:
             while len(header := file.read(_HEADER.size)) == _HEADER.size:

@@ -1,7 +1,7 @@
-"""How fast each group computes, and which one makes the others wait. Pure.
+"""Measures each group's throughput and finds the groups that make the others wait. No I/O.
 
-Groups take turns to report among the scalars of a step, so a step carries a few reports however many groups there are.
-A *cycle* is the steps in which each group has one turn.
+Groups take turns to report in the scalars of a step, so a step carries only a few reports however many groups there
+are. A *cycle* is a run of steps in which each group has one turn.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ class Throughput:
     """One rank's own measurements, and the reports of all groups.
 
     Args:
-        group: the number of this group.
-        groups: how many there can be.
-        min_cycle_steps: a cycle has at least so many committed steps.
+        group: The index of this group.
+        groups: The maximum number of groups.
+        min_cycle_steps: The minimum number of committed steps in a cycle.
     """
 
     def __init__(self, group: int, groups: int, min_cycle_steps: int) -> None:
@@ -38,18 +38,18 @@ class Throughput:
         self._values: dict[str, float] = {}
 
     def measured(self, seconds: float, tokens: float) -> None:
-        """This group computed ``tokens`` for a step in ``seconds``, without its wait for the others."""
+        """Record that this group processed ``tokens`` in ``seconds`` in one step, not counting its wait for the others."""
         self._own.append((seconds, tokens))
 
     def report(self, step: int) -> dict[str, float]:
-        """Scalars for ``step``: if it is this group's turn, its means since the last one."""
+        """Return the scalars for ``step``: on this group's turn, its averages since its last turn."""
         if not self._own or not self._has_turn(step):
             return {}
         seconds, tokens = (sum(column) / len(self._own) for column in zip(*self._own, strict=True))
         return {f"{_SECONDS}{self._group}": seconds, f"{_TOKENS}{self._group}": tokens}
 
     def commit(self, step: int, scalars: Mapping[str, float], now: float) -> list[str]:
-        """Take the reports of a committed step; returns a sentence for each group that has now been slow for a while."""
+        """Process the reports of a committed step. Returns a warning for each group that has just become persistently slow."""
         if step != self._step + 1:
             self._cycle = None
         elif step == 1:
@@ -71,7 +71,7 @@ class Throughput:
         return self._compare(heard, (now - cycle[1]) / (step - cycle[0]))
 
     def take_values(self) -> dict[str, float]:
-        """What is logged of the last cycle, once."""
+        """Return and clear the values to log for the last cycle."""
         values, self._values = self._values, {}
         return values
 

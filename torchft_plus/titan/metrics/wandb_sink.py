@@ -23,12 +23,12 @@ _VARIABLES = {
 
 
 class WandbSink:
-    """See ``Sink``. It reads the variables that torchtitan's own logger reads.
+    """See ``Sink``. Reads the same environment variables as torchtitan's own logger.
 
     Args:
-        folder: for wandb's local files.
-        config: what is shown as the run's configuration.
-        rank: ends the run's id; empty unless all ranks write.
+        folder: The folder for wandb's local files.
+        config: The configuration to show for the run.
+        rank: Suffix of the run id. Empty unless all ranks write.
 
     Raises:
         ImportError: wandb is not installed.
@@ -37,7 +37,7 @@ class WandbSink:
     def __init__(self, folder: str, config: dict[str, Any] | None, rank: str = "") -> None:
         self._wandb = importlib.import_module("wandb")
         self._folder, self._config, self._rank = folder, config, rank
-        # wandb would read these by itself, and rewind or fork again for each writer.
+        # Remove these from the environment, or wandb would rewind or fork the run again for each writer.
         self._branch = {
             key: value
             for key in ("resume_from", "fork_from")
@@ -51,7 +51,7 @@ class WandbSink:
         first = not self._id and term.from_step == term.start_step
         self._id = self._run_id(term)
         run = self._run = self._init(self._branch if first else {}, ends_run=False)
-        if run.offline or run.disabled:  # There is nobody to ask what has arrived.
+        if run.offline or run.disabled:  # There is no server to ask which steps it has.
             return term.from_step
         wanted: int = run.step
         if first and wanted > term.start_step + 1:
@@ -72,7 +72,7 @@ class WandbSink:
             return
         online = not (run.offline or run.disabled)
         run.finish()
-        if done and online:  # A writer has to say as it begins whether its end will be that of the run.
+        if done and online:  # Whether finishing ends the run can only be set in init, so reopen it.
             self._init({}, ends_run=True).finish()
 
     def _run_id(self, term: Term) -> str:

@@ -1,4 +1,4 @@
-"""Disk checkpoints of a run with several groups: one writer at a time, and a head that a restart can name."""
+"""Disk checkpoints for a run with several groups. One group writes at a time, and stores the head to restart from."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ FORMAT = 1
 KEY = "torchft_plus"
 """Our entry in torchtitan's ``train_state``."""
 READERS = "reader_states_of_rank_"
-"""Begins the name of each rank's own entry there: torch saves only one of those that have the same name."""
+"""Prefix of each rank's own entry in ``train_state``. torch saves only one of several entries with the same name."""
 OUTER = "torchft_plus_outer"
-"""Our entry beside torchtitan's own states, in a run with windows of inner steps."""
+"""Our entry next to torchtitan's own states in a DiLoCo or LocalSGD run."""
 
 
 @dataclass(frozen=True, slots=True)
 class SavedHead:
-    """What a checkpoint says of the lineage, beside torchtitan's own states."""
+    """The head and data positions that a checkpoint stores in addition to torchtitan's own states."""
 
     step: int
     quorum_id: int
     shares: int = 1
     """Number of shares the data was cut into (groups x data-parallel ranks of a group)."""
     positions: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Share -> batches of it that were committed."""
+    """Maps each share to its number of committed batches."""
     steps_per_commit: int = 1
-    """torchtitan's steps that one step of the head stands for."""
+    """Number of torchtitan steps per committed step."""
     metrics: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The id and the counters of the run."""
 
     def for_shares(self, shares: int) -> SavedHead:
-        """The same for a run that cuts its data into ``shares``: other cuts start at the beginning, and say so."""
+        """Adapt to a run with ``shares`` data shares. If the number differs, warn and reset the data positions."""
         if self.shares == shares and (self.positions or self.step == 0):
             return self
         logger.warning(
@@ -55,14 +55,14 @@ class SavedHead:
         return replace(self, shares=shares, positions={})
 
     def for_steps_per_commit(self, steps_per_commit: int) -> SavedHead:
-        """The same in other units: the last head that is not ahead of it."""
+        """Convert to another ``steps_per_commit``, rounding the step down."""
         if self.steps_per_commit == steps_per_commit:
             return self
         step = self.step * self.steps_per_commit // steps_per_commit
         return replace(self, step=step, steps_per_commit=steps_per_commit)
 
     def to_text(self) -> str:
-        """One line of JSON: a torch checkpoint holds it as it is, under one key, whatever changes inside."""
+        """Serialize to one line of JSON, which a torch checkpoint stores under a single key whatever its fields are."""
         return json.dumps(
             {
                 "format_version": FORMAT,
@@ -96,10 +96,10 @@ class SavedHead:
 
 
 class CommittedCheckpoints:
-    """Loading for a trainer whose ``train_state`` may hold a ``SavedHead``.
+    """Saves and loads checkpoints whose ``train_state`` may hold a ``SavedHead``.
 
-    torchtitan's entry for the dataloader is taken out: it holds the reader of the one group that wrote, and no other
-    group finds its own in it. ``SavedHead.positions`` holds the place of every group.
+    torchtitan's dataloader entry is removed, because it holds only the reader of the group that wrote the
+    checkpoint. ``SavedHead.positions`` holds the position of every group instead.
 
     Args:
         checkpointer: torchtitan's checkpoint manager.
@@ -109,10 +109,10 @@ class CommittedCheckpoints:
         self._checkpointer = checkpointer
         self._noted = False
         self.expects_head = True
-        """Whether the trainer's ``state_dict`` shall ask the checkpoint for our entry."""
+        """Whether the trainer's ``state_dict`` should request our entry from the checkpoint."""
         self.expects_readers = True
         self.outer: OuterState | None = None
-        """What a run with windows of inner steps saves, too."""
+        """The additional state that a DiLoCo or LocalSGD run saves."""
         self._states: dict[str, Any] = getattr(checkpointer, "states", {})
         states = self._states
         if states.pop("dataloader", None) is not None:
@@ -131,10 +131,11 @@ class CommittedCheckpoints:
         """Save with torchtitan's own function, if this group is the writer.
 
         Args:
-            stock_save: the checkpoint manager's ``save``; it decides whether a checkpoint is due.
-            step, last_step: its arguments.
-            head: what is saved; None if another group writes.
-            saved: told of ``head`` when the checkpoint is complete on disk.
+            stock_save: The checkpoint manager's ``save``, which decides whether a checkpoint is due.
+            step: Passed to ``stock_save``.
+            last_step: Passed to ``stock_save``.
+            head: The head being saved, or None if another group is the writer.
+            saved: Called with ``head`` once the checkpoint is complete on disk.
         """
         if head is None:
             return False
@@ -145,7 +146,7 @@ class CommittedCheckpoints:
         return result
 
     def note_saved(self) -> None:
-        """The trainer's ``train_state`` was asked for: what is written now can be resumed from."""
+        """Record that ``train_state`` was read, which means that training can resume from this checkpoint."""
         self._noted = True
 
     def _when_complete(self, done: Callable[[], None]) -> None:
@@ -156,11 +157,11 @@ class CommittedCheckpoints:
             upload.add_done_callback(lambda ended: None if ended.exception() else done())
 
     def load(self, stock_load: Callable[..., bool], step: int) -> bool:
-        """Load with torchtitan's own function; a checkpoint of a run without this plugin is welcome too.
+        """Load with torchtitan's own function. Checkpoints written without this plugin are also accepted.
 
         Args:
-            stock_load: the checkpoint manager's ``load``.
-            step: as torchtitan's ``checkpoint.load_step``.
+            stock_load: The checkpoint manager's ``load``.
+            step: torchtitan's ``checkpoint.load_step``.
 
         Returns:
             Whether there was anything to load.
@@ -171,7 +172,9 @@ class CommittedCheckpoints:
             while True:
                 try:
                     return stock_load(step)
-                except CheckpointException as error:  # torch refuses before it has changed anything
+                except (
+                    CheckpointException
+                ) as error:  # torch reports a missing key before it modifies anything
                     if OUTER in self._states and f"{OUTER}." in str(error):
                         del self._states[OUTER]
                     elif self.expects_head and f"train_state.{KEY}" in str(error):

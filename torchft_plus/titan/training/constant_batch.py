@@ -1,7 +1,8 @@
 """torchtitan's steps with a constant global batch.
 
-The stock ``train_step`` reads all its batches before it computes, and here they are known only during the step. So it is
-given one stand-in, and the micro-batches are computed within its one call of ``forward_backward_step``.
+The stock ``train_step`` reads all its batches before it computes, but here they are only known during the step. It
+therefore gets a placeholder batch, and the real micro-batches are computed inside its single call of
+``forward_backward_step``.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class ShardReaders:
         self._open: dict[int, ShareReader] = {}
         self._used: list[ShareReader] = []
         self.handover_expected = False
-        """Then each step carries the readers' states, so that nothing has to be read again."""
+        """If True, each step carries the readers' states, so that a group that takes over a shard rereads nothing."""
 
     def step_begins(self, shards: Sequence[int]) -> None:
         """Close the readers of all other shards."""
@@ -68,7 +69,7 @@ class ShardReaders:
 
 
 class ConstantSteps(GradientSteps):
-    """A ``StepMode`` in which the quorum says whose data this group computes."""
+    """A ``StepMode`` in which the quorum determines which data shards this group computes."""
 
     def __init__(self, trainer: Any) -> None:
         super().__init__(trainer)
@@ -132,6 +133,6 @@ class ConstantSteps(GradientSteps):
         return loss * loss_share(trainer)
 
     def mean_loss(self, own: float) -> float:
-        """Over all tokens of the step. A skipped step has none, and ``own`` is only the zero of the stand-in."""
+        """Return the mean over all tokens of the step, or NaN if it was skipped. ``own`` is only the placeholder's zero."""
         outcome = self._outcome
         return outcome.scalars["loss_sum"] / outcome.total_weight if outcome and outcome.applied else math.nan

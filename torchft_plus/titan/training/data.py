@@ -1,8 +1,8 @@
-"""Which batches a replica group trains on: its share, in order, each committed once.
+"""The batches that a replica group trains on: its share of the data, in order, each committed once.
 
-A group reads the share of its index, whoever else is there. The *position* of a share is the number of its batches that
-were committed; every group keeps the positions of all shares, so that a group that comes back goes on where its
-predecessor's last commit was.
+A group reads the share that matches its index, regardless of which other groups are present. The *position* of a
+share is its number of committed batches. Every group tracks the positions of all shares, so a restarted group
+resumes at its previous incarnation's last commit.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ class Share:
     size: int
 
     def shift(self, dp_rank: int, dp_world_size: int) -> tuple[int, int]:
-        """Data-parallel rank and size over all groups, of those within this group."""
+        """Convert a data-parallel rank and size within this group to a rank and size across all groups."""
         return self.index * dp_world_size + dp_rank, self.size * dp_world_size
 
 
 class CommittedBatches:
-    """Batches of one rank's share; what was taken for a step that was not committed is given again.
+    """The batches of one rank's share. Batches of a step that was not committed are yielded again.
 
     Args:
-        load: returns the batches of the share after a position.
-        prepare: torchtitan's generator around a reader (it counts tokens and loading times).
+        load: Returns the share's batches from a given position on.
+        prepare: torchtitan's generator around a reader, which counts tokens and loading times.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class CommittedBatches:
         return self._batches is not None and position == self.committed
 
     def seek(self, position: int) -> None:
-        """Make ``position`` the place where the next step starts; what is held for another place is dropped."""
+        """Start the next step at ``position``, dropping any batches buffered for another position."""
         if self.is_at(position):
             return
         self._held.clear()
@@ -83,7 +83,7 @@ class CommittedBatches:
             self._held.append(self._sample)
 
     def stand_ins(self) -> Iterator[Batch]:
-        """Batches for a step in which nothing is computed; the reader may be moving meanwhile."""
+        """Yield placeholder batches for a step that computes nothing. The reader may be seeking meanwhile."""
         assert self._sample is not None, "a batch is read before the first step"
         inputs, labels = self._sample
         while True:
@@ -106,7 +106,7 @@ class CommittedBatches:
             yield dict(inputs), labels  # a copy: torchtitan puts device tensors into it
 
     def commit(self) -> None:
-        """The step that was given batches is committed."""
+        """Mark the batches of the current step as committed."""
         self.committed += self._given
         del self._held[: self._given]
         self._given = 0

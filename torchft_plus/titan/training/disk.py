@@ -1,4 +1,4 @@
-"""Checkpoints on a disk that may be slow, full or damaged: none of that ends a run that could go on."""
+"""Checkpoint I/O that tolerates a slow, full or damaged disk as long as the run can continue."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ _ANSWER_BYTES = 24 * _MAX_TRIES
 
 
 class Disk:
-    """Loads and saves for one rank; all ranks of a group call alike.
+    """Loads and saves checkpoints for one rank. All ranks of a group must make the same calls.
 
     Args:
-        trainer: the ``FaultTolerantMixin``, before its checkpointer's methods are wrapped.
+        trainer: The ``FaultTolerantMixin``, before its checkpointer's methods are wrapped.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -38,15 +38,15 @@ class Disk:
         self._checkpointer = trainer.checkpointer
         self._stock_load, self._stock_save = trainer.checkpointer.load, trainer.checkpointer.save
         self.warnings: list[str] = []
-        """Of loading, for the event log, which exists only later."""
+        """Warnings from loading, kept until the event log exists."""
 
     # --- loading -----------------------------------------------------------------------------------------------------
 
     def load(self, step: int) -> bool:
-        """Nothing if peers hold the state; else the checkpoint of ``step`` or, with -1, the newest that is whole.
+        """Load the checkpoint of ``step`` or, for -1, the newest intact one. Loads nothing if peers hold the state.
 
         Raises:
-            ConfigError: there are checkpoints, and training can go on from none.
+            ConfigError: Checkpoints exist, but training cannot resume from any of them.
         """
         if self._trainer.relies_on_peers:
             logger.info("other groups hold the state: no checkpoint is read")
@@ -54,7 +54,8 @@ class Disk:
         steps: list[int] = by_leader(self._steps, self._trainer.device) if self._checkpointer.enable else []
         if not steps:
             return self._trainer.checkpoints.load(self._stock_load, step)
-        # A seed checkpoint holds only a model: it would leave the optimizer with parts of a damaged one.
+        # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
+        # damaged checkpoint.
         steps = ([one for one in steps if one] or steps) if step == -1 else [step]
         if any(self._load_whole(one) for one in steps):
             return True
@@ -63,7 +64,7 @@ class Disk:
         )
 
     def _steps(self) -> list[int]:
-        """Of the checkpoints whose writing was completed, the newest first."""
+        """Return the steps of the completely written checkpoints, newest first."""
         files, folder = url_to_fs(self._checkpointer.folder)
         paths: list[str] = files.ls(folder, detail=False) if files.isdir(folder) else []
         marks = (".metadata", "model.safetensors.index.json")
@@ -96,7 +97,7 @@ class Disk:
     # --- saving ------------------------------------------------------------------------------------------------------
 
     def save(self, step: int, last_step: bool, head: Head | None) -> Any:
-        """Save ``head`` if a checkpoint is due; None: another group writes. Only a failure of the last one is raised."""
+        """Save ``head`` if a checkpoint is due; None means that another group writes. Only the final save raises on failure."""
         if head is None or not self._checkpointer._should_save(step, last_step):
             return False
         manager = self._trainer.manager
@@ -143,10 +144,10 @@ class Disk:
         with contextlib.suppress(OSError):
             os.makedirs(self._path(step))
             return True
-        return not os.path.exists(self._path(step))  # Then saving fails too, and says why.
+        return not os.path.exists(self._path(step))  # Saving will then fail too, and report why.
 
     def _await_upload(self) -> None:
-        """torchtitan would raise the failure of an asynchronous save in each later one."""
+        """Wait for an asynchronous save and clear it, since torchtitan would raise its failure again in every later save."""
         upload = getattr(self._checkpointer, "save_future", None)
         if upload is not None:
             upload.exception(self._trainer.plugin.fault_tolerance.busy_timeout_ms / 1000)
@@ -157,7 +158,7 @@ class Disk:
         logger.error("step %d: %s", step, text)
         if dist.get_rank() == 0:
             self._trainer.manager.events.emit("not_saved", step=step, last=last_step, text=text)
-            # Its remains would take room, and count among the newest checkpoints that are kept.
+            # A partial checkpoint would use disk space and count among the newest ones that are kept.
             shutil.rmtree(self._path(step), ignore_errors=True)
 
     def _path(self, step: int) -> str:
@@ -165,7 +166,7 @@ class Disk:
 
 
 def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
-    """What rank 0 finds, on all ranks of the group: a list of whole numbers, or a truth value. Collective."""
+    """Run ``decide`` on rank 0 and broadcast its result, a list of integers or a bool, to the group. Collective."""
     text = json.dumps(decide()) if dist.get_rank() == 0 else ""
     data = torch.tensor(list(text.ljust(_ANSWER_BYTES).encode()), dtype=torch.uint8, device=device)
     dist.broadcast(data, 0)

@@ -1,10 +1,11 @@
-"""Mixtures of experts: the bias that balances their load follows the token counts of all groups.
+"""Mixture of experts: updates the load-balancing bias from the token counts of all groups.
 
-torchtitan counts tokens in the forward, and a hook of its optimizers sums the counts within the group and moves the bias.
-Here each rank's counts are first summed over the groups, with the gradients and under the same vote.
+torchtitan counts tokens in the forward, and an optimizer hook sums the counts within the group and updates the
+bias. Here each rank's counts are first summed across groups, along with the gradients and under the same vote.
 
-The hook is a collective, and the ranks of a joiner replay recorded steps each at its own pace. So the hook runs right after
-the commit, also on a joiner, and only finds the *move* of the bias. The optimizers' step, replayed or not, adds that.
+The hook is a collective, but each rank of a joiner replays recorded steps at its own pace. The hook therefore runs
+right after the commit, on a joiner too, and only computes the change of the bias (the *move*). The optimizer step,
+replayed or not, then adds it.
 """
 
 # torch's operations on lists of tensors, which take one kernel for all layers, have no public names:
@@ -22,7 +23,7 @@ from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.reduction import AttachedReduction, Posted
 
 _BUFFERS = (("tokens_per_expert", "expert_bias"), ("tokens_per_expert_E", "expert_bias_E"))
-"""Their names in torchtitan 0.2 and 0.3."""
+"""The names of the count and bias buffers in torchtitan 0.2 and 0.3."""
 
 
 class ExpertBalance:
@@ -50,9 +51,9 @@ class ExpertBalance:
         self._sums = torch.empty(0)
 
     def join(self, manager: Any, optimizers: Any) -> None:
-        """Become a part of each step, after the gradients, and take torchtitan's hook out of its container ``optimizers``.
+        """Attach to each step after the gradients, and replace torchtitan's hook in the container ``optimizers``.
 
-        A rank without balanced experts is left as it is.
+        Does nothing on a rank without load-balanced experts.
         """
         if not self._counts:
             return
@@ -63,7 +64,7 @@ class ExpertBalance:
                 self._stock_hook, hooks[key] = hook, self._add_moves
 
     def find_moves(self) -> None:
-        """The step is committed, and the optimizers are about to step or to be recorded. Collective within the group."""
+        """Compute the bias changes after a commit, before the optimizers step or are recorded. Collective within the group."""
         if self._stock_hook is None:
             return
         kept = torch.cat(self._biases)
@@ -140,18 +141,18 @@ class ExpertBalance:
         return self._biases
 
     def buffers_at_boundary(self) -> Sequence[tuple[torch.Tensor, torch.Tensor]]:
-        """None: no bias moves before the commit."""
+        """Return nothing, because no bias changes before the commit."""
         return ()
 
     def reduced_buffers(self) -> Sequence[torch.Tensor]:
-        """What a replayed step reads: a user's own hook in the place of torchtitan's reads the counts."""
+        """Return the buffers that a replayed step reads: the counts if a user's hook replaces torchtitan's, else the moves."""
         return self._counts if self._stock_hook is None else self._moves
 
     def memory_bytes(self) -> dict[str, int]:
         return {}
 
     def caught_up(self) -> None:
-        """Nothing outlasts a step."""
+        """Do nothing, because no state carries over between steps."""
 
 
 def _spread(flat: torch.Tensor, tensors: list[torch.Tensor]) -> None:

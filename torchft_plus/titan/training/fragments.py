@@ -1,4 +1,4 @@
-"""Which parameters of a model are synchronised together. Pure: names in, names out."""
+"""Splits a model's parameter names into fragments that are synchronized together. No I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.")
 
 
 def plain_name(name: str) -> str:
-    """A parameter's name as if nothing had been wrapped."""
+    """Return a parameter's name without the prefixes that wrappers add."""
     for wrapper in WRAPPERS:
         name = name.replace(wrapper, "")
     return name
@@ -21,19 +21,20 @@ def plain_name(name: str) -> str:
 def split(
     names: Sequence[str], fragments: int, modules: Sequence[Sequence[str]] = ()
 ) -> list[tuple[str, ...]]:
-    """Cut a model into fragments.
+    """Split a model into fragments.
 
     Args:
-        names: plain names of all trainable parameters, in the model's order.
-        fragments: how many, if ``modules`` is empty: embeddings, layers and output are dealt out in order, as evenly as
-            they come (torchtitan's rule: what stands before and after the layers counts as one layer each).
-        modules: names of the modules of each fragment.
+        names: Plain names of all trainable parameters, in model order.
+        fragments: The number of fragments, if ``modules`` is empty. Embeddings, layers and output are distributed
+            in order and as evenly as possible. As in torchtitan, everything before the layers counts as one layer,
+            and so does everything after them.
+        modules: The module names of each fragment.
 
     Returns:
-        The names of each fragment; every name is in exactly one.
+        The parameter names of each fragment. Every name is in exactly one.
 
     Raises:
-        ConfigError: a module that holds nothing, a parameter that is in no fragment, a fragment without any.
+        ConfigError: A module has no parameters, a parameter is in no fragment, or a fragment is empty.
     """
     if modules:
         return _by_modules(names, modules)
@@ -53,7 +54,7 @@ def split(
 
 
 def _units(names: Sequence[str]) -> Mapping[str, str]:
-    """Parameter -> the part that it belongs to: a layer, or all that stands before or after the layers."""
+    """Map each parameter to its unit: a layer, everything before the layers, or everything after them."""
     found: dict[str, str] = {}
     layers = False
     for name in names:

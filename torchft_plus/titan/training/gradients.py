@@ -1,4 +1,4 @@
-"""Gradients as torchtitan's models leave them."""
+"""Prepares the gradients of torchtitan's models for reduction across groups."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ IGNORE_INDEX = -100
 
 
 def lay_out_gradient(parameter: torch.Tensor) -> None:
-    """Let a gradient lie as its parameter does.
+    """Redistribute a gradient to the placements of its parameter.
 
-    Tensor parallelism without FSDP leaves some as unsummed parts; the optimizer would lay them out in its step. All ranks of
-    a group run the same backward, so the collective that this may take comes in the same order on each.
+    Tensor parallelism without FSDP leaves some gradients as partial sums, which the optimizer would redistribute in
+    its step. All ranks of a group run the same backward, so any collective that this needs runs in the same order
+    on each.
     """
     gradient = parameter.grad
     if (

@@ -1,4 +1,4 @@
-"""How a trainer is built that is going to fetch its state: without drawing weights, or, as a standby, warmed."""
+"""Startup of a trainer that will fetch its state: skips random weight initialization, and warms up a standby."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _STOCK = ("torch", "torchtitan", "torchft_plus", "builtins", "abc", "typing", "t
 
 
 def without_drawing_weights(trainer: Any, parallelize: Callable[..., Any]) -> Callable[..., Any]:
-    """torchtitan's ``parallelize_fn``; the ``init_weights`` of its result gives a joiner zeros for random parameters.
+    """Wrap torchtitan's ``parallelize_fn``, so that on a joiner ``init_weights`` zeroes parameters instead of sampling.
 
-    A user's model or trainer is left alone. It may draw further numbers, which a seed makes equal in all groups only if all
-    have drawn the same ones before.
+    Custom models and trainers are not changed. They may draw more random numbers later, and a seed makes those
+    equal across groups only if all groups drew the same numbers before.
     """
 
     @wraps(parallelize)
@@ -42,7 +42,7 @@ def _are_stock(parts: Iterable[object]) -> bool:
 
 
 def _init_with_zeros(model: Any, **named: Any) -> None:
-    """The buffers that ``init_weights`` computes, such as RoPE's, are not fetched, so it cannot just be left out."""
+    """Run ``init_weights`` without sampling. It cannot be skipped: it computes buffers (RoPE's) that are not fetched."""
 
     def zero_or(draw: Callable[..., Any], tensor: torch.Tensor, *rest: Any, **more: Any) -> Any:
         return tensor.zero_() if isinstance(tensor, torch.nn.Parameter) else draw(tensor, *rest, **more)
@@ -57,13 +57,13 @@ def _init_with_zeros(model: Any, **named: Any) -> None:
 
 
 def warm_up(trainer: Any, train_step: Callable[..., None]) -> None:
-    """Take one step within the group, so that kernels are compiled, memory is mapped and lazy imports are done.
+    """Run one step within the group, to compile kernels, map memory and finish lazy imports.
 
-    What it does to parameters, optimizers and buffers is overwritten by the state that a standby fetches.
+    The state that the standby fetches later overwrites the step's effect on parameters, optimizers and buffers.
 
     Args:
-        trainer: the ``FaultTolerantMixin``, before its parts are wrapped.
-        train_step: that of the trainer's own class.
+        trainer: The ``FaultTolerantMixin``, before its components are wrapped.
+        train_step: The ``train_step`` of the underlying trainer class.
     """
     trainer.batches.seek(0)
     ((inputs, labels),) = trainer.batches.prefetch(1)

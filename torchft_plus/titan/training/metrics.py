@@ -1,4 +1,4 @@
-"""Where torchtitan's metrics meet the steps of the protocol (docs/monitoring.md)."""
+"""Connects torchtitan's metrics to the protocol's steps (docs/monitoring.md)."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ _MIN_CYCLE_STEPS = 10
 
 @contextmanager
 def curves_for_loggers(plugin: TitanConfig) -> Generator[list[Curve]]:
-    """Within the block torchtitan builds a ``Curve`` wherever it would build a logger; yields the list of them.
+    """Make torchtitan build a ``Curve`` instead of each logger within the block, and yield the list of them.
 
-    Its own loggers cannot be wrapped afterwards, for each has begun a run of its own by then.
+    torchtitan's loggers cannot be wrapped afterwards, because each has started its own run by then.
     """
     stock: Any = importlib.import_module("torchtitan.components.metrics")
     curves: list[Curve] = []
@@ -42,9 +42,8 @@ def curves_for_loggers(plugin: TitanConfig) -> Generator[list[Curve]]:
         return curves[-1]
 
     def wandb(log_dir: str, config_dict: Any = None, tag: str | None = None) -> Curve:
-        config = (
-            config_dict.to_dict() if hasattr(config_dict, "to_dict") else config_dict
-        )  # 0.2 gives its JobConfig.
+        # torchtitan 0.2 passes its JobConfig.
+        config = config_dict.to_dict() if hasattr(config_dict, "to_dict") else config_dict
         curves.append(Curve(WandbSink(log_dir, config, _shared_folder(log_dir, plugin)[1]), tag))
         return curves[-1]
 
@@ -57,7 +56,7 @@ def curves_for_loggers(plugin: TitanConfig) -> Generator[list[Curve]]:
 
 
 def _shared_folder(log_dir: str, plugin: TitanConfig) -> tuple[str, str]:
-    """torchtitan's folder without the group's name and the time of day, and its "rank_3" if all ranks write."""
+    """Return torchtitan's folder without the group name and timestamp, and its rank suffix ("rank_3") if all ranks write."""
     match = re.fullmatch(r"(.*/)\d{8}-\d{4}(?:/replica_[^/]+)?(?:/(rank_\d+))?", log_dir)
     folder, rank = (match[1], match[2] or "") if match else (f"{log_dir}/", "")
     if plugin.group_size > 1:
@@ -79,14 +78,14 @@ class FaultToleranceMetrics:
         self._synchronises, self._window = window is not None, window or 1
         self._ranks = dist.get_world_size()
         self._copies = trainer.tokens_of(torch.empty(dims.cp)) * dims.tp * dims.pp
-        """How often the scalar "tokens" counts each token, as several ranks hold the same batch."""
+        """How many times the scalar "tokens" counts each token, because several ranks hold the same batch."""
         self._ledger = Ledger()
         self._throughput = Throughput(
             plugin.replica_index, plugin.group_size, math.ceil(_MIN_CYCLE_STEPS / self._window)
         )
         self._term: Term | None = None
         self._untold: dict[str, float] = {}
-        """Scalars that wait for a step in which this group counts."""
+        """Scalars to send with the next step that this group contributes to."""
         self._catching_up_since: float | None = None
         self._computing_since: float | None = None
         self._computed_at = self._own_tokens = 0.0
@@ -96,7 +95,7 @@ class FaultToleranceMetrics:
     # --- set-up and checkpoints --------------------------------------------------------------------------------------
 
     def wrap_log(self, mode: Any) -> None:
-        """Let torchtitan log only the steps that count for the ``StepMode``, with the run's loss and our values."""
+        """Make torchtitan log only the steps that ``mode`` counts, with the run's loss and the fault tolerance metrics."""
         processor = self._trainer.metrics_processor
         log = processor.log
 
@@ -105,9 +104,8 @@ class FaultToleranceMetrics:
         ) -> None:
             if not mode.counts or mode.catching_up:
                 return
-            if (
-                not processor.data_loading_times
-            ):  # No batch was read since; torchtitan divides by their number.
+            # torchtitan divides by the number of batches read since the last log, which may be zero.
+            if not processor.data_loading_times:
                 processor.data_loading_times.append(0.0)
             more = {**(named.pop("extra_metrics", None) or {}), **self._take_values()}
             loss = mode.mean_loss(global_avg_loss)
@@ -116,12 +114,12 @@ class FaultToleranceMetrics:
         processor.log = log_committed
 
     def join(self, saved: Mapping[str, Any]) -> None:
-        """The Manager has its head; ``saved`` is what ``to_save`` gave for the checkpoint that was loaded, or empty."""
+        """Restore the counters once the Manager has its head. ``saved`` is the checkpoint's ``to_save`` result, or empty."""
         lost = 0
-        # A checkpoint from another folder is the beginning of another experiment.
+        # A checkpoint from another folder starts a new experiment.
         if saved and saved["folder"] == self._trainer.checkpointer.folder:
             self._ledger, lost = replace(Ledger(**saved["ledger"]), start_id=""), saved["batches_lost"]
-        self._ledger.batches = self._batches_read() - lost  # A resume may have cut the data in another way.
+        self._ledger.batches = self._batches_read() - lost  # A resumed run may split the data differently.
         # Each group has its own clock, so the values are left out of the digest.
         self._trainer.manager.state.register_values(
             "titan_metrics", lambda: asdict(self._ledger), self._take_ledger, shared=False
@@ -143,7 +141,7 @@ class FaultToleranceMetrics:
     # --- a step ------------------------------------------------------------------------------------------------------
 
     def started(self, catching_up: bool, now: float) -> None:
-        """A step starts, at ``now`` seconds of a steady clock."""
+        """Record the start of a step, at monotonic time ``now`` in seconds."""
         if catching_up and self._catching_up_since is None:
             self._catching_up_since = now
         elif not catching_up and self._catching_up_since is not None:
@@ -151,11 +149,14 @@ class FaultToleranceMetrics:
             self._catching_up_since = None
 
     def with_report(self, scalars: Mapping[str, float], positions: Mapping[str, int]) -> dict[str, float]:
-        """This rank has computed: the scalars for ``finish_step``, with ours. It may be called again for the same step.
+        """Return ``scalars`` plus this rank's metrics, for ``finish_step``.
+
+        Call when this rank has finished computing. It may be called again for the same step.
 
         Args:
-            scalars: with this rank's "tokens" as ``tokens_of`` counts them, if it computed any.
-            positions: as for ``finish_step``.
+            scalars: The step's scalars, including this rank's "tokens" as ``tokens_of`` counts them, if it
+                processed any.
+            positions: The data positions, as for ``finish_step``.
         """
         manager = self._trainer.manager
         self._computed_at = time.monotonic()
@@ -165,15 +166,15 @@ class FaultToleranceMetrics:
         report[BATCHES] = sum(position - before.get(name, 0) for name, position in positions.items())
         if not self._ledger.start_id:
             report[CLOCK] = time.time()
-        # Scalars are summed over the ranks, and a group is to say the mean of them.
+        # Scalars are summed over the ranks, so divide to report the group's mean.
         scalars = {
             **scalars,
             "data_tokens": scalars.get("tokens", 0.0) / self._copies,
-        }  # For the reports of the run.
+        }  # "data_tokens" is for the run's reports.
         return {**scalars, **{name: value / self._ranks for name, value in report.items()}}
 
     def finished(self, outcome: StepOutcome, quorum_id: int) -> None:
-        """A step ended under ``quorum_id``."""
+        """Record the outcome of a step that ran under ``quorum_id``."""
         now = time.monotonic()
         since, self._computing_since = self._computing_since, now if outcome.contributed else None
         if outcome.refused:

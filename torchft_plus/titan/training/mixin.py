@@ -1,9 +1,10 @@
-"""Fault tolerance around torchtitan's stock trainer: what both supported versions have in common.
+"""The version-independent part of the fault-tolerant torchtitan trainer.
 
-``FaultTolerantMixin`` stands before the stock ``Trainer`` in the bases of one small class per version. It overrides
-``init_distributed``, ``forward_backward_step``, ``train_step``, ``state_dict`` and ``close``, and wraps methods of the
-*instances* that the stock trainer calls (optimizer and scheduler steps, loading, saving, logging, validation). No method
-is copied. What a step is to the other groups is the business of its ``StepMode``.
+Each supported version has a small class whose bases are ``FaultTolerantMixin`` and then the stock ``Trainer``. The
+mixin overrides ``init_distributed``, ``forward_backward_step``, ``train_step``, ``should_continue_training``,
+``state_dict``, ``load_state_dict`` and ``close``. It also wraps methods of the *instances* that the stock trainer
+calls (optimizer and scheduler steps, loading, saving, logging, validation). No torchtitan method is copied. A
+``StepMode`` defines how a step is coordinated with the other groups.
 """
 
 from __future__ import annotations
@@ -45,12 +46,12 @@ _Stock: Any = Any if TYPE_CHECKING else object
 
 
 class FaultTolerantMixin(_Stock):
-    """One replica group's trainer. A subclass says in which way its torchtitan differs."""
+    """The trainer of one replica group. Subclasses implement what differs between torchtitan versions."""
 
     plugin: TitanConfig
-    """The checked run; set on the class before the trainer is built."""
+    """The validated configuration. Set on the class before the trainer is built."""
     build_loader: Callable[[Share], Any]
-    """Makes a dataloader like torchtitan's own for another share; set when that one is built."""
+    """Builds a dataloader like torchtitan's for a given share. Set when torchtitan builds its own."""
 
     def __init__(self, config: Any) -> None:
         self.relies_on_peers = False
@@ -64,7 +65,7 @@ class FaultTolerantMixin(_Stock):
         self._saved: SavedHead | None = None
         self._saved_readers: dict[str, Any] = {}
         self.losses: list[torch.Tensor] = []
-        """Of the micro-batches of the present step."""
+        """The losses of the current step's micro-batches."""
         self.reader = ShareReader(self, self.dataloader, self.position_name)
         self.batches = self.reader.batches
         windows = self.plugin.fault_tolerance.windows.semi_sync_method is not None
@@ -83,12 +84,12 @@ class FaultTolerantMixin(_Stock):
 
     @abstractmethod
     def lower_timeouts(self) -> None:
-        """After the first step: torchtitan's own deadline for the group's collectives, if the stock loop will not."""
+        """Apply torchtitan's training timeout to the group's collectives after the first step, if the stock loop will not."""
         ...
 
     @abstractmethod
     def tokens_of(self, labels: torch.Tensor) -> int:
-        """How far one batch moves torchtitan's ``ntokens_seen``."""
+        """Return how much one batch adds to torchtitan's ``ntokens_seen``."""
         ...
 
     @property
@@ -100,7 +101,7 @@ class FaultTolerantMixin(_Stock):
     # --- set-up ------------------------------------------------------------------------------------------------------
 
     def init_distributed(self) -> Any:
-        """The stock trainer has its device and its process groups after this, and builds the model next."""
+        """Set up the device and process groups, then check whether peers hold the state, before the model is built."""
         parallel_dims = super().init_distributed()
         standby.wait_before_building()
         self.relies_on_peers = standby.was_one() or (
@@ -110,13 +111,13 @@ class FaultTolerantMixin(_Stock):
 
     @property
     def needs_no_weights(self) -> bool:
-        """True if nothing is computed with the initial weights. A standby that waits warms up with them."""
+        """Whether the initial weights are never used. A waiting standby needs them for its warm-up."""
         return self.relies_on_peers and not standby.is_waiting()
 
     def build_shares(
         self, build: Callable[..., Any], /, *, dp_world_size: int, dp_rank: int, **named: Any
     ) -> Any:
-        """In the place of torchtitan's ``build`` of a dataloader: that of this group's share."""
+        """Replace torchtitan's dataloader ``build``, and return the dataloader for this group's share."""
 
         def build_loader(share: Share) -> Any:
             rank, size = share.shift(dp_rank, dp_world_size)
@@ -126,11 +127,11 @@ class FaultTolerantMixin(_Stock):
         return build_loader(self.share)
 
     def connect(self) -> Any:
-        """Make the Manager; tests put a double here."""
+        """Create the Manager. Tests override this to return a double."""
         return connect(self.plugin)
 
     def _wrap_instances(self) -> None:
-        """Let the stock trainer's calls pass through us; on the instances, so that nobody else is affected."""
+        """Intercept the stock trainer's calls. Instances are patched rather than classes, so no other code is affected."""
         mode = self._mode
         step_optimizers, step_schedulers = self.optimizers.step, self.lr_schedulers.step
         save = self.checkpointer.save
@@ -159,8 +160,8 @@ class FaultTolerantMixin(_Stock):
         def validate_busy(*arguments: Any, **named: Any) -> Any:
             with self.manager.busy("validating"):
                 result = validate(*arguments, **named)
-            # Without a backward FSDP2 keeps the last layers gathered. The model would then name those copies as its
-            # parameters, and compute with them also after its shards have changed.
+            # Without a backward, FSDP2 keeps the last layers unsharded. The model would then list those copies as its
+            # parameters, and keep computing with them after its shards have changed.
             for module in (module for part in self.model_parts for module in part.modules()):
                 if isinstance(module, FSDPModule):
                     module.reshard()
@@ -187,7 +188,7 @@ class FaultTolerantMixin(_Stock):
 
     @property
     def manager(self) -> Manager:
-        """The Manager of this rank; exists from the moment that training starts."""
+        """The Manager of this rank. Available once training has started."""
         assert self._manager is not None, "the manager is made when training starts"
         return self._manager
 
@@ -199,9 +200,10 @@ class FaultTolerantMixin(_Stock):
     # --- a step ------------------------------------------------------------------------------------------------------
 
     def train_step(self, data_iterator: Iterator[Batch]) -> None:
-        """One attempt of a step; a refused one leaves no trace, and its batches are given again.
+        """Run one attempt at a step. A refused step changes nothing, and its batches are used again.
 
-        ``data_iterator`` is not used: the place in the data follows the commits, also those of a predecessor.
+        ``data_iterator`` is ignored: the data position follows the commits, including those of a previous
+        incarnation.
         """
         self._micro_batches = 0
         self.losses.clear()
@@ -224,7 +226,7 @@ class FaultTolerantMixin(_Stock):
             self.lower_timeouts()
 
     def _end_out_of_data(self) -> NoReturn:
-        """torchtitan would end with status 0, which a launcher cannot tell from a group that has left."""
+        """Exit with ``OUT_OF_DATA``. torchtitan would exit with 0, which a launcher cannot distinguish from leaving."""
         reason = (
             f"{self.plugin.replica_name} is out of data at step {self.step} of {self.training_config.steps}:"
             " lower training.steps, or give more data"
@@ -240,7 +242,7 @@ class FaultTolerantMixin(_Stock):
             self._disk.save_before_leaving(self.step, head)
 
     def forward_backward_step(self, **arguments: Any) -> torch.Tensor:
-        """One micro-batch, without forward and backward if it is a stand-in; the last one ends the step."""
+        """Run one micro-batch, skipping forward and backward for a placeholder. The last one finishes the step."""
         if self._stand_ins is not None:
             loss = torch.zeros((), dtype=torch.float32, device=self.device)
         else:
@@ -249,7 +251,7 @@ class FaultTolerantMixin(_Stock):
         self._micro_batches += 1
         if self._micro_batches == self.gradient_accumulation_steps:
             self._mode.backward_ended()
-        # A group whose step is not finite is left out of it; torchtitan 0.3 would end this process for it.
+        # The protocol excludes a group whose step is not finite; torchtitan 0.3 would exit the process instead.
         return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
 
     def compute_micro_batch(self, **arguments: Any) -> torch.Tensor:
@@ -260,12 +262,12 @@ class FaultTolerantMixin(_Stock):
 
     @property
     def batches_per_step(self) -> int:
-        """Batches of one rank."""
+        """The number of batches that one rank reads per step."""
         return self.gradient_accumulation_steps * getattr(self, "num_pipeline_parallel_microbatches", 1)
 
     @property
     def position_name(self) -> str:
-        """Under which the Manager keeps the position of this group's share."""
+        """The name under which the Manager stores the position of this group's share."""
         return str(self.share.index)
 
     def tokens_given(self) -> int:
@@ -273,7 +275,7 @@ class FaultTolerantMixin(_Stock):
         return sum(self.tokens_of(labels) for _, labels in self.batches.given)
 
     def should_continue_training(self) -> bool:
-        """Until ``training.steps`` are committed."""
+        """Return True until ``training.steps`` steps are committed."""
         if super().should_continue_training():
             return True
         self._mode.end_of_training()
@@ -301,9 +303,8 @@ class FaultTolerantMixin(_Stock):
         text = state_dict.get(KEY)
         if text is not None:
             saved = SavedHead.from_text(text)
-        elif (
-            self._mode.shares == 1
-        ):  # written by the stock trainer, which reads the same share in the same order
+        # The stock trainer wrote this checkpoint, and it reads the same share in the same order.
+        elif self._mode.shares == 1:
             positions = {self.position_name: self.step * self.batches_per_step}
             saved = SavedHead(self.step, 0, self._shares, positions)
         else:
@@ -314,7 +315,7 @@ class FaultTolerantMixin(_Stock):
 
     @property
     def _layout(self) -> list[int]:
-        """What decides which data a rank reads: the state of a reader is of no use under another one."""
+        """The settings that determine which data a rank reads. A reader's state is valid only for the same layout."""
         dims = self.parallel_dims
         workers = getattr(self.dataloader, "num_workers", 0)
         return [self._mode.shares, dims.dp_replicate, dims.dp_shard, dims.cp, dims.tp, dims.pp, workers]
@@ -324,7 +325,7 @@ class FaultTolerantMixin(_Stock):
         return self._mode.shares * self.parallel_dims.dp_replicate * self.parallel_dims.dp_shard
 
     def close(self) -> None:
-        """Leave the run in good order, then end torchtitan's own parts."""
+        """Leave the run gracefully, then close torchtitan's own components."""
         if survivor.is_unwinding():
             self._let_go()
         elif self._manager is not None:
@@ -332,7 +333,7 @@ class FaultTolerantMixin(_Stock):
         super().close()
 
     def _let_go(self) -> None:
-        """A pipeline that was interrupted holds autograd graphs, and the garbage collector cannot see through those."""
+        """Free the autograd graphs of an interrupted pipeline, which the garbage collector cannot traverse."""
         if (schedule := getattr(self, "pp_schedule", None)) is None:
             return
         for part in self.model_parts:

@@ -7,7 +7,7 @@ from typing import Any
 import torch.distributed as dist
 
 _LOCAL = ("torchtitan.components.optimizer", "torchtitan.train", "torchft_plus.")
-"""Modules whose steps and hooks ask no other rank, once ``ExpertBalance`` has joined."""
+"""Modules whose steps and hooks run no collectives, once ``ExpertBalance`` has joined."""
 
 
 def container_may_be_collective(container: Any) -> bool:

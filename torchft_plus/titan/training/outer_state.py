@@ -1,4 +1,4 @@
-"""Global copy and outer momentum on disk: what a run with windows of inner steps has beside torchtitan's own states."""
+"""The global weights and outer momentum, which a DiLoCo or LocalSGD run adds to torchtitan's checkpoint."""
 
 from __future__ import annotations
 
@@ -11,16 +11,17 @@ from torchft_plus.semi_sync.fragment import Fragment
 
 
 class OuterState:
-    """For a torch checkpoint: tensors by name, so that DTensors are saved and loaded by their shards.
+    """Exposes the outer state to a torch checkpoint as named tensors, so that DTensors are saved and loaded by shard.
 
     Args:
-        fragments: whose outer optimizers are plain SGD; each keeps its momentum from the beginning.
+        fragments: The fragments, whose outer optimizers are plain SGD. Their momentum buffers are created
+            immediately.
     """
 
     def __init__(self, fragments: Sequence[Fragment]) -> None:
         self._fragments = list(fragments)
         self.loaded = False
-        """There was such a state in the checkpoint."""
+        """Whether the state was loaded from a checkpoint."""
         for fragment in self._fragments:
             _make_momentum(fragment)
 
@@ -51,7 +52,7 @@ class OuterState:
 
 
 def _make_momentum(fragment: Fragment) -> None:
-    """SGD makes it in its first step; zeros come to the same, and give every group the same tensors from the start."""
+    """Create zero momentum buffers. This equals SGD's lazy creation, and gives every group the same tensors at once."""
     if fragment.outer_optimizer.defaults["momentum"]:
         for parameter in fragment.shared:
             fragment.outer_optimizer.state[parameter]["momentum_buffer"] = torch.zeros_like(

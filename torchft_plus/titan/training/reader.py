@@ -1,4 +1,4 @@
-"""torchtitan's dataloader as a ``Reader`` of the Manager: it goes on from a state that the other groups have kept."""
+"""Adapts torchtitan's dataloader to the Manager's ``Reader``, so that it can resume from a state kept by other groups."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class _LoaderState:
         from torchtitan.components.dataloader import ParallelAwareDataloader
 
         self._loader = loader
-        # torchtitan's class only pickles what torchdata's gives, and no pickle goes over a wire (P9).
+        # torchtitan's class only pickles torchdata's state, and pickles are never sent over the network (P9).
         pickles = type(loader).state_dict is ParallelAwareDataloader.state_dict
         self._class: Any = StatefulDataLoader if pickles else type(loader)
         self._taken = False
@@ -39,13 +39,13 @@ class ShareReader:
     """Reads one rank's share of the data.
 
     Args:
-        trainer: the ``FaultTolerantMixin``.
+        trainer: The ``FaultTolerantMixin``.
         loader: torchtitan's dataloader for that share.
-        name: of its position.
+        name: The name under which the Manager stores the share's position.
     """
 
     def __init__(self, trainer: Any, loader: Any, name: str) -> None:
-        # Not above: torchtitan can be imported only when it has been prepared for this machine (cpu.py).
+        # Imported late: torchtitan can be imported only after it was patched for this machine (cpu.py).
         from torchtitan.components.dataloader import DataloaderExhaustedError
 
         self.exhausted = DataloaderExhaustedError
@@ -53,9 +53,8 @@ class ShareReader:
         self._trainer, self._name = trainer, name
         options = trainer.plugin.fault_tolerance
         state_every = options.reader_state_every
-        if hasattr(
-            loader, "snapshot_every_n_steps"
-        ):  # A state is only as new as the last snapshot of the workers.
+        # A state is only as recent as the workers' last snapshot.
+        if hasattr(loader, "snapshot_every_n_steps"):
             loader.snapshot_every_n_steps = min(loader.snapshot_every_n_steps or state_every, state_every)
         self._checked = CheckedReader(
             loader,
@@ -75,7 +74,7 @@ class ShareReader:
             seek()
 
     def plan_seek(self, wanted: int | None = None) -> Callable[[], None] | None:
-        """See ``Reader``. The first batch is read, too: it takes longest."""
+        """See ``Reader``. The seek also prefetches the first batch, which is the slowest."""
         position = self._trainer.manager.positions.get(self._name, 0) if wanted is None else wanted
         if self.batches.is_at(position):
             return None
@@ -93,7 +92,7 @@ class ShareReader:
         return self._checked.states(self.batches.position, newest)
 
     def close(self) -> None:
-        """Let the loader and its workers go. This object is in a cycle, and torchtitan switches the collector off."""
+        """Release the loader and its workers. This object is in a reference cycle, and torchtitan disables the collector."""
         self._checked.close()
         del self.batches, self._checked
 

@@ -19,13 +19,13 @@ logger = logging.getLogger(__name__)
 
 
 class ReplicaCheck:
-    """All ranks of the group call these methods in every step.
+    """Checks that replicated parameters stay equal within a group. All its ranks must call the methods in every step.
 
     Args:
-        manager: of this rank.
-        parameters: by name.
-        plain_are_replicated: every rank holds a copy of the parameters that are not DTensors, as under DDP.
-        device: for the collectives of the default process group.
+        manager: This rank's Manager.
+        parameters: The named parameters.
+        plain_are_replicated: Whether every rank holds a copy of the parameters that are not DTensors, as under DDP.
+        device: The device for collectives on the default process group.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A step of torchtitan as an inner step: groups train by themselves and synchronise every so many steps."""
+"""DiLoCo and LocalSGD for torchtitan: each trainer step is an inner step, and groups synchronize periodically."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from torchft_plus.window_options import WindowOptions
 
 
 class Windows:
-    """Windows of inner steps between syncs; see ``StepMode`` for when its methods are called.
+    """The ``StepMode`` for windows of inner steps between syncs.
 
-    The trainer's step is a function of the head, so that all groups are at the same step and learning rate:
-    committed syncs x window + inner steps of the running window.
+    The trainer's step is derived from the head, so that all groups have the same step and learning rate: committed
+    syncs x window length + inner steps of the current window.
 
     Args:
-        trainer: the ``FaultTolerantMixin``.
+        trainer: The ``FaultTolerantMixin``.
     """
 
-    catching_up = False  # a group that lacks the state waits for it between two of its steps
+    catching_up = False  # a group that lacks the state waits for it between two steps
 
     def __init__(self, trainer: Any) -> None:
         table = trainer.plugin.fault_tolerance.windows
@@ -48,13 +48,13 @@ class Windows:
         self._tokens = 0
         """torchtitan's ``ntokens_seen`` as of the last sync."""
         self._own_tokens = 0
-        """Tokens of this rank since the last sync that it counted in, or since it took over the others' state."""
+        """Tokens that this rank has processed since it last contributed to a sync or received the other groups' state."""
         self._losses: list[torch.Tensor] = []
         """Losses since the last sync."""
         self._steps = 0
-        """Inner steps that they are from."""
+        """The number of inner steps that ``_losses`` covers."""
         self._partial = False
-        """The running window is one that began between two syncs of the others, and may not count."""
+        """Whether the current window began between two syncs of the other groups, and so may not contribute."""
         self._seek = True
         self._writer: Head | None = None
         self._head = Head()
@@ -62,14 +62,14 @@ class Windows:
 
     @property
     def loop(self) -> OuterLoop:
-        """Exists from the moment that training starts."""
+        """The outer loop. Available once training has started."""
         assert self._loop is not None, "the loop is made when training starts"
         return self._loop
 
     # --- set-up ------------------------------------------------------------------------------------------------------
 
     def prepare(self) -> None:
-        """Make the global copy, for torchtitan to load into it."""
+        """Create the global copy of the weights, so that torchtitan can load a checkpoint into it."""
         trainer, table = self._trainer, self._trainer.plugin.fault_tolerance.windows
         named = [(n, p) for n, p in named_parameters(trainer.model_parts) if p.requires_grad]
         parameters = dict(named)
@@ -84,7 +84,7 @@ class Windows:
         assert self._outer is not None, "prepare() comes first"
         for fragment in self._fragments:
             if self._outer.loaded:
-                fragment.reset()  # a fresh window at the last sync, wherever the writer was
+                fragment.reset()  # start a new window at the last sync, even if saved mid-window
             else:
                 fragment.copy_from_model()
         self._tokens = trainer.ntokens_seen
@@ -111,7 +111,7 @@ class Windows:
     # --- a step ------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """See ``StepMode``; the first one enters the run."""
+        """See ``StepMode``. The first call joins the run."""
         trainer = self._trainer
         if self._seek:
             self._enter()
@@ -120,7 +120,7 @@ class Windows:
         trainer.step = self._step() + 1
 
     def _enter(self) -> None:
-        """Before the first step."""
+        """Join the run, before the first step."""
         began = time.monotonic()
         self.loop.open()
         if self.loop.joined:
@@ -129,7 +129,7 @@ class Windows:
         self._take_over()
 
     def _take_over(self) -> None:
-        """Train on from the global copy: data from the committed position, nothing accounted for yet."""
+        """Resume from the global copy: seek to the committed data position, and reset the window's counters."""
         trainer = self._trainer
         self._seek = False
         if self._head != trainer.manager.head():  # Another group has written the checkpoints meanwhile.
@@ -145,17 +145,17 @@ class Windows:
         return self._trainer.manager.current_step() * self.steps_per_commit + self.loop.inner_steps
 
     def stand_ins(self) -> None:
-        """Every inner step is computed."""
+        """Return None, because every inner step is computed."""
 
     def backward_ended(self) -> None:
-        """The gradients stay in the group."""
+        """Do nothing, because inner gradients are not reduced across groups."""
 
     def step_optimizers(self, step: Callable[[], Any]) -> None:
         """See ``StepMode``."""
         step()
 
     def step_schedulers(self, step: Callable[[], Any]) -> None:
-        """The inner step is done: synchronise, if it is time."""
+        """Step the schedulers, which ends the inner step, and synchronize if a sync is due."""
         trainer = self._trainer
         step()
         self._losses += trainer.losses
@@ -195,7 +195,7 @@ class Windows:
         self._steps = 0
 
     def _committed(self, outcome: StepOutcome) -> None:
-        """A sync is committed; no command that could part the ranks of this group has been taken since."""
+        """Handle a committed sync. Called before any later command that could make this group's ranks diverge."""
         trainer = self._trainer
         self._head = outcome.head
         self._tokens += round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size())
@@ -214,11 +214,11 @@ class Windows:
 
     @property
     def counts(self) -> bool:
-        """Every inner step does."""
+        """Always True: every inner step counts."""
         return True
 
     def mean_loss(self, own: float) -> float:
-        """The loss of this group: it trains by itself."""
+        """Return this group's own loss, since it trains independently between syncs."""
         return own
 
     def head_to_save(self) -> Head | None:
@@ -241,7 +241,7 @@ def named_parameters(parts: list[torch.nn.Module]) -> list[tuple[str, torch.nn.P
 def outer_optimizer(
     table: WindowOptions, named: list[tuple[str, torch.nn.Parameter]]
 ) -> torch.optim.Optimizer:
-    """The outer optimizer of a fragment; LocalSGD takes the average as it is."""
+    """Create a fragment's outer optimizer. For LocalSGD it applies the average unchanged."""
     parameters = [parameter for _, parameter in named]
     if table.semi_sync_method == "local_sgd":
         return torch.optim.SGD(parameters, lr=1.0)

@@ -1,4 +1,4 @@
-"""What a step with a part of the global batch does to the learning rate (``lr_scale``) and the run (``budget``)."""
+"""How a step with only part of the global batch affects the learning rate (``lr_scale``) and run length (``budget``)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 @contextmanager
 def scaled_rates(optimizers: Iterable[Optimizer], factor: float) -> Generator[None]:
-    """Multiply the learning rates within the block. The very same values come back, because schedulers may read them."""
+    """Scale the learning rates within the block. The original objects are restored, because schedulers may read them."""
     rates = [
         (group, group["lr"]) for optimizer in optimizers for group in optimizer.param_groups if factor != 1
     ]
@@ -25,11 +25,11 @@ def scaled_rates(optimizers: Iterable[Optimizer], factor: float) -> Generator[No
 
 
 class TokenBudget(NamedTuple):
-    """A run of ``steps`` whole batches, each of which moves torchtitan's ``ntokens_seen`` by ``step_tokens``."""
+    """A budget of ``steps`` full batches, each of which adds ``step_tokens`` to torchtitan's ``ntokens_seen``."""
 
     steps: int
     step_tokens: int
 
     def steps_left(self, tokens: int) -> int:
-        """After so many tokens, if all further batches are whole."""
+        """Return the number of steps left after ``tokens`` tokens, assuming that all further batches are full."""
         return max(0, self.steps - tokens // self.step_tokens)

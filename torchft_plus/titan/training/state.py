@@ -1,4 +1,4 @@
-"""What a trainer shares with the other replica groups beside parameters and optimizer state."""
+"""The trainer state that replica groups share in addition to parameters and optimizer state."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import torch
 
 
 class TrainingState:
-    """Tokens seen and learning rate schedule, which move with committed steps only.
+    """The token count and the learning rate schedule, which advance only with committed steps.
 
-    A joiner receives them at the head where it joins, before its first step, and moves them itself from there on.
+    A joiner receives them at the head where it joins, before its first step, and advances them itself from then on.
 
     Args:
         schedulers: torchtitan's container of learning rate schedulers.
@@ -22,21 +22,21 @@ class TrainingState:
         """Tokens that all groups committed, divided by the ranks of one group: torchtitan's ``ntokens_seen``."""
 
     def get(self) -> dict[str, Any]:
-        """For the state registry."""
+        """Return the values for the state registry."""
         return {"tokens": self.tokens, "schedulers": self._schedulers.state_dict()}
 
     def set(self, values: dict[str, Any]) -> None:
-        """Take over a donor's values."""
+        """Load a donor's values."""
         self.tokens = int(values["tokens"])
         self._schedulers.load_state_dict(values["schedulers"])
 
 
 def align(schedulers: Any, step: int) -> None:
-    """Put schedules and learning rates to where they are after ``step`` steps.
+    """Set the schedulers and learning rates to their values after ``step`` steps.
 
     Args:
-        schedulers: torchtitan's container; its schedules are functions of the step (``LambdaLR``).
-        step: number of steps.
+        schedulers: torchtitan's container, whose schedules are functions of the step (``LambdaLR``).
+        step: The number of completed steps.
     """
     for scheduler in schedulers.schedulers:
         scheduler.last_epoch, scheduler._step_count = step, step + 1

@@ -1,4 +1,4 @@
-"""What one of torchtitan's steps is to the replica groups: the interface, and a step whose gradients are averaged."""
+"""How torchtitan's steps map to protocol steps: the ``StepMode`` interface, and the mode that averages gradients."""
 
 from __future__ import annotations
 
@@ -25,78 +25,78 @@ from torchft_plus.titan.training.state import TrainingState
 
 
 class StepMode(Protocol):
-    """One trainer's steps. ``FaultTolerantMixin`` calls these in this order; all are for the training thread."""
+    """Coordinates a trainer's steps. ``FaultTolerantMixin`` calls these methods in this order, on the training thread."""
 
     steps_per_commit: int
-    """Steps of torchtitan for one committed step of the protocol."""
+    """The number of torchtitan steps per committed protocol step."""
     shares: int
-    """Into so many parts the groups cut the data, before the ranks of each cut them again."""
+    """The number of parts that the data is split into across groups, before each group's ranks split it further."""
     metrics: FaultToleranceMetrics
 
     def prepare(self) -> None:
-        """The trainer is built; no checkpoint has been loaded."""
+        """Called after the trainer is built and before any checkpoint is loaded."""
         ...
 
     def join(self, manager: Any) -> None:
-        """Whatever there was to load is loaded: register at the Manager."""
+        """Register with the Manager. Called after any checkpoint has been loaded."""
         ...
 
     def start(self) -> None:
-        """A step of torchtitan starts: say which, and from where in the data."""
+        """Start a torchtitan step: set the trainer's step number and data position."""
         ...
 
     @property
     def catching_up(self) -> bool:
-        """No forward and no backward in this step."""
+        """Whether this step skips the forward and the backward."""
         ...
 
     def stand_ins(self) -> Iterator[Batch] | None:
-        """Batches for torchtitan's ``train_step`` on which nothing is to be computed; None if it gets real ones."""
+        """Return placeholder batches for torchtitan's ``train_step``, or None if it should get real ones."""
         ...
 
     def backward_ended(self) -> None:
-        """The last micro-batch of the step is done."""
+        """Called after the last micro-batch of the step."""
         ...
 
     def step_optimizers(self, step: Callable[[], Any]) -> None:
-        """In the place of the optimizers' ``step``."""
+        """Called instead of the optimizers' ``step``."""
         ...
 
     def step_schedulers(self, step: Callable[[], Any]) -> None:
-        """In the place of the schedulers' ``step``; the last thing that changes state in a step."""
+        """Called instead of the schedulers' ``step``. This is the last state change in a step."""
         ...
 
     def end(self) -> None:
-        """The step has ended, in whatever way: set the trainer's ``step`` and ``ntokens_seen``."""
+        """Set the trainer's ``step`` and ``ntokens_seen``. Called when the step ends, even after an error."""
         ...
 
     @property
     def counts(self) -> bool:
-        """The step is one to log, to save and to validate."""
+        """Whether this step may be logged, checkpointed and validated."""
         ...
 
     def mean_loss(self, own: float) -> float:
-        """The loss to log, if torchtitan found ``own``."""
+        """Return the loss to log, given the loss ``own`` that torchtitan computed."""
         ...
 
     def head_to_save(self) -> Head | None:
-        """What a checkpoint now would hold, if this group is the writer."""
+        """Return the head that a checkpoint would hold now, or None if this group is not the writer."""
         ...
 
     def head(self) -> Head:
-        """The head of the last commit of this process."""
+        """Return the head of this process's last commit."""
         ...
 
     def end_of_training(self) -> None:
-        """There will be no further step."""
+        """Called after the last step."""
         ...
 
 
 class GradientSteps:
-    """Each step of torchtitan is one of the protocol: gradients are averaged, and a refused step leaves no trace.
+    """The ``StepMode`` that averages gradients and commits every step. A refused step changes nothing.
 
     Args:
-        trainer: the ``FaultTolerantMixin``.
+        trainer: The ``FaultTolerantMixin``.
     """
 
     steps_per_commit = 1
@@ -114,7 +114,7 @@ class GradientSteps:
         self._budget: TokenBudget | None = None
         self._replicas: ReplicaCheck
         self._schedule_steps = 1
-        """So far the committed step moves the schedule."""
+        """The number of scheduler steps for the committed step."""
 
     def prepare(self) -> None:
         """See ``StepMode``."""
@@ -166,13 +166,13 @@ class GradientSteps:
             self._weigh()
         plan = manager.start_step()
         if plan.caught_up and self._weigh():
-            plan = manager.start_step()  # over again: only now it is known which batches come
+            plan = manager.start_step()  # restart the step, since its batches are known only now
         if not plan.catching_up:
             self._trainer.reader.seek()
         return plan
 
     def _weigh(self) -> bool:
-        """Let this group's gradient count by its tokens, if that is wanted; says whether it is."""
+        """Weight this group's gradient by its token count, if configured. Returns whether it did."""
         trainer = self._trainer
         if trainer.plugin.fault_tolerance.weighting != "tokens":
             return False
@@ -190,13 +190,13 @@ class GradientSteps:
         return self._trainer.batches.stand_ins() if self._catching_up else None
 
     def backward_ended(self) -> None:
-        """Average over the groups, vote, and note what was committed."""
+        """Average gradients across groups, vote, and record the outcome."""
         outcome = self._outcome = self._finish_step()
         self._replicas.step_finished(outcome)
         if not outcome.refused:
             # A group whose replay was rejected in this step has nothing to validate or save.
             self._head, self._catching_up = outcome.head, outcome.catching_up
-        # Every rank of a group moves by the same number, and every group by that of all groups.
+        # All ranks of all groups advance by the same amount, which includes the tokens of every group.
         self._add_tokens(round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size()), outcome.head.step)
         self.metrics.finished(outcome, self._trainer.manager.quorum_id())
 
@@ -219,7 +219,7 @@ class GradientSteps:
         return self.metrics.with_report({"tokens": tokens}, positions) | self._replicas.scalars()
 
     def _add_tokens(self, tokens: int, step: int) -> None:
-        """With a budget of tokens, the step at which torchtitan ends moves with what is left of it."""
+        """Add to the token count. With a token budget, also move torchtitan's final step to match the tokens left."""
         before = self._state.tokens
         self._trainer.ntokens_seen = self._state.tokens = before + tokens
         if self._budget is not None:
@@ -239,7 +239,8 @@ class GradientSteps:
             optimizers = list(self._trainer.optimizers)
             share = (self._outcome.micro_batches or self._outcome.contributors) / self.shares
             with scaled_rates(optimizers, self._options.lr_factor(share)):
-                # A replay runs the container's stock step, with its hooks; the container's attribute leads back here.
+                # Replay the container's stock step with its hooks, because its ``step`` attribute would call this
+                # method.
                 self._trainer.manager.record_or_step(optimizers, step, CheckedContainer(step))
 
     def step_schedulers(self, step: Callable[[], Any]) -> None:
@@ -276,7 +277,7 @@ class GradientSteps:
         return self._head
 
     def end_of_training(self) -> None:
-        """A joiner loads the state it has fetched."""
+        """Let a joiner that is still catching up load the state that it has fetched."""
         if self._catching_up:
             self._catching_up = self._trainer.manager.start_step().catching_up
 
@@ -290,7 +291,7 @@ def valid_tokens(trainer: Any, batches: Sequence[Batch]) -> float:
 
 
 def loss_share(trainer: Any) -> float:
-    """How much this rank's loss adds to its group's: ranks of one tensor-parallel set hold the same loss."""
+    """Return the weight of this rank's loss in its group's. Tensor-parallel ranks hold the same loss."""
     dims = trainer.parallel_dims
     return 0.0 if dims.pp_enabled and not trainer.pp_has_last_stage else 1 / dims.tp
 

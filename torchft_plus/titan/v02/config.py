@@ -1,4 +1,4 @@
-"""The checked run as torchtitan 0.2.x's own JobConfig."""
+"""Converts the validated configuration to torchtitan 0.2.x's ``JobConfig``."""
 
 # Only one torchtitan can be installed where types are checked, and that is 0.3:
 # pyright: reportMissingImports=false, reportAttributeAccessIssue=false, reportUntypedBaseClass=false
@@ -21,7 +21,7 @@ SHARED_KEYS = ("enable", "process_group", "replica_id", "group_size", "min_repli
 
 @dataclass
 class PluginFaultTolerance(TitanFaultTolerance):
-    """torchtitan's table and the rest of ours: a saved or printed config shows how the run was started."""
+    """torchtitan's table plus this plugin's keys, so that a saved or printed config shows how the run was started."""
 
     lighthouse: str = ""
     job_id: str = "default"
@@ -38,7 +38,7 @@ class PluginJobConfig(JobConfig):
 
 
 def nested(tables: Tables) -> dict[str, Any]:
-    """Tables under dotted names as tables inside tables."""
+    """Convert tables with dotted names to nested tables."""
     document: dict[str, Any] = {}
     for name, table in sorted(tables.items()):
         target = document
@@ -49,11 +49,12 @@ def nested(tables: Tables) -> dict[str, Any]:
 
 
 def job_config(config: TitanConfig) -> JobConfig:
-    """Build torchtitan's config with its own manager: defaults, custom config module, command line.
+    """Build torchtitan's config with its own manager, which applies defaults, a custom config module and the command line.
 
     Raises:
-        SystemExit: torchtitan's command line refused ``config.native`` (status 2, its own words).
-        ValueError: torchtitan refused a value.
+        SystemExit: torchtitan's parser rejected ``config.native``. It prints its own message and exits with status
+            2.
+        ValueError: torchtitan rejected a value.
     """
     table = config.fault_tolerance
     document = nested(config.tables)

@@ -23,11 +23,11 @@ from torchft_plus.titan.v02.config import job_config
 
 
 class FaultTolerantTrainer(FaultTolerantMixin, stock.Trainer):
-    """torchtitan 0.2's trainer with a share of the data and a quorum."""
+    """torchtitan 0.2's trainer, reading one share of the data and committing steps through a quorum."""
 
     @property
     def train_spec(self) -> Any:
-        """What the stock trainer is built of; its dataloader reads this group's share."""
+        """The stock trainer's components, with a dataloader that reads this group's share."""
         return self._train_spec
 
     @train_spec.setter
@@ -49,7 +49,7 @@ class FaultTolerantTrainer(FaultTolerantMixin, stock.Trainer):
         return self.job_config.training
 
     def lower_timeouts(self) -> None:
-        """The stock loop does it at step 1, which a group that joins later never has."""
+        """See the mixin. The stock loop does this at step 1, which a group that joins later never runs."""
         if self.step != 1:
             seconds = self.job_config.comm.train_timeout_seconds
             dist_utils.set_pg_timeouts(timedelta(seconds=seconds), self.parallel_dims)

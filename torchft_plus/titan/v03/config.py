@@ -1,4 +1,4 @@
-"""The checked run as torchtitan 0.3.x's ``Trainer.Config``: 0.2.2's names mapped to 0.3's components."""
+"""Converts the validated configuration, which uses torchtitan 0.2.2's names, to 0.3.x's ``Trainer.Config``."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ AS_IN_0_2: dict[tuple[str, str], Any] = {
     ("experimental", "custom_args_module"): "",
     ("model", "converters"): [],
 }
-"""Keys that 0.3 has no place for: only their default of 0.2.2 may be given."""
+"""Keys that have no equivalent in 0.3. Only their 0.2.2 default is accepted."""
 
 
 class Table:
-    """Values of one table; what is not taken by ``finish`` has no place in torchtitan 0.3."""
+    """The values of one table. Any that remain at ``finish`` have no equivalent in torchtitan 0.3."""
 
     def __init__(self, tables: Tables, name: str) -> None:
         self._name = name
@@ -60,7 +60,7 @@ class Table:
                 del self._values[key]
 
     def take(self, key: str, default: Any = None) -> Any:
-        """Value of ``key``, once."""
+        """Remove and return the value of ``key``."""
         return self._values.pop(key, default)
 
     def rename(self, **names: str) -> Table:
@@ -71,17 +71,17 @@ class Table:
         return self
 
     def build(self, cls: Callable[..., Any], **more: Any) -> Any:
-        """Make torchtitan's dataclass of all that is left; nothing is left after it."""
+        """Build the torchtitan dataclass ``cls`` from all remaining values, and empty the table."""
         known = {f.name for f in dataclasses.fields(cast(Any, cls))}
         self.finish(known)
         values, self._values = {**more, **self._values}, {}
         return cls(**values)
 
     def finish(self, known: set[str] | None = None) -> None:
-        """Refuse what has no place.
+        """Reject remaining keys that are not in ``known``.
 
         Raises:
-            ConfigError: names the first such key.
+            ConfigError: Such a key remains. The message names the first one.
         """
         for key in self._values:
             if known is None or key not in known:
@@ -92,15 +92,16 @@ class Table:
 
 
 def trainer_config(config: TitanConfig) -> Trainer.Config:
-    """Map the run file and apply ``config.native`` with torchtitan's own command line.
+    """Convert the run file, and apply ``config.native`` with torchtitan's own parser.
 
     Args:
-        config: the checked run.
+        config: The validated configuration.
 
     Raises:
-        ConfigError: a value has no counterpart in torchtitan 0.3, or an unknown model.
-        SystemExit: torchtitan's command line refused ``config.native`` (status 2, its own words).
-        ValueError: torchtitan refused a value or combination.
+        ConfigError: A value has no equivalent in torchtitan 0.3, or the model is unknown.
+        SystemExit: torchtitan's parser rejected ``config.native``. It prints its own message and exits with status
+            2.
+        ValueError: torchtitan rejected a value or a combination.
     """
     mapped = _map(config.tables)
     fit_to_machine(mapped)
@@ -108,7 +109,7 @@ def trainer_config(config: TitanConfig) -> Trainer.Config:
 
 
 def fit_to_machine(made: Any) -> list[str]:
-    """Replace defaults of torchtitan's config ``made`` that cannot run here; returns a sentence for each."""
+    """Replace the defaults in torchtitan's config ``made`` that cannot run here, and return a note for each."""
     notes: list[str] = []
     if not (torch.accelerator.is_available() and importlib.util.find_spec("triton")):
         _use_plain_attention(made.model_spec.model)
@@ -122,11 +123,11 @@ def fit_to_machine(made: Any) -> list[str]:
 
 
 def apply_command_line(made: Any, arguments: Sequence[str]) -> Any:
-    """A copy of torchtitan's config ``made`` with ``arguments``, as torchtitan's own command line reads them.
+    """Return a copy of torchtitan's config ``made`` with ``arguments`` applied by torchtitan's own parser.
 
     Raises:
-        ConfigError: torchtitan refuses the result, or this torch cannot run it.
-        SystemExit: torchtitan's command line refused a word (status 2, its own words).
+        ConfigError: torchtitan rejects the result, or this torch cannot run it.
+        SystemExit: torchtitan's parser rejected an argument. It prints its own message and exits with status 2.
     """
     ConfigManager()  # registers torchtitan's rules for lists with custom_registry
     try:
@@ -144,9 +145,8 @@ def apply_command_line(made: Any, arguments: Sequence[str]) -> Any:
         and layout.expert_parallel_degree > 1
         and not torch.accelerator.is_available()
     ):
-        layout.spmd_backend = (
-            "partial_dtensor"  # The other one exchanges lists of unequal tensors, which gloo cannot.
-        )
+        # "spmd_types" exchanges lists of tensors of unequal size, which gloo does not support.
+        layout.spmd_backend = "partial_dtensor"
     return made
 
 
@@ -233,9 +233,8 @@ def _map(tables: Tables) -> Trainer.Config:
 
 def _model_spec(name: str, flavor: str) -> Any:
     """torchtitan's model ``name`` in size ``flavor``; a flavor may end in 0.2.2's attention suffix."""
-    if (
-        name == "llama3_ft"
-    ):  # The same model, with a function for DiLoCo's fragments that the plugin does not need.
+    # llama3_ft is llama3 plus a function for DiLoCo's fragments, which the plugin does not need.
+    if name == "llama3_ft":
         name = "llama3"
     try:
         module = importlib.import_module(f"torchtitan.models.{name}")

@@ -1,4 +1,4 @@
-"""torchtitan 0.3's own way of configuring: a function that returns a ``Trainer.Config``, maybe of a user's trainer."""
+"""Support for torchtitan 0.3's config functions, which return a ``Trainer.Config``, possibly for a custom trainer."""
 
 from __future__ import annotations
 
@@ -19,18 +19,19 @@ from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.v03.config import apply_command_line, field_kind, fit_to_machine
 
 _SAME_NAMES = ("training", "parallelism", "checkpoint", "comm", "debug")
-"""Tables that this plugin reads, and whose keys have in 0.3 the names of 0.2.2."""
+"""The tables that this plugin reads whose keys have the same names in 0.3 as in 0.2.2."""
 
 
 def call(config: TitanConfig) -> TitanConfig:
-    """Call ``config.function``, set the run file's values and then the command line's, and check the result.
+    """Call ``config.function``, apply the run file's values and then the command line's, and validate the result.
 
     Returns:
-        ``config`` with ``made`` and ``tables``.
+        ``config`` with ``made`` and ``tables`` filled in.
 
     Raises:
-        ConfigError: the function cannot be called, or a key, a value or a combination is wrong.
-        SystemExit: torchtitan's command line refused ``config.native`` (status 2, its own words).
+        ConfigError: The function cannot be called, or a key, a value or a combination is invalid.
+        SystemExit: torchtitan's parser rejected ``config.native``. It prints its own message and exits with status
+            2.
     """
     made = _load(config.function)
     notes = fit_to_machine(made)
@@ -56,7 +57,7 @@ def call(config: TitanConfig) -> TitanConfig:
 
 
 def with_trainer(made: Any, ours: type) -> Any:
-    """A copy of the config ``made`` that builds the class ``ours``, on top of the trainer that it would have built."""
+    """Return a copy of the config ``made`` that builds a subclass of both ``ours`` and its original trainer class."""
     trainer = type(made._owner.__name__, (ours, made._owner), {})
     kind = type("Config", (type(made),), {"_owner": trainer})
     return kind(**{one.name: getattr(made, one.name) for one in dataclasses.fields(made) if one.init})
@@ -82,7 +83,7 @@ def _load(function: str) -> Any:
 
 
 def _reason(module: str, error: Exception) -> Exception:
-    """torchtitan does not say why a module that exists cannot be imported."""
+    """Return the underlying import error, which torchtitan hides when a module exists but cannot be imported."""
     for name in (f"{module}.config_registry", f"torchtitan.models.{module}.config_registry"):
         try:
             importlib.import_module(name)
@@ -143,7 +144,7 @@ def _fits(value: object, kind: Any) -> bool:
 
 
 def _tables(made: Any) -> Tables:
-    """What the checks of a run file read, in the names of 0.2.2."""
+    """Return the values that run file validation reads, under their 0.2.2 names."""
     tables: Tables = {
         "job": {"dump_folder": made.dump_folder},
         "model": {"hf_assets_path": made.hf_assets_path},

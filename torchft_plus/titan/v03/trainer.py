@@ -21,7 +21,7 @@ from torchft_plus.titan.v03.function import with_trainer
 
 
 class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
-    """torchtitan 0.3's trainer with a share of the data and a quorum."""
+    """torchtitan 0.3's trainer, reading one share of the data and committing steps through a quorum."""
 
     def __init__(self, config: Any) -> None:
         parallelize = without_drawing_weights(self, config.model_spec.parallelize_fn)
@@ -31,7 +31,7 @@ class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
 
     @property
     def tokenizer(self) -> Any:
-        """The stock trainer sets it when overrides have had their say on its config, and builds the dataloader next."""
+        """The tokenizer. Its setter is a hook that runs after config overrides and before the dataloader is built."""
         return self._tokenizer
 
     @tokenizer.setter
@@ -40,7 +40,7 @@ class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
         self.config.dataloader = sharded(self.config.dataloader, self.build_shares)
 
     def tokens_of(self, labels: torch.Tensor) -> int:
-        """0.3 counts the labels that are left to a rank when context parallelism has cut them."""
+        """0.3 counts the labels that remain on a rank after context parallelism has split them."""
         return labels.numel() // self.parallel_dims.cp
 
     @property
@@ -55,14 +55,14 @@ class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
         super().train_step(data_iterator)
 
     def lower_timeouts(self) -> None:
-        """The stock loop does it after the first step it counts, which a group that joins later jumps over."""
+        """See the mixin. The stock loop does this after its first step, which a group that joins later skips."""
         if self.step != self._first_step:
             seconds = self.config.comm.train_timeout_seconds
             dist_utils.set_pg_timeouts(timeout=timedelta(seconds=seconds), parallel_dims=self.parallel_dims)
 
 
 def sharded(config: Any, build_shares: Callable[..., Any]) -> Any:
-    """The dataloader's config, building the loader of one share of several."""
+    """Return a copy of the dataloader config that builds the loader for one share of the data."""
     base = cast(type[Any], type(config))
 
     class Sharded(base):
