@@ -55,8 +55,8 @@ class StateServer(VersionStore):
       may change. In ``finish_step`` (``update_follows``), a background thread starts to copy the host tensors that
       readers have not verified, while the training thread waits for the other groups.
     - ``before_update()`` before any registered state changes (optimizer step, schedulers, data positions). This is
-      the last chance to capture the published head. It then copies whatever readers have not verified and has not
-      been copied yet. It takes a microsecond if there are no readers.
+      the last chance to capture the published head. It then copies the remaining data that readers have not
+      verified. It takes a microsecond if there are no readers.
     - ``pin(head, readers)`` from any thread, when a quorum with joiners is adopted. The next of the calls above
       captures ``head``. Until then, a background thread prefaults memory for the copies (once the first update has
       run).

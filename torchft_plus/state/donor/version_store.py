@@ -208,7 +208,7 @@ class VersionStore:
         try:
             become_helper("state")
             call()
-        except Exception as error:  # noqa: BLE001 - before_update copies what is missing, and what fails there counts
+        except Exception as error:  # noqa: BLE001 - before_update copies the rest and handles its own errors
             _log.warning("%s failed: %s: %s", what, type(error).__name__, error)
         finally:
             with self.changed:
@@ -313,7 +313,7 @@ class VersionStore:
             return DataLayout(0, ())
         try:
             return DataLayout.of(self._registry.snapshot().specs())
-        except Exception as error:  # noqa: BLE001 - a registered callable of the user; who reads the state will be told
+        except Exception as error:  # noqa: BLE001 - a user's save function; readers get the error later
             _log.debug("no memory is prefaulted for copies of the state: %s", error)
             return DataLayout(0, ())
 
@@ -390,7 +390,7 @@ class VersionStore:
             self._pins.pop(head, None)
             self._forget(head, str(error))
             return
-        except Exception as error:  # noqa: BLE001 - a registered callable of the user: a donor never pays for a joiner
+        except Exception as error:  # noqa: BLE001 - a user's save function; a joiner must not crash its donor
             _log.exception("the state of version %s cannot be served", head_name(head))
             self._pins.pop(head, None)
             self._forget(head, f"its state could not be read: {type(error).__name__}: {error}")

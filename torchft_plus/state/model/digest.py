@@ -23,7 +23,7 @@ from torchft_plus.state.model.memory import bytes_of, is_plain_memory
 MASK = (1 << 64) - 1
 WORD_BYTES = 4
 TABLE_WORDS = 256 << 10
-"""Words per chunk. The resulting 2 MB table fits in the L2 cache of a CPU or an accelerator."""
+"""Words per chunk. The resulting 2 MB table fits in the level-2 cache of a CPU or an accelerator."""
 _ROWS = 16
 """Chunks per call on an accelerator, which produce 32 MB of intermediate products."""
 _HOST_RANGE_BYTES, _DEVICE_RANGE_BYTES = 4 << 20, 64 << 20

@@ -17,7 +17,7 @@ TRANSPORTS = {"nixl": "torchft_plus.state.transport.nixl"}
 """Each transport is installed by the package extra of the same name."""
 TRANSPORT_PATH = "/v1/transport/"
 _HOT_BYTES = 1 << 20
-"""Bytes to checksum and send at a time, so that the second pass finds them in the L2 cache."""
+"""Bytes to checksum and send at a time, so that the second pass finds them in the level-2 cache."""
 
 Seen = Callable[[memoryview], None]
 """A callback that is passed the transferred bytes in order."""

@@ -82,7 +82,7 @@ class Throughput:
         usual_s = median_low(seconds for seconds, _ in heard.values())
         usual_rate = median_high(rate for _, rate in heard.values())
         # A group that is late because it was given more micro-batches is not slow, and a slow one that was given fewer
-        # may delay nobody.
+        # may cause no wait.
         waits = {
             group: max(0.0, min(seconds - usual_s, seconds * (1 - rate / usual_rate))) / step_s
             for group, (seconds, rate) in heard.items()
