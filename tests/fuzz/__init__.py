@@ -1,1 +1,1 @@
-"""The differential fuzzer: training loops out of features, under kills, beside plain torch (docs/fuzzing.md)."""
+"""The differential fuzzer: training loops out of features, under kills, beside plain torch (docs/contributing.md)."""
