@@ -1,7 +1,4 @@
-"""The production communicator over the fake NCCL. After each test no rule of the library was broken and nothing is left.
-
-D1 to D14 are the defects of the communicator on torch's ProcessGroupNCCL; docs/gpus.md lists them.
-"""
+"""The production communicator over the fake NCCL. After each test no rule of the library was broken and nothing is left."""
 
 from __future__ import annotations
 
@@ -58,11 +55,11 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
     )
     for member in made:
         assert (member.fatal_messages, member.fake["violations"], member.fake["communicators"]) == ([], 0, 0)
-        assert member.fake["contexts"] == 1 << member.device, "D9"
-        assert member.fake["event_queries"] == 0, "D10"
+        assert member.fake["contexts"] == 1 << member.device, "stray context"
+        assert member.fake["event_queries"] == 0, "events were polled"
 
 
-def test_d1_every_dtype_and_reduction(make: Make) -> None:
+def test_every_dtype_and_reduction(make: Make) -> None:
     build(members := make(3))
     folds = {
         ReduceOp.SUM: torch.sum,
@@ -87,7 +84,7 @@ def test_d1_every_dtype_and_reduction(make: Make) -> None:
 
 
 @pytest.mark.parametrize("kernel_ends", [0, 1])
-def test_d1_an_asynchronous_error_is_no_success_whatever_the_event_says(make: Make, kernel_ends: int) -> None:
+def test_an_asynchronous_error_is_no_success_whatever_the_event_says(make: Make, kernel_ends: int) -> None:
     build(members := make(2))
     members[0].fake["errors_end_kernels"], members[0].fake["kernel.error"] = kernel_ends, 1
     with members[0].fake.holding(
@@ -99,7 +96,7 @@ def test_d1_an_asynchronous_error_is_no_success_whatever_the_event_says(make: Ma
     assert build(members) == "init"
 
 
-def test_d2_a_sticky_error_ends_the_process_with_a_sentence(make: Make) -> None:
+def test_a_sticky_error_ends_the_process_with_a_sentence(make: Make) -> None:
     build(members := make(2, abort_timeout_ms=100, stuck_timeout_ms=100))
     operation = members[0].spin()
     members[0].fake.library.fake_poison(members[0].device, 700)
@@ -113,7 +110,7 @@ def test_d2_a_sticky_error_ends_the_process_with_a_sentence(make: Make) -> None:
     members[0].fatal_messages.clear()
 
 
-def test_d2_a_sticky_error_while_an_operation_is_posted_leaves_no_thread(make: Make, monkeypatch) -> None:
+def test_a_sticky_error_while_an_operation_is_posted_leaves_no_thread(make: Make, monkeypatch) -> None:
     build(members := make(2, abort_timeout_ms=100, stuck_timeout_ms=100))
     first, post = members[0], members[0].communicator._post
 
@@ -130,7 +127,7 @@ def test_d2_a_sticky_error_while_an_operation_is_posted_leaves_no_thread(make: M
     first.fatal_messages.clear()
 
 
-def test_d3_who_does_not_come_is_named(make: Make) -> None:
+def test_who_does_not_come_is_named(make: Make) -> None:
     first, second = make(2)
     for future in begin_build([first, None, second], build_timeout_ms=500):
         with pytest.raises(CommunicatorTimeout, match="rank 1 did not arrive") as caught:
@@ -141,7 +138,7 @@ def test_d3_who_does_not_come_is_named(make: Make) -> None:
 
 @pytest.mark.parametrize("ending", ["deadline", "cancel"])
 @pytest.mark.parametrize("way", ["init", "shrink", "grow"])
-def test_d3_a_build_that_hangs_is_given_up_and_freed(make: Make, way: str, ending: str) -> None:
+def test_a_build_that_hangs_is_given_up_and_freed(make: Make, way: str, ending: str) -> None:
     members = make(4)
     build(members[:3])
     members, cancelled = members[: {"shrink": 2, "init": 3, "grow": 4}[way]], threading.Event()
@@ -157,7 +154,7 @@ def test_d3_a_build_that_hangs_is_given_up_and_freed(make: Make, way: str, endin
     eventually(lambda: all(one.fake["communicators"] == 1 for one in members))
 
 
-def test_d3_a_handle_that_the_library_gives_too_late_is_freed(make: Make) -> None:
+def test_a_handle_that_the_library_gives_too_late_is_freed(make: Make) -> None:
     members = make(2)
     members[0].fake["init_call.hang_ms"] = FOR_EVER_MS
     assert all(
@@ -170,7 +167,7 @@ def test_d3_a_handle_that_the_library_gives_too_late_is_freed(make: Make) -> Non
 @libraries
 @pytest.mark.parametrize("told", [True, False])
 @pytest.mark.parametrize("size", [4, 1 << 20], ids=["in flight", "first use"])
-def test_d4_operations_whose_peer_is_gone_end(make: Make, nccl: str, size: int, told: bool) -> None:
+def test_operations_whose_peer_is_gone_end(make: Make, nccl: str, size: int, told: bool) -> None:
     members = make(3, nccl)
     build(members, timeout_ms=FOR_EVER_MS if told else 1_500, build_timeout_ms=30_000)
     survivors = members[1:]
@@ -187,7 +184,7 @@ def test_d4_operations_whose_peer_is_gone_end(make: Make, nccl: str, size: int, 
     assert build(survivors) == ("shrink" if (nccl, size) == ("new", 4) else "init")
 
 
-def test_d4_an_abort_ends_a_call_that_is_stuck_in_the_library(make: Make) -> None:
+def test_an_abort_ends_a_call_that_is_stuck_in_the_library(make: Make) -> None:
     build(members := make(2))
     fake = members[0].fake
     fake["call.hang_ms"] = FOR_EVER_MS
@@ -200,7 +197,7 @@ def test_d4_an_abort_ends_a_call_that_is_stuck_in_the_library(make: Make) -> Non
     build(members)
 
 
-def test_d7_nobody_frees_before_the_slowest_has_stopped(make: Make) -> None:
+def test_nobody_frees_before_the_slowest_has_stopped(make: Make) -> None:
     build(members := make(3))
     fast, slow = members[:2]
     for one in (fast, slow):
@@ -222,7 +219,7 @@ def test_d7_nobody_frees_before_the_slowest_has_stopped(make: Make) -> None:
     eventually(lambda: fast.fake["communicators"] == slow.fake["communicators"] == 1)
 
 
-def test_d7_the_fake_does_punish_an_early_abort(make: Make) -> None:
+def test_the_fake_does_punish_an_early_abort(make: Make) -> None:
     build(members := make(3, abort_timeout_ms=100, stuck_timeout_ms=100))
     members[1].spin()
     members[0].communicator.handle.abort()
@@ -232,7 +229,7 @@ def test_d7_the_fake_does_punish_an_early_abort(make: Make) -> None:
 
 
 @libraries
-def test_d8_a_deadline_holds_while_the_context_is_locked(make: Make, nccl: str) -> None:
+def test_a_deadline_holds_while_the_context_is_locked(make: Make, nccl: str) -> None:
     build(members := make(2, nccl), timeout_ms=1_500, build_timeout_ms=30_000)
     members[0].fake["context_lock"] = 1
     operations = [members[0].spin(), *(members[0].communicator.allreduce(torch.ones(4)) for _ in range(30))]

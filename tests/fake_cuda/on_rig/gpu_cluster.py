@@ -63,4 +63,4 @@ class GpuCluster(Cluster):
             assert self.is_alive(group), group
             for rank in range(len(self.processes[group])):
                 counters = self.counters(group, rank)
-                assert counters["contexts"] == 1 << counters["gpu"], "D9"
+                assert counters["contexts"] == 1 << counters["gpu"], "stray context"

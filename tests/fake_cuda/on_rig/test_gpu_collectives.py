@@ -85,7 +85,7 @@ def _compare(rank: Rank) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_d1_every_collective_gives_what_torchs_own_group_gives(size: int) -> None:
+def test_every_collective_gives_what_torchs_own_group_gives(size: int) -> None:
     run_ranks(_compare, size)
 
 
@@ -103,7 +103,7 @@ def _time_out(rank: Rank, ours: bool) -> None:
 
 
 @pytest.mark.parametrize("ours", [True, False], ids=["our communicator", "control: torch's group"])
-def test_d5_torchs_monitor_ends_no_process_for_a_timeout_of_ours(ours: bool) -> None:
+def test_torchs_monitor_ends_no_process_for_a_timeout_of_ours(ours: bool) -> None:
     with start_ranks(_time_out, 2, ours) as ranks:
         ranks.message(0)
         ranks.processes[0].join(3 + (WATCH_S if ours else 4 * WATCH_S))
@@ -168,5 +168,5 @@ def _idle_cost(rank: Rank) -> None:
     assert all(work.wait() for work in works)
 
 
-def test_d10_pending_operations_are_not_polled_and_another_device_is_refused() -> None:
+def test_pending_operations_are_not_polled_and_another_device_is_refused() -> None:
     run_ranks(_idle_cost, 2)

@@ -137,7 +137,7 @@ def _query_under_lock(rank: Rank) -> None:
         assert has_passed(event)
 
 
-def test_d8_a_query_that_waits_for_the_context_does_not_hold_the_gil() -> None:
+def test_a_query_that_waits_for_the_context_does_not_hold_the_gil() -> None:
     run_ranks(_query_under_lock, 1)
 
 

@@ -82,7 +82,7 @@ def test_a_shipped_gpu_run_takes_its_first_steps(config: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("start", [pytest.param("zygote", marks=pytest.mark.long), "standby"])
-def test_d6_d12_a_forked_rank_takes_the_inherited_gpu_of_the_group_that_it_replaces(
+def test_a_forked_rank_takes_the_inherited_gpu_of_the_group_that_it_replaces(
     tmp_path: Path, start: str
 ) -> None:
     settings = TINY | {"training.steps": 30, "launch.standbys": int(start == "standby")}
@@ -109,7 +109,7 @@ def test_a_rank_outlives_its_neighbour_and_builds_its_nccl_groups_again(tmp_path
     assert before[0] == after[0] and before[1] != after[1]
 
 
-def test_d6_a_zygote_whose_imports_wake_the_driver_forks_nothing(tmp_path: Path) -> None:
+def test_a_zygote_whose_imports_wake_the_driver_forks_nothing(tmp_path: Path) -> None:
     (tmp_path / "careless.py").write_text("import torch; torch.cuda.init()")
     told = []
     keeper = ZygoteKeeper(

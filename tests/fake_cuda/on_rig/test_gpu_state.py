@@ -62,9 +62,7 @@ def _donate(rank: Rank, memory_mb: int, ahead: bool) -> int:
 @pytest.mark.parametrize(
     ("memory_mb", "ahead", "added_mb"), [(320, False, 0), (320, True, 0), (4_000, True, 48)]
 )
-def test_d11_a_version_stays_on_the_device_only_with_headroom(
-    memory_mb: int, ahead: bool, added_mb: int
-) -> None:
+def test_a_version_stays_on_the_device_only_with_headroom(memory_mb: int, ahead: bool, added_mb: int) -> None:
     assert run_ranks(_donate, 1, memory_mb, ahead) == [added_mb]
 
 
@@ -99,7 +97,7 @@ def _record(rank: Rank) -> None:
     assert Fake()["pinned_bytes"] - before == catch_up.peak[1] == 192 * MB
 
 
-def test_d13_the_record_is_bounded_in_the_bytes_that_are_really_pinned() -> None:
+def test_the_record_is_bounded_in_the_bytes_that_are_really_pinned() -> None:
     run_ranks(_record, 1)
 
 
@@ -111,5 +109,5 @@ def _drop_elsewhere(rank: Rank, ours: bool) -> int:
     return Fake()["contexts"]
 
 
-def test_d9_the_thread_that_drops_a_version_makes_no_context() -> None:
+def test_the_thread_that_drops_a_version_makes_no_context() -> None:
     assert [run_ranks(_drop_elsewhere, 1, ours) for ours in (True, False)] == [[0b10], [0b11]]

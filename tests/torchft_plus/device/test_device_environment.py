@@ -52,16 +52,14 @@ def _of_second_group(run: RunFile, inherited: dict[str, str], rank: int = 0) -> 
         ({ROCR: "4,5,6,7", HIP: "0,1,2,3"}, {ROCR: "4,5,6,7", HIP: "2,3"}),
     ],
 )
-def test_d12_inherited_devices_are_sliced(
-    run: RunFile, inherited: dict[str, str], own: dict[str, str]
-) -> None:
+def test_inherited_devices_are_sliced(run: RunFile, inherited: dict[str, str], own: dict[str, str]) -> None:
     assert {
         name: value for name, value in _of_second_group(run, inherited).items() if "VISIBLE" in name
     } == own
 
 
 @pytest.mark.parametrize("shown", ["", "4,5,6", "0,1,-1,2,3", "NoDevFiles"])
-def test_d12_too_few_are_refused_before_anything_starts(
+def test_too_few_are_refused_before_anything_starts(
     run: RunFile, shown: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(CUDA, shown)
@@ -69,7 +67,7 @@ def test_d12_too_few_are_refused_before_anything_starts(
         check(run, thorough=False)
 
 
-def test_d5_only_what_the_user_left_open_is_set(
+def test_only_what_the_user_left_open_is_set(
     run: RunFile, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     given = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "3", "TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
@@ -101,7 +99,7 @@ def test_a_backend_that_cannot_be_had_is_a_sentence() -> None:
         max_ctas({"TORCHFT_PLUS_NCCL_MAX_CTAS": "0"})
 
 
-def test_d14_the_interface_is_the_nearest_of_the_fast_ones(tmp_path: Path) -> None:
+def test_the_interface_is_the_nearest_of_the_fast_ones(tmp_path: Path) -> None:
     def add(link: str, place: str, node: int, **files: object) -> None:
         (target := tmp_path / "devices" / place).mkdir(parents=True)
         (target / "numa_node").write_text(f"{node}\n")
@@ -126,7 +124,7 @@ def test_d14_the_interface_is_the_nearest_of_the_fast_ones(tmp_path: Path) -> No
     assert found == ["0", "1", "2", "0", "1", None]
 
 
-def test_d14_the_run_file_names_an_interface_for_each_rank(run: RunFile) -> None:
+def test_the_run_file_names_an_interface_for_each_rank(run: RunFile) -> None:
     environments = [_of_second_group(run, {}, rank) for rank in (0, 1)]
     found = [StateSettings.resolve(_settings(environment=one), None, one) for one in environments]
     assert [(one.hosts, one.catch_up_max_bytes) for one in found] == [
@@ -135,7 +133,7 @@ def test_d14_the_run_file_names_an_interface_for_each_rank(run: RunFile) -> None
     ]
 
 
-def test_d14_an_interface_that_nobody_chose_has_the_usual_one_beside_it(
+def test_an_interface_that_nobody_chose_has_the_usual_one_beside_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(state_settings, "pci_address", str)
