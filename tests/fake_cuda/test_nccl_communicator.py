@@ -24,7 +24,8 @@ from torchft_plus.device.environment import WITHOUT_REVOKE
 Make = Callable[..., list[Member]]
 FOR_EVER_MS = 600_000
 libraries = pytest.mark.parametrize("nccl", NCCL_LACKS)
-pytestmark = pytest.mark.timeout(600)  # The first one may have to fetch and compile.
+# The first one may have to fetch and compile.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture

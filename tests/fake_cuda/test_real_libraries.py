@@ -16,7 +16,7 @@ from fake_cuda.control import eventually
 from torchft_plus.communicators.nccl import api
 from torchft_plus.device import runtime
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 _SHAPES = """
 #include <nccl.h>

@@ -172,7 +172,10 @@ def test_a_sticky_error_ends_its_process_and_no_other(make: MakeCluster) -> None
     cluster.assert_clean(["a", "c"])
 
 
-@pytest.mark.parametrize("loop", ["scaler", "torch ddp", "by hand", "diloco"])
+@pytest.mark.parametrize(
+    "loop",
+    ["scaler", "diloco", *(pytest.param(loop, marks=pytest.mark.long) for loop in ("torch ddp", "by hand"))],
+)
 def test_loops_as_people_write_them_stay_equal_over_a_kill(make: MakeCluster, loop: str) -> None:
     """Of two groups, so that the survivor is alone for a while."""
     cluster = started(make, list("ab"), timeout_ms=60_000, script="gpu_loops.py", loop=loop)

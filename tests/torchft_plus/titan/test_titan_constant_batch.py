@@ -49,6 +49,7 @@ def assert_same_training(runs: Runs, one: str, other: str) -> None:
     assert runs.result(one) | {"parameters": ""} == runs.result(other) | {"parameters": ""}
 
 
+@pytest.mark.e2e
 def test_a_death_changes_nothing_and_neither_do_audits(runs: Runs) -> None:
     train(runs, "calm", 6, *CONSTANT)
     more = ("--fault_tolerance.audit_every=2", "--fault_tolerance.reader_state_every=2")

@@ -50,6 +50,7 @@ def compared_digests(runs: Runs) -> int:
     return sum(len(found) > 1 for found in digests.values())
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("moment", ["in a sync", pytest.param("between syncs", marks=pytest.mark.long)])
 def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs, moment: str) -> None:
     """Two groups are needed for a sync, so the survivor waits in it for the one that was killed."""
@@ -89,6 +90,7 @@ def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs, m
         assert runs.wandb.finished == [run.name for run in runs.folder.glob("dump/tb/*")]
 
 
+@pytest.mark.e2e
 def test_one_replica_that_takes_over_its_own_average_equals_the_stock_trainer(runs: Runs) -> None:
     """LocalSGD of one group is plain training, whatever its window; so is one with a stop between its windows."""
     alone = semi_sync("local_sgd", sync_steps=3, min_replica_size=1)

@@ -18,7 +18,7 @@ from titan_runs import LOSS, PROCESS, ROOT, TENSORBOARD, Runs
 
 from torchft_plus.strict_table import ConfigError
 from torchft_plus.titan import versions
-from torchft_plus.titan.adapters import load_adapter
+from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read
 
 pytestmark = [pytest.mark.titan, pytest.mark.timeout(400)]
@@ -33,6 +33,7 @@ def runs(tmp_path: Path) -> Iterator[Runs]:
     started.close()
 
 
+@pytest.mark.e2e
 def test_one_replica_alone_equals_the_stock_trainer_bit_for_bit(runs: Runs) -> None:
     """Also one whose attempts are refused now and then: a refused step leaves no trace. Two micro-batches a step."""
     two = ("--training.global_batch_size", "2")
@@ -74,6 +75,7 @@ def test_experts_of_one_replica_alone_are_balanced_as_by_the_stock_trainer(runs:
     assert runs.result("alone") == runs.result("stock") | {"plugin": True}
 
 
+@pytest.mark.e2e
 def test_a_killed_group_heals_to_the_same_bits_and_reads_on_where_it_was(runs: Runs) -> None:
     steps = 90
     runs.start_lighthouse(expected=2)
@@ -113,10 +115,10 @@ def test_a_killed_group_heals_to_the_same_bits_and_reads_on_where_it_was(runs: R
     assert {tag for tag in tags if tag.startswith("ft/")} == described - {"ft/syncs"}
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def settings() -> Any:
     version = versions.check_installed()
-    return load_adapter(version).settings
+    return lambda config: load_adapter(version).settings(complete(config, version))
 
 
 @pytest.mark.parametrize("file", CONFIGS, ids=lambda file: file.stem)
@@ -158,6 +160,7 @@ def test_torchtitans_own_arguments_and_refusals(tmp_path: Path, settings: Any) -
                 load(text)
 
 
+@pytest.mark.e2e
 def test_one_group_writes_to_disk_and_all_go_on_from_it(runs: Runs) -> None:
     """Both groups end and start again: from the head on disk, with the data where it was."""
     disk = ["--checkpoint.enable", "--checkpoint.interval", "2", "--checkpoint.no_last_save_model_only"]

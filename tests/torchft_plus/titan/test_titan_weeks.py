@@ -31,6 +31,7 @@ def batches(runs: Runs, name: str) -> list[str]:
     return re.findall(r"batch (\[[\d, ]+\])", runs.log(name))
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("seed", "workers"), [(False, 0), pytest.param(True, 1, marks=pytest.mark.long)])
 def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
     runs: Runs, seed: bool, workers: int
@@ -70,6 +71,7 @@ def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
     assert (runs.folder / "dump" / "checkpoint" / f"step-{last}" / ".metadata").exists()
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("damaged", ["__0_0.distcp", pytest.param(".metadata", marks=pytest.mark.long)])
 def test_a_damaged_checkpoint_is_passed_over_and_one_of_a_model_only_is_refused(
     runs: Runs, damaged: str
@@ -102,6 +104,7 @@ def test_a_damaged_checkpoint_is_passed_over_and_one_of_a_model_only_is_refused(
     assert "checkpoint.last_save_model_only" in runs.log("after") and "Traceback" not in runs.log("after")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("mode", ["disabled", pytest.param("async", marks=pytest.mark.long)])
 def test_a_full_disk_ends_nothing_and_the_end_of_the_data_does(runs: Runs, mode: str) -> None:
     runs.text += f"[checkpoint]\nenable = true\ninterval = 2\nasync_mode = '{mode}'\n"
@@ -125,6 +128,7 @@ def test_what_torchtitan_raises_before_the_first_step_is_status_2(runs: Runs) ->
     assert "this configuration cannot be trained: ValueError: Dataset none" in runs.log(A)
 
 
+@pytest.mark.e2e
 @pytest.mark.skipif(versions.check_installed() < (0, 3), reason="overrides came with torchtitan 0.3")
 def test_an_override_of_the_loader_keeps_the_share(runs: Runs) -> None:
     runs.start_lighthouse(expected=2)
