@@ -23,9 +23,11 @@ from lighthouse.common.messages import Down, Heartbeat, Hello, Process, Progress
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.common.versions import PROTOCOL
+from lighthouse.compat.old_names import client_attribute
 from lighthouse.rpc import SESSION, Login, Unproved, open_channel, target_of
 
 logger = logging.getLogger(__name__)
+__getattr__ = client_attribute
 
 FIRST_BACKOFF_MS = 20
 MAX_BACKOFF_MS = 1_000

@@ -1,4 +1,4 @@
-"""How a training process tells its launcher whether another start can help (docs/operations.md)."""
+"""How a training process tells its launcher whether another start can help (docs/configuration.md)."""
 
 from __future__ import annotations
 

@@ -52,3 +52,7 @@ def _accepts(security: Any, token: str) -> bool:
 def _authorizes(security: Any, header: str | None) -> bool:
     scheme, token = (header or "")[: len(_SCHEME)], (header or "")[len(_SCHEME) :]
     return _accepts(security, token if scheme.lower() == _SCHEME.lower() else "")
+
+
+client_attribute = forward("lighthouse.client", "lighthouse.calls")
+"""The ``__getattr__`` of ``lighthouse.client``, which used to hold the single calls."""

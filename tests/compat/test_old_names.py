@@ -59,6 +59,13 @@ def test_every_old_module_leads_to_a_module_that_exists(moved):
         assert importlib.util.find_spec(old).origin.endswith(".py"), old
 
 
+@pytest.mark.parametrize("name", ["fetch_status", "report_exit", "LighthouseUnreachable"])
+def test_the_single_calls_are_still_in_the_client_module(warned, name):
+    old, new = map(importlib.import_module, ["lighthouse.client", "lighthouse.calls"])
+    assert getattr(old, name) is getattr(new, name)
+    assert messages(warned) == [f"lighthouse.client.{name} is deprecated: use lighthouse.calls.{name}"]
+
+
 def test_names_that_moved_or_were_renamed(warned):
     from torchft_plus.manager.outcome import ManagerError as OldError
     from torchft_plus.process_group.lane import LaneError

@@ -23,7 +23,7 @@ from torchft_plus.manager.agent.handshake import GREETING
 
 GUESSES = ("", "0" * 64, "token-token-token")
 IDLE = {"frames": 1300, "http": 1300, "grpc": 300, "torch": 20}
-"""Connections that are held open. The ports of torch (its stores, gloo) have no cap: docs/operations.md says so."""
+"""Connections that are held open. The ports of torch (its stores, gloo) have no cap: docs/security.md says so."""
 
 
 @dataclass
