@@ -103,6 +103,7 @@ def test_a_failed_work_raises_where_torchs_does(monkeypatch: pytest.MonkeyPatch)
                 wait()
 
 
+@pytest.mark.slow
 @pytest.mark.titan
 def test_the_checkpointer_has_what_its_stand_ins_have() -> None:
     """We read these with a default, since a disabled checkpointer has none of them: a new name would go unnoticed."""

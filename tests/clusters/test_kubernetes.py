@@ -65,6 +65,7 @@ def validate(made: dict[str, Any]) -> None:
     assert len(pod) <= 63 and all("-" not in rule["name"] for rule in spec["failurePolicy"]["rules"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [VARIANTS["all"], *(pytest.param(VARIANTS[k], marks=pytest.mark.long) for k in ("plain", "gated"))],

@@ -33,7 +33,9 @@ def launch(config: str, assets: Path, folder: Path, *more: str) -> list[str]:
     ("config", "steps", "start", "more"),
     [
         pytest.param("llama3_debug_cpu.toml", 30, "zygote", "", marks=pytest.mark.smoke),
-        ("llama3_debug_cpu_fsdp.toml", 20, "standby", "--launch.standbys 1"),
+        pytest.param(
+            "llama3_debug_cpu_fsdp.toml", 20, "standby", "--launch.standbys 1", marks=pytest.mark.long
+        ),
         pytest.param(
             "llama3_debug_cpu_fsdp.toml",
             30,
@@ -73,6 +75,7 @@ def test_diloco_survives_its_kills(assets: Path, tmp_path: Path) -> None:
     assert "Inner steps lost by survivors: 0." in ended.stdout
 
 
+@pytest.mark.long
 def test_ctrl_c_leaves_nothing_behind(assets: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     run = subprocess.Popen(

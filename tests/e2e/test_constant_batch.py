@@ -113,7 +113,9 @@ def test_a_hot_spare_has_the_lost_shards_in_the_next_step(make_cluster: MakeClus
     assert_each_batch_once(cluster)
 
 
-@pytest.mark.parametrize(("tolerance", "times"), [(0, 3), (1e-5, 2), pytest.param(0, 50, marks=LONG)])
+@pytest.mark.parametrize(
+    ("tolerance", "times"), [(0, 3), pytest.param(1e-5, 2, marks=LONG), pytest.param(0, 50, marks=LONG)]
+)
 def test_an_audit_names_who_computes_wrong(make_cluster: MakeCluster, tolerance: float, times: int) -> None:
     """With an audit in each step no wrong gradient is ever used."""
     cluster = prepared(make_cluster, 3, audit_every=1, audit_tolerance=tolerance)

@@ -61,7 +61,12 @@ def counts(cluster: Cluster, folder: Path, epochs: int) -> torch.Tensor:
 
 
 @pytest.mark.parametrize(
-    "options", [{"workers": 2}, {"workers": 2, "accumulate": 3, "batch": 2}, {"kind": "stream", "workers": 1}]
+    "options",
+    [
+        {"workers": 2},
+        pytest.param({"workers": 2, "accumulate": 3, "batch": 2}, marks=pytest.mark.long),
+        {"kind": "stream", "workers": 1},
+    ],
 )
 def test_every_sample_of_an_epoch_is_committed_once_through_kills(
     make_cluster: MakeCluster, tmp_path: Path, options: dict[str, Any]

@@ -99,6 +99,7 @@ def test_two_of_four_die_between_syncs_and_nobody_notices_before_the_next(make_c
     end_together(cluster, FOUR, ["replica_0", "replica_2"])
 
 
+@pytest.mark.long
 def test_a_joiner_is_in_sync_between_two_syncs_and_counts_from_its_first_full_window(
     make_cluster: MakeCluster,
 ) -> None:

@@ -67,7 +67,7 @@ def test_an_exception_in_another_thread_ends_nothing(make_cluster: MakeCluster) 
     assert "a mistake in the script" in (cluster.folder / "replica_0.0.log").read_text()
 
 
-@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("rank", [pytest.param(0, marks=pytest.mark.long), 1])
 def test_an_exception_on_any_rank_ends_its_group(make_cluster: MakeCluster, rank: int) -> None:
     cluster = started(make_cluster, GROUPS[:2], ranks=2, script=SCRIPT, habit="plain", step_ms=100)
     for how in ("forward", "backward"):

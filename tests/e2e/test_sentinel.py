@@ -115,6 +115,7 @@ def test_a_bit_flips_in_a_group_from_which_a_joiner_would_fetch(make_cluster: Ma
     end(cluster, groups)
 
 
+@pytest.mark.long
 def test_by_default_the_cadence_follows_the_cost_and_a_flip_is_found(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, flip="parameter", digest_every="")
     until(lambda: bool(cluster.events("replica_0", "checked")), 120, "nothing was checked", cluster)
@@ -256,7 +257,7 @@ def no_false_alarm(make_cluster: MakeCluster, seed: int, **options: object) -> N
     cluster.assert_digests_equal(GROUPS, at_least=5)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_random_kills_are_no_difference(make_cluster: MakeCluster, seed: int) -> None:
     no_false_alarm(make_cluster, seed)
 

@@ -106,6 +106,7 @@ class Soak:
         return json.loads((self.disk / "run" / "summary.json").read_text())
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300 + 60 * FAULT_COUNT)
 def test_every_fault_is_survived_and_told_and_nothing_grows(tmp_path: Path, disk: Path) -> None:
     count = FAULT_COUNT

@@ -104,6 +104,7 @@ def torchrun(tmp_path: Path) -> Iterator[Torchrun]:
     print(made.logs())
 
 
+@pytest.mark.long
 def test_a_group_of_two_ranks_under_torchrun_loses_one_and_heals(torchrun: Torchrun) -> None:
     for group in GROUPS:
         torchrun.start(group)

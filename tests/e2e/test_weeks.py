@@ -27,7 +27,7 @@ def numbers(cluster: Cluster, group: str, kind: str, after: float = 0.0) -> list
     return [event["number"] for event in cluster.events(group, kind) if event["time"] > after]
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.long), 2])
 def test_a_slow_reader_comes_back_from_its_state_while_the_others_train(
     make_cluster: MakeCluster, ranks: int
 ) -> None:
@@ -82,7 +82,7 @@ def test_nans_without_end_end_the_group_or_if_all_have_them_the_run(make_cluster
     assert "replica_0, replica_1 were not finite in 10 steps in a row" in cluster.logs()
 
 
-@pytest.mark.parametrize(("least", "ranks"), [(1, 2), (2, 1)])
+@pytest.mark.parametrize(("least", "ranks"), [(1, 2), pytest.param(2, 1, marks=pytest.mark.long)])
 def test_a_save_beyond_the_timeout_evicts_nobody(make_cluster: MakeCluster, least: int, ranks: int) -> None:
     cluster = started(
         make_cluster, GROUPS, ranks, min_replicas=least, timeout_ms=12_000, save_at=10, save_ms=15_000
@@ -133,7 +133,9 @@ def test_a_signal_is_obeyed_wherever_a_group_waits(make_cluster: MakeCluster, wa
     print(f"{wait}: left after {cluster.events(A, 'left')[0]['time'] - sent:.2f} s")
 
 
-@pytest.mark.parametrize("token", [TOKEN, ""], ids=["token", "no token"])
+@pytest.mark.parametrize(
+    "token", [TOKEN, pytest.param("", marks=pytest.mark.long)], ids=["token", "no token"]
+)
 def test_an_attacker_at_every_port_costs_no_step_and_keeps_no_joiner_out(
     make_cluster: MakeCluster, token: str
 ) -> None:

@@ -43,12 +43,14 @@ def test_a_seed_gives_the_same_loop_always() -> None:
         assert conflict(loop) is None, loop.describe()
 
 
+@pytest.mark.slow
 def test_scripts_are_python_in_all_flavours() -> None:
     for seed in range(300):
         for flavour in FLAVOURS:
             ast.parse(source(draw(seed), flavour))
 
 
+@pytest.mark.slow
 def test_every_feature_is_drawn() -> None:
     drawn = {name for seed in range(1_500) for name in draw(seed).names()}
     fields = {name.partition("=")[0] for name in drawn}

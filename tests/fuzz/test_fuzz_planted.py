@@ -12,14 +12,11 @@ from fuzz.draw import draw
 from fuzz.planted import BUGS, VARIABLE
 
 FEW = 5
-QUICK = ("clipping is ignored",)
 
 
-@pytest.mark.e2e
+@pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "bug", [pytest.param(bug, marks=[] if bug in QUICK else pytest.mark.long) for bug in sorted(BUGS)]
-)
+@pytest.mark.parametrize("bug", sorted(BUGS))
 def test_a_planted_bug_is_found(bug: str, tmp_path: Path) -> None:
     _, shows = BUGS[bug]
     loops = list(itertools.islice(filter(shows, map(draw, itertools.count(3_000))), FEW))

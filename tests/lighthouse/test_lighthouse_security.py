@@ -131,6 +131,7 @@ def test_tls_and_token_let_members_in(tmp_path: Path) -> None:
                 member.close()
 
 
+@pytest.mark.slow
 def test_every_mismatch_of_tls_is_final_and_named(tmp_path: Path) -> None:
     ours, theirs = make_tls(tmp_path / "ours"), make_tls(tmp_path / "theirs")
     odd = make_tls(tmp_path / "odd", name="something-else")
@@ -156,6 +157,7 @@ def test_a_lighthouse_that_is_not_there_is_no_mismatch(tmp_path: Path) -> None:
         fetch_status("127.0.0.1:1", timeout_s=0.3, security=make_security(tmp_path))
 
 
+@pytest.mark.slow
 def test_a_silent_caller_keeps_nobody_waiting(tmp_path: Path) -> None:
     security = make_security(tmp_path)
     with LighthouseServer(LOOPBACK, security=security) as server:
@@ -170,6 +172,7 @@ def test_a_silent_caller_keeps_nobody_waiting(tmp_path: Path) -> None:
 # --- command line -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_daemon_and_its_tools_take_settings_from_the_environment(tmp_path: Path) -> None:
     security = make_security(tmp_path)
     base = without_security(os.environ)

@@ -34,6 +34,7 @@ def test_without_a_home_the_store_is_asked_for(
     assert "give --store FILE" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_core_is_no_larger_after_a_month_of_deaths_than_after_two_weeks() -> None:
     core, sizes = QuorumCore(CoreConfig(min_replicas=2), None, 1.8e9, 0), []
     survivor, new = Process("a", "1"), Position(0, Head(0, 0, "00"), in_sync=True)

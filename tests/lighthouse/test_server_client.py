@@ -77,6 +77,7 @@ def test_kill_of_a_real_process_is_news_at_once(members: list[FakeMember]) -> No
             child.communicate()
 
 
+@pytest.mark.slow
 def test_a_frozen_process_is_left_out_and_finds_its_way_back(members: list[FakeMember]) -> None:
     with LighthouseServer(LOOPBACK, expected_replicas=2, heartbeat_timeout_ms=2_500) as server:
         command = [sys.executable, str(FAKE_MEMBER), server.address(), "b", "1"]
@@ -365,6 +366,7 @@ def test_the_daemon_starts_fast_serves_and_ends_on_sigterm(members: list[FakeMem
         daemon.communicate()
 
 
+@pytest.mark.slow
 def test_a_lighthouse_that_was_frozen_itself_loses_nobody(members: list[FakeMember]) -> None:
     command = [sys.executable, "-m", "lighthouse", "--bind", LOOPBACK, "--expected_replicas", "2"]
     command += ["--heartbeat_timeout_ms", "2500", "--store", "memory"]

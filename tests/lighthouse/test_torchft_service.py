@@ -164,6 +164,7 @@ def test_a_killed_process_is_lost_before_its_heartbeats_are_missed(callers: list
             child.wait()
 
 
+@pytest.mark.slow
 def test_a_heartbeat_with_a_deadline_is_answered_at_once(callers: list[Caller]) -> None:
     with LighthouseServer(LOOPBACK, heartbeat_timeout_ms=10_000) as server:
         caller = Caller(server.address(), "a", beat=False)

@@ -8,6 +8,8 @@ import sys
 import tomllib
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 TARGETS = tomllib.loads((ROOT / "tests/mutation/targets.toml").read_text())
 PROJECT = {
@@ -32,6 +34,7 @@ def _mutate(root: Path, *arguments: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_an_effect_that_no_test_looks_at_fails_the_run_until_it_is_listed(tmp_path: Path) -> None:
     (tmp_path / "tests/mutation/survivors").mkdir(parents=True)
     for name, text in PROJECT.items():

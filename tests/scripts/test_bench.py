@@ -156,6 +156,7 @@ def test_settings_of_an_outer_job_do_not_reach_what_is_measured(monkeypatch: pyt
     assert env["OMP_NUM_THREADS"] == "1"
 
 
+@pytest.mark.slow
 def test_state_bench_from_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """One small transfer between two processes, with its report."""
     arguments = [
@@ -246,6 +247,7 @@ def test_a_device_is_emulated_by_a_wait_that_leaves_the_processors_to_others() -
     assert device.device_time_s > cpu.device_time_s
 
 
+@pytest.mark.slow
 def test_compressed_syncs_take_fewer_bytes_and_are_equal_everywhere(tmp_path: Path) -> None:
     options = parse(["compression", "--rounds", "2", "--sizes", "2", "--width", "64", "--layers", "1"])
     options.scratch = tmp_path

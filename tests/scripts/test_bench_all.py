@@ -77,6 +77,7 @@ def _supervise(folder: Path, deadline_s: float, deaf: str, seconds: float) -> tu
     return json.loads(done.stdout), int(pids.read_text())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("deaf", ["deaf", "hearing"])
 def test_a_bench_that_hangs_is_ended_with_all_that_it_started(tmp_path: Path, deaf: str) -> None:
     (status, timed_out, left_behind), child = _supervise(tmp_path, 8.0, deaf, 600.0)
@@ -103,6 +104,7 @@ sys.exit(__main__.main(["all", "--only", "convergence", "compression", "--out", 
 """
 
 
+@pytest.mark.slow
 def test_a_bench_that_fails_does_not_end_the_others(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FAILING, str(tmp_path)]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=110, check=False)
@@ -128,6 +130,7 @@ sys.exit(__main__.main(["all", "--only", "compression", "--out", sys.argv[1]]))
 """
 
 
+@pytest.mark.slow
 def test_all_that_is_told_to_end_takes_its_bench_with_it(tmp_path: Path) -> None:
     command = [sys.executable, "-c", ENDED, str(tmp_path)]
     env = {**ENVIRONMENT, "TMPDIR": str(tmp_path)}  # a bench that is ended leaves its logs

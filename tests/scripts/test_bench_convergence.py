@@ -44,6 +44,7 @@ def test_convergence_plot_is_small(tmp_path: Path) -> None:
     assert 0 < (tmp_path / "plot.png").stat().st_size < 200_000
 
 
+@pytest.mark.long
 def test_a_quick_convergence_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(convergence, "GROUPS", 2)
     arguments = ["convergence", "--quick", "--modes", "diloco", "--batches", "1600", "--step-s", "0.01"]

@@ -215,6 +215,7 @@ def test_rolled_back_steps_do_not_count_until_they_are_done_again(tmp_path: Path
         process.wait()
 
 
+@pytest.mark.long
 def test_torchrun_starts_again_from_the_checkpoint(tmp_path: Path) -> None:
     """One real kill of one of its ranks."""
     with TorchrunRanks(tmp_path / "job", Workload()) as job:

@@ -291,6 +291,7 @@ def test_nothing_measured_makes_no_page(tmp_path: Path, capsys: pytest.CaptureFi
     assert not (tmp_path / "docs").exists()
 
 
+@pytest.mark.slow
 def test_pictures_are_small_and_of_these_figures_only(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     text, failed = _make(tmp_path, recovery=RECOVERY, lighthouse=LIGHTHOUSE, state=STATE, goodput=GOODPUT)

@@ -10,7 +10,6 @@ from torchft_plus.simulator.simulation import Simulation
 
 SEEDS = 2_000
 QUICK = {
-    "abstention_of_one_rank_only",
     "acts_after_its_ask",
     "commit_without_vote",
     "digest_of_a_joiner_is_compared",
@@ -18,7 +17,6 @@ QUICK = {
     "early_wait_shows_nothing",
     "evidence_from_the_last_base",
     "fragment_by_a_local_counter",
-    "goes_on_without_its_store",
     "heads_by_step",
     "highest_step_seen",
     "joiners_are_counted",
@@ -27,24 +25,18 @@ QUICK = {
     "leaver_goes_at_once",
     "minority_stays_in_sync",
     "newcomer_replaces_at_once",
-    "nobody_is_left_out",
     "nothing_is_skipped",
     "nothing_is_topped_up",
     "only_the_epoch_is_stored",
     "only_the_leader_has_looked",
-    "only_the_leader_is_compared",
     "own_positions_only",
     "relay_votes_for_its_subtree",
     "repeated_from_the_first_unfinished",
-    "replaced_is_forgotten",
     "replicas_that_differ_vote",
-    "saved_gradient_of_another_head",
     "scripts_wait_for_ever",
     "shards_of_each_quorum",
     "shown_in_spite_of_an_abstention",
-    "slice_by_a_local_counter",
     "stale_data_counts",
-    "the_first_one_is_right",
     "told_before_stored",
     "total_loss_is_kept_quiet",
     "two_lighthouses",
@@ -61,6 +53,7 @@ def _fails(mutation: Mutation, seed: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize(
     "mutation",

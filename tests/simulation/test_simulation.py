@@ -20,8 +20,8 @@ pytestmark = pytest.mark.timeout(600)
 SEEDS_OF_A_PROFILE = 40
 SEEDS = [
     pytest.param(range(2), id="quick"),
-    pytest.param(range(2, 8), id="ci", marks=pytest.mark.slow),
-    pytest.param(range(8, SEEDS_OF_A_PROFILE), id="long", marks=pytest.mark.long),
+    pytest.param(range(2, 6), id="ci", marks=pytest.mark.slow),
+    pytest.param(range(6, SEEDS_OF_A_PROFILE), id="long", marks=pytest.mark.long),
 ]
 
 
@@ -40,6 +40,7 @@ def test_schedules_with_as_many_groups_as_a_real_tree_takes(profile: str) -> Non
     ).run()
 
 
+@pytest.mark.slow
 def test_without_faults_nothing_is_lost_and_one_quorum_is_enough() -> None:
     for seed in range(12):
         settings = settings_of(
@@ -79,6 +80,7 @@ RARE = {
 }
 
 
+@pytest.mark.slow
 def test_every_fault_strikes_and_every_situation_comes_up() -> None:
     """A profile whose faults never hit anything would prove nothing."""
     wanted = RARE | {kind for weights in PROFILES.values() for kind in weights}
@@ -101,6 +103,7 @@ def test_every_fault_strikes_and_every_situation_comes_up() -> None:
     pytest.fail(f"never: {sorted(wanted - set(hits))}")
 
 
+@pytest.mark.slow
 def test_a_run_depends_on_nothing_but_its_seed() -> None:
     """Not on the order of sets, which differs between processes."""
     code = (

@@ -189,6 +189,7 @@ def check_strangers(browser: Any, run: ClusterRun, link: str, write_link: str) -
         garbage.sendall(os.urandom(9_999))
 
 
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("tmux") is None, reason="tmux not found: install it")
 def test_two_jobs_under_tls_of_which_one_falls_silent(
     browser: Any, make_run: Callable[..., ClusterRun], tmp_path: Path

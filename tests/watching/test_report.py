@@ -200,6 +200,7 @@ def test_the_lighthouse_reads_an_old_trainer_and_counts_a_newer_format_as_unseen
     )
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from(_KINDS), st.dictionaries(st.sampled_from(_FIELDS), _VALUES, max_size=12)),

@@ -161,6 +161,7 @@ communicators[1, 0].retire()  # under way while the interpreter ends
 """
 
 
+@pytest.mark.slow
 def test_a_process_with_a_pending_operation_ends_at_once_and_in_good_order() -> None:
     script = subprocess.Popen([sys.executable, "-c", _EXIT_SCRIPT], stderr=subprocess.PIPE, text=True)
     _, errors = script.communicate(timeout=35)  # below the operation's timeout

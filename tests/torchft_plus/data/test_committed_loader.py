@@ -115,6 +115,7 @@ def test_what_workers_have_read_ahead_is_not_counted() -> None:
     assert committed(world) == Counter(range(64))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)  # the worker imports torch
 def test_workers_may_be_spawned() -> None:
     world = world_of(8, 1, batch_size=4, epochs=1, num_workers=1, multiprocessing_context="spawn")

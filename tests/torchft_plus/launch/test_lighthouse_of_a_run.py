@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
+import pytest
 from launching import eventually, launch
 
 from lighthouse.common.messages import Process
@@ -20,6 +21,7 @@ from torchft_plus.launch.host.ports import PortPicker, ephemeral_start
 from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
 
 
+@pytest.mark.slow
 def test_a_lighthouse_that_dies_comes_back_at_the_same_address(tmp_path: Path) -> None:
     chaos = '[[chaos]]\nat_step = 4\nkill = "lighthouse"\n[[chaos]]\nat_step = 4\nkill = "replica_1"'
     run = launch(tmp_path, more=chaos, lighthouse=True, FAKE_STEPS="60")

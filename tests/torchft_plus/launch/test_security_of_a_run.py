@@ -17,6 +17,7 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.config import ConfigError, RunFile
 
 
+@pytest.mark.slow
 def test_a_local_run_makes_a_token_of_its_own(tmp_path: Path) -> None:
     run = launch(tmp_path, lighthouse=True, FAKE_STEPS="40")
     eventually(lambda: run.events("listening"))
@@ -35,6 +36,7 @@ def test_a_local_run_makes_a_token_of_its_own(tmp_path: Path) -> None:
     assert not any(token in text for text in [output, *everything])
 
 
+@pytest.mark.slow
 def test_the_file_s_settings_reach_lighthouse_and_ranks(tmp_path: Path) -> None:
     security = make_security(tmp_path / "tls")
     tls = security.tls

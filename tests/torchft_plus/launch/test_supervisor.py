@@ -44,6 +44,7 @@ def test_a_rank_that_dies_takes_its_group_with_it(tmp_path: Path) -> None:
     assert "last lines of replica_0.1" in output
 
 
+@pytest.mark.slow
 def test_one_rank_can_be_frozen_and_woken(tmp_path: Path) -> None:
     chaos = '[[chaos]]\nat_event = "commit"\nstop = "replica_1.0"\nresume_after_s = 0.5'
     run = launch(tmp_path, more=chaos, FAKE_STEPS="60")
@@ -59,6 +60,7 @@ def test_one_rank_can_be_frozen_and_woken(tmp_path: Path) -> None:
     assert failure["what"] == "replica_1.0 frozen" and failure["healed"]
 
 
+@pytest.mark.slow
 def test_a_group_that_always_crashes_is_given_up(tmp_path: Path) -> None:
     table = "max_restarts = 2\nrestart_delay_ms = 20"
     plan = {"replica_1": "crash_at_start"}
@@ -71,6 +73,7 @@ def test_a_group_that_always_crashes_is_given_up(tmp_path: Path) -> None:
     assert run.summary()["steps"] == 120  # the other one went on to its end
 
 
+@pytest.mark.slow
 def test_a_group_that_gets_nowhere_on_its_gpus_moves_to_spare_ones(tmp_path: Path) -> None:
     table, plan = "gpus_per_rank = 1\nspare_hosts = 1\nmax_restarts = 1", {"*": "crash_on_gpu_5"}
     run = launch(tmp_path, table=table, plan=plan, CUDA_VISIBLE_DEVICES="4,5,6", FAKE_STEPS="150")
@@ -110,6 +113,7 @@ def test_a_group_that_leaves_before_the_end_is_restarted(tmp_path: Path) -> None
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_1"]) == 2
 
 
+@pytest.mark.slow
 def test_a_late_comer_does_not_start_the_training_anew(tmp_path: Path) -> None:
     chaos = '[[chaos]]\nat_step = 18\nkill = "replica_1"'
     run = launch(tmp_path, more=chaos, FAKE_START_S="600", table="stop_grace_s = 1")
@@ -126,6 +130,7 @@ def test_a_terminated_group_is_not_taken_for_finished(tmp_path: Path) -> None:
     assert run.summary()["failures"][0]["what"] == "replica_0 told to leave"
 
 
+@pytest.mark.slow
 def test_sigterm_ends_everything_even_what_ignores_it(tmp_path: Path) -> None:
     plan = {"replica_0": "ignore_sigterm", "replica_1": "grandchild"}
     run = launch(tmp_path, table="stop_grace_s = 3", plan=plan, FAKE_STEPS="100000")
@@ -157,6 +162,7 @@ def test_nothing_outlives_a_launcher_that_is_killed(tmp_path: Path) -> None:
     eventually(lambda: not run.left_behind(), 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("known_steps", [True, False])
 def test_the_deadline_of_the_run(tmp_path: Path, known_steps: bool) -> None:
     run = launch(tmp_path, table="deadline_s = 1.5", known_steps=known_steps, FAKE_STEPS="100000")
@@ -172,6 +178,7 @@ def test_a_program_that_cannot_be_run_is_named(tmp_path: Path) -> None:
     assert "no-such-program cannot be run" in output
 
 
+@pytest.mark.slow
 def test_without_a_known_number_of_steps_a_frozen_group_can_still_finish(tmp_path: Path) -> None:
     chaos = '[[chaos]]\nat_event = "commit"\nstop = "replica_0"\nresume_after_s = 0.2'
     run = launch(tmp_path, table="replicas = 1", more=chaos, known_steps=False)
@@ -185,6 +192,7 @@ def test_a_program_without_a_manager_has_kept_no_promise(tmp_path: Path) -> None
     assert status == 1 and "does it make a Manager?" in output
 
 
+@pytest.mark.slow
 def test_a_group_that_always_dies_at_the_same_step_is_given_up(tmp_path: Path) -> None:
     status, output = launch(
         tmp_path, table="replicas = 1", plan={"*": "die_at_5", "replica_0": "from_0"}

@@ -83,6 +83,7 @@ def test_what_happened_is_told(more: Event, told: str, verdict: str) -> None:
     assert told in "\n".join(lines) and verdict in lines[-1]
 
 
+@pytest.mark.slow
 def test_the_record_of_a_month_is_no_larger_than_that_of_two_weeks() -> None:
     """A kill every six minutes. The record's size is that of all that it refers to."""
     record, sizes = RunRecord(), []

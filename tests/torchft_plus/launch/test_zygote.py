@@ -100,6 +100,7 @@ def test_a_fork_ends_as_a_cold_start_ends(make: Make, end: str) -> None:
     assert host.run() == (True, *host.run(cold=True)[1:])
 
 
+@pytest.mark.slow
 def test_forks_draw_numbers_of_their_own_and_may_use_threads(make: Make) -> None:
     source = (
         "import numpy, random, torch; ones = numpy.ones((300, 300)); ones @ ones; torch.ones(1 << 20).sum()\n"
@@ -182,6 +183,7 @@ def test_ranks_differ_in_no_variable_that_a_library_reads_at_import(tmp_path: Pa
     assert {name for name, _ in own if not name.startswith("TORCHFT_")} == places
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("table", "start"), [("", "zygote"), ("zygote = false", "cold")])
 def test_first_starts_and_restarts_take_the_zygote_and_leave_no_zombie(
     tmp_path: Path, table: str, start: str

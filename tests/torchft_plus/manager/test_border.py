@@ -175,6 +175,7 @@ def damage(message: Any, draw: Any) -> None:
         damage(value, draw)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=100)
 @given(st.sampled_from([3, 9]), st.sampled_from([0, 1, 2]), st.data())
 def test_any_damage_to_the_frames_of_a_peer_is_survived(count: int, sender: int, data: st.DataObject) -> None:

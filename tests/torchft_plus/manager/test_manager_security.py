@@ -122,6 +122,7 @@ def test_a_called_leader_without_the_token_is_refused_by_the_caller() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_silent_and_talkative_strangers_keep_no_leader_out(folder: Path) -> None:
     security = make_security(folder / "strangers")
 

@@ -265,6 +265,7 @@ WAITS: dict[str, Callable[[Any], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", list(WAITS))
 def test_who_holds_up_a_script_is_named_by_the_deadline_of_a_step(
     way: str, monkeypatch: pytest.MonkeyPatch

@@ -165,13 +165,17 @@ def test_a_verdict_passes_a_leader_that_has_fenced_already() -> None:
     assert [rank for rank, core in enumerate(leaders.cores) if not core.in_sync] == [21]
 
 
-def test_a_busy_leaf_steps_aside_as_soon_as_others_wait() -> None:
+def test_a_busy_leaf_steps_aside_when_others_have_waited_for_the_grace_time() -> None:
     leaders = Leaders(30)
     leaders.carry_out(29, leaders.cores[29].rank_busy(0, pb.RankBusy(activity="saving"), 0))
     leaders.run(5_000)
     assert (29, "away") not in leaders.events
     leaders.post(absent=29)
     leaders.run(100)
+    assert (29, "away") not in leaders.events
+    leaf = leaders.cores[29]
+    assert leaf.deadline_ms() <= leaders.now_ms + min(5_000, TIMEOUTS.timeout_ms // 4)
+    leaders.carry_out(29, leaf.tick(leaf.deadline_ms()))
     assert (29, "away") in leaders.events
 
 

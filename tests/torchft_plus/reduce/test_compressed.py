@@ -114,6 +114,7 @@ def _at_other_speeds(rank: Rank) -> str:
     return digest.hexdigest()
 
 
+@pytest.mark.slow
 def test_members_of_other_speeds_keep_the_order() -> None:
     assert len(set(run_ranks(_at_other_speeds, 3))) == 1
 

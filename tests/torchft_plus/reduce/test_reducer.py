@@ -224,6 +224,7 @@ def _fsdp(rank: Rank) -> None:
     dist.destroy_process_group()
 
 
+@pytest.mark.slow
 def test_fsdp2_shards_are_averaged_between_replicas() -> None:
     run_ranks(_fsdp, 4)
 

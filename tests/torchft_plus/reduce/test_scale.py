@@ -90,6 +90,7 @@ def _holder(value: torch.Tensor) -> Module:
     return holder
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(
     st.sampled_from(DTYPES),

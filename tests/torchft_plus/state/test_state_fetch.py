@@ -221,6 +221,7 @@ def test_a_tensor_whose_memory_moves_is_sent_from_and_received_into_where_it_lie
     server.close()
 
 
+@pytest.mark.slow
 def test_a_donor_killed_half_way_is_replaced() -> None:
     with donor_processes(2, 180, HEAD) as (processes, addresses):
         joiner, _ = big_registry(180, filled=False)
@@ -245,6 +246,7 @@ def test_a_donor_killed_half_way_is_replaced() -> None:
             fetch(joiner, HEAD, *addresses)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow_donors_are_replaced")
 def test_a_donor_that_freezes_is_replaced() -> None:
     with donor_processes(2, 90, HEAD) as (processes, addresses):
@@ -375,6 +377,7 @@ RESPONSES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(RESPONSES, min_size=1, max_size=3))
 def test_any_answer_of_a_hostile_donor_ends_in_a_sentence(responses: list[bytes]) -> None:
@@ -405,6 +408,7 @@ def test_any_answer_of_a_hostile_donor_ends_in_a_sentence(responses: list[bytes]
         assert not server.is_alive()
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     st.integers(0, 40_000) | st.integers(0, 9_000_000),

@@ -25,6 +25,7 @@ def _wire(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setenv("UCX_TLS", request.param)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["none", "flip", "break", "donor without"])
 def test_pieces_go_beside_http_and_come_whole(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (donor, _), (joiner, _) = big_registry(150, filled=True), big_registry(150, filled=False)
@@ -48,6 +49,7 @@ def test_pieces_go_beside_http_and_come_whole(fault: str, monkeypatch: pytest.Mo
     server.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP, None], ids=["kill", "freeze", "cancel"])
 def test_a_read_that_is_under_way_ends(fault: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     read, cancel, reads = nixl_transport._Channel._read, threading.Event(), []

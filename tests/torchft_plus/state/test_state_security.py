@@ -67,6 +67,7 @@ def test_curl_reads_with_token_and_certificate(tmp_path: Path) -> None:
         server.close()
 
 
+@pytest.mark.slow
 def test_a_fetch_with_token_and_tls_is_bit_for_bit(tmp_path: Path) -> None:
     security = make_security(tmp_path)
     donor, joiner = make_replica(1), make_replica(2)

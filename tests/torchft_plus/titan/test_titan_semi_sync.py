@@ -90,6 +90,7 @@ def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs, m
         assert runs.wandb.finished == [run.name for run in runs.folder.glob("dump/tb/*")]
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_one_replica_that_takes_over_its_own_average_equals_the_stock_trainer(runs: Runs) -> None:
     """LocalSGD of one group is plain training, whatever its window; so is one with a stop between its windows."""

@@ -31,8 +31,9 @@ def batches(runs: Runs, name: str) -> list[str]:
     return re.findall(r"batch (\[[\d, ]+\])", runs.log(name))
 
 
+@pytest.mark.long
 @pytest.mark.e2e
-@pytest.mark.parametrize(("seed", "workers"), [(False, 0), pytest.param(True, 1, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("seed", "workers"), [(False, 0), (True, 1)])
 def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
     runs: Runs, seed: bool, workers: int
 ) -> None:

@@ -11,7 +11,7 @@ from rank_processes import Rank, run_ranks
 
 from lighthouse.server.threaded import LighthouseServer
 
-pytestmark = pytest.mark.timeout(420)  # the first test runs all loops, in two processes
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(420)]  # The first test runs all loops, in two processes.
 
 
 def _all(rank: Rank, lighthouse: str) -> dict[str, tuple[Any, Any]]:
@@ -32,6 +32,7 @@ def results() -> list[dict[str, tuple[Any, Any]]]:
         return run_ranks(_all, 2, lighthouse.address(), timeout_s=400)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOOPS)
 def test_a_loop_computes_what_it_computes_with_torch_s_ddp(
     name: str, results: list[dict[str, tuple[Any, Any]]]

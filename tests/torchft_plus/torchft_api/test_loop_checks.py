@@ -168,6 +168,7 @@ def test_gradients_that_change_at_the_end_of_the_backward_are_averaged_as_change
     assert both(run) == [expected] * 2
 
 
+@pytest.mark.slow
 def test_weights_that_are_tied_after_wrapping_train():
     def build():
         first = net()[0]

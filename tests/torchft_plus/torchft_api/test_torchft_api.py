@@ -81,6 +81,7 @@ def test_what_is_not_offered_is_in_the_guide() -> None:
     assert not missing, f"docs/from-torchft.md does not say what to do instead of {missing}"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     TORCHFT_PYTHON is None, reason="no torchft: set TORCHFT_PYTHON to a Python with torchft 0.2.0"
 )
@@ -111,6 +112,7 @@ def run(code: str) -> str:
     return done.stdout.strip()
 
 
+@pytest.mark.slow
 def test_under_the_alias_both_names_are_one_module() -> None:
     said = run(
         "import torchft_plus.compat.install\n"
@@ -170,6 +172,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["script.py"], ["-m", "folder.script"]])
 def test_processes_that_a_script_starts_have_the_alias(tmp_path: Path, words: list[str]) -> None:
     for name in ("script.py", "folder/script.py"):
