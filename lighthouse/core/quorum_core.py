@@ -6,6 +6,7 @@ of its peers.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Mapping
 from dataclasses import replace
 
@@ -440,7 +441,9 @@ class QuorumCore:
         members = [peer.process for peer in plan.members]
         if not (candidates := self._blame.candidates(members, plan.holders)):
             return plan
-        blamed = self._blame.most_blamed(members, sorted(candidates, key=self._seniority.__getitem__))
+        # A holder that was not in the last quorum counts as the newest member.
+        candidates.sort(key=lambda process: self._seniority.get(process, math.inf))
+        blamed = self._blame.most_blamed(members, candidates)
         name, twice = blamed.replica_id, self._blame.failures(members, plan.holders) > 1
         what = f"the same members failed {'twice' if twice else 'again'} to commit a step together"
         why = self._blame.evidence(name)

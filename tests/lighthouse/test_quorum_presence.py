@@ -365,6 +365,20 @@ def test_a_readmitted_joiner_that_cannot_be_spared_gets_another_try() -> None:
     pytest.fail("the pauses never began")
 
 
+def test_a_holder_that_missed_the_last_quorum_can_be_evicted() -> None:
+    driver = Driver(expected_replicas=2)
+    driver.form("a b")
+    driver.fault("a", "b")
+    driver.ask_fenced("a b")
+    driver.fault("a", "b")
+    driver.ask_fenced("a")
+    driver.wait(61_000, beats="a")
+    assert driver.members == "a"
+    driver.connect("b")
+    driver.ask_fenced("b a")
+    assert driver.members == "a" and driver.logged("b is left out")
+
+
 def test_a_joiner_that_keeps_returning_does_not_hide_a_broken_link_between_holders() -> None:
     driver, seen = Driver(expected_replicas=2), []
     driver.form("a b")
