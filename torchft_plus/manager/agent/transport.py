@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import socket
 import ssl
@@ -30,16 +31,17 @@ class PeerRefused(ConnectionError):
     """The token or TLS settings of the two sides do not match, so a retry cannot help."""
 
 
-_open_descriptors: set[int] = set()
+_open_descriptors: dict[int, os.stat_result] = {}
+"""The socket behind each descriptor. A stopped event loop does not report a close, so a number may have been reused."""
 
 
 def _close_in_forked_child() -> None:
     """Close the connections in a forked child, such as a data loader worker, or they would hide the parent's death."""
-    for descriptor in _open_descriptors:
-        try:
-            os.close(descriptor)
-        except OSError:
-            continue  # it was being closed while the process forked
+    for descriptor, identity in _open_descriptors.items():
+        with contextlib.suppress(OSError), open(os.devnull, "r+b", buffering=0) as nothing:
+            if os.path.samestat(os.fstat(descriptor), identity):
+                # The number stays taken, because the socket object still owns it.
+                os.dup2(nothing.fileno(), descriptor, inheritable=False)
     _open_descriptors.clear()
 
 
@@ -103,7 +105,7 @@ class FrameConnection(asyncio.Protocol):
         if sock is not None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._descriptor = sock.fileno()
-            _open_descriptors.add(self._descriptor)
+            _open_descriptors[self._descriptor] = os.fstat(self._descriptor)
             if self._silence_limit_ms is not None:
                 _limit_silence(sock, self._silence_limit_ms)
 
@@ -120,7 +122,7 @@ class FrameConnection(asyncio.Protocol):
             self.on_frame(self, message)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        _open_descriptors.discard(self._descriptor)
+        _open_descriptors.pop(self._descriptor, None)
         self._transport = None
         reason = describe_tls_error(exc) if isinstance(exc, ssl.SSLError) else str(exc or "closed by peer")
         self._fail((PeerRefused if is_mismatch(exc) and not self._heard else ConnectionError)(reason))
