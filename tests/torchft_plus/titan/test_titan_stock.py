@@ -29,7 +29,7 @@ def runs(tmp_path: Path) -> Iterator[Runs]:
 
 
 def start(runs: Runs, replica: int) -> Any:
-    return runs._start(
+    return runs.start_cold(
         f"stock{replica}",
         [sys.executable, str(SCRIPT)],
         STOCK_FOLDER=str(runs.folder),

@@ -119,6 +119,13 @@ class Runs:
         self._processes.append(Forked(command, environment, self.folder / f"{name}.log", TITAN))
         return self._processes[-1]
 
+    def start_cold(self, name: str, command: list[str], **environment: str) -> Any:
+        """A process that imports everything itself."""
+        with (self.folder / f"{name}.log").open("ab") as log:
+            process = subprocess.Popen(command, env=self._environment(**environment), stdout=log, stderr=log)
+        self._processes.append(process)
+        return process
+
     def result(self, name: str) -> dict[str, Any]:
         result: dict[str, Any] = json.loads((self.folder / f"{name}.json").read_text())
         return result
