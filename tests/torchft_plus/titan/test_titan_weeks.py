@@ -65,6 +65,8 @@ def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
     # A worker may read the first batches twice: it begins when the state of the beginning is taken.
     first, second = list(dict.fromkeys(batches(runs, "first"))), batches(runs, "second")
     state = position // 16 * 16 - 32  # The last one that 32 checked batches have followed.
+    if workers:
+        state -= state % 10  # The loader resumes from its workers' last snapshot.
     assert first[state - 1] not in second
     assert second[second.index(first[state]) :][:32] == first[state : state + 32]
     assert not runs.events(B, "samples_lost")
