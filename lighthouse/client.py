@@ -193,8 +193,8 @@ class LighthouseClient:
         """Connect, stay connected, reconnect, until :meth:`close`. Exceptions of callbacks come out here.
 
         Raises:
-            LighthouseRefused: token, TLS or version do not fit. Not after the Lighthouse has once let this process in: whoever
-                answers at its address then is no reason to give up training (P7), only one to complain.
+            LighthouseRefused: the token, TLS settings or protocol version do not match. Once this process has been
+                admitted, a later refusal is only logged, so that training continues (P7).
         """
         self._running = asyncio.create_task(self._reconnect_forever())
         try:

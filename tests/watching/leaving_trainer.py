@@ -1,4 +1,4 @@
-"""Trains until it is told to leave or has done STEPS, shuts its Manager down, and then ends as ENDING says."""
+"""Trains until it is asked to leave or has done STEPS, shuts its Manager down, and then ends as ENDING says."""
 
 import contextlib
 import os
