@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from seeding import RANDOM_SEED
 
-from torchft_plus import heap
+from torchft_plus.process import heap
 
 pytest_plugins = ["forbid_skips", "pytester"]
 

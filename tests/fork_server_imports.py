@@ -5,7 +5,7 @@ The server does not inherit pytest's ``sys.path``, so it finds this module from 
 
 import importlib
 
-from torchft_plus import heap
+from torchft_plus.process import heap
 
 for name in (
     "hypothesis.strategies",

@@ -17,10 +17,8 @@ PRODUCT = [path for top in ("lighthouse", "torchft_plus") for path in (ROOT / to
 
 FLOORS = [
     "lighthouse",
-    "toml_file",
-    "pb fault_orders strict_table compat device heap",
-    "paths options window_options batch_options restart_options cluster_options chaos_options standby communicators state",
-    "unused_keys",
+    "pb compat device process",
+    "communicators state",
     "config",
     "reduce sentinel",
     "manager",

@@ -17,8 +17,8 @@ from torchft_plus.config import (
     RunFile,
     load_table,
 )
-from torchft_plus.strict_table import keys_of
-from torchft_plus.window_options import WindowOptions
+from torchft_plus.config.strict_table import keys_of
+from torchft_plus.config.windows import WindowOptions
 
 DILOCO = "semi_sync_method = 'diloco'\nsync_steps = 20\n"
 GOOD = """

@@ -10,7 +10,7 @@ import pytest
 
 PROGRAM = """
 import gc, sys
-from torchft_plus import heap
+from torchft_plus.process import heap
 class Base: pass
 class Derived(Base): pass
 made, thawed, unfreeze = [], [], gc.unfreeze

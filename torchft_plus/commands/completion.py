@@ -7,8 +7,8 @@ import argparse
 from lighthouse.common.command_line import GOOD, Parser
 from lighthouse.tools import Command
 from torchft_plus.compat.keys import ADVICE
-from torchft_plus.config import TABLES
-from torchft_plus.strict_table import keys_of
+from torchft_plus.config.run_file import TABLES
+from torchft_plus.config.strict_table import keys_of
 
 ASK = "--complete"
 _BASH = f"""\

@@ -15,9 +15,8 @@ import yaml
 
 from lighthouse.common.command_line import GOOD, Parser, whole
 from lighthouse.tools import Command
-from torchft_plus import toml_file
 from torchft_plus.commands.running import file_parser
-from torchft_plus.config import ConfigError, RunFile, read_document
+from torchft_plus.config import ConfigError, RunFile, read_document, toml_file
 from torchft_plus.launch.check import check_for_elsewhere
 from torchft_plus.launch.lighthouse_keeper import quorum_arguments
 from torchft_plus.launch.run import load_for_launch

@@ -13,16 +13,16 @@ from pathlib import Path
 from lighthouse.common.command_line import FAILED, GOOD, STATUSES, Parser, hint, seconds, whole
 from lighthouse.history.summary import Summary
 from lighthouse.tools import Command
-from torchft_plus import fault_orders
-from torchft_plus.chaos_options import selected
 from torchft_plus.config import ConfigError, RunFile, check_lighthouse
+from torchft_plus.config.chaos import selected
+from torchft_plus.config.paths import Expander
 from torchft_plus.launch.chaos_plan import KINDS, ChaosPlan, PlanOptions, Trial
 from torchft_plus.launch.check import check
 from torchft_plus.launch.host.main import serve
 from torchft_plus.launch.run import load_for_launch, run, supervise
 from torchft_plus.launch.run_paths import for_host, for_launcher
 from torchft_plus.launch.view import standard_console
-from torchft_plus.paths import Expander
+from torchft_plus.process import fault_orders
 
 _RUN = """\
 Start a Lighthouse and the replica groups that the TOML file describes, on this machine or on the hosts of

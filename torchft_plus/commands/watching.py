@@ -21,8 +21,8 @@ from lighthouse.history.report import SCHEMA, report_of
 from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document
 from lighthouse.tools import SECURITY, Command, add_place, locate
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.launch.event_folder import read_history
-from torchft_plus.strict_table import ConfigError
 
 Report = dict[str, Any]
 _REPORT = """\

@@ -1,4 +1,4 @@
-"""Import paths, members and arguments that ``torchft_plus`` had in release 5e2441e.
+"""Import paths, members and arguments that ``torchft_plus`` had in earlier releases.
 
 The classes import this module, so it finds what it needs from them by name, at the time of the call.
 """
@@ -23,6 +23,19 @@ from lighthouse.compat.deprecation import (
 T = TypeVar("T", bound=type)
 
 _HOMES = {
+    "batch_options": "config.batch",
+    "chaos_options": "config.chaos",
+    "cluster_options": "config.cluster",
+    "fault_orders": "process.fault_orders",
+    "heap": "process.heap",
+    "options": "config.options",
+    "paths": "config.paths",
+    "restart_options": "config.restarts",
+    "standby": "process.standby",
+    "strict_table": "config.strict_table",
+    "toml_file": "config.toml_file",
+    "unused_keys": "config.unused_keys",
+    "window_options": "config.windows",
     "manager.optim": "torchft_api.optim",
     "manager.outcome": "manager.training.outcome",
     "manager.torchft_names": "torchft_api.manager",

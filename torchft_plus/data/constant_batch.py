@@ -10,7 +10,8 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
-from torchft_plus.batch_options import ShardOptions
+from torchft_plus.config.batch import ShardOptions
+from torchft_plus.config.strict_table import load_table
 from torchft_plus.data.fingerprint import probe
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
@@ -18,7 +19,6 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.model_buffers import persistent_buffers
 from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.strict_table import load_table
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from typing import Protocol
 from lighthouse.compat.events import RENAMED_KINDS
 from lighthouse.history.event import Event
 from lighthouse.history.faults import FAULTS
-from torchft_plus.chaos_options import DEFAULT_FOR_S, Chaos, is_drawn, selected
+from torchft_plus.config.chaos import DEFAULT_FOR_S, Chaos, is_drawn, selected
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from lighthouse.common.command_line import PROGRAM
-from torchft_plus.chaos_options import event_kinds
 from torchft_plus.communicators.backends import BACKENDS
 from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.config.chaos import event_kinds
 from torchft_plus.device.environment import VISIBLE, slice_devices
 from torchft_plus.launch.program import entry_point
 

@@ -16,7 +16,7 @@ from lighthouse.compat.run_folder import complete
 from lighthouse.history.event import Event, parse_event, source_of
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import SUMMARY_FORMAT
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.config.strict_table import ConfigError
 
 _BLOCK_BYTES = 1 << 16
 

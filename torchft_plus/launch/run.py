@@ -24,6 +24,7 @@ from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
 from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.config.paths import escape
 from torchft_plus.launch.chaos import Schedule
 from torchft_plus.launch.check import check
 from torchft_plus.launch.event_folder import read_history
@@ -31,7 +32,6 @@ from torchft_plus.launch.launcher_page import LauncherPage
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.launch.supervisor import LighthouseFailed, RunResult, Supervisor
 from torchft_plus.launch.view import View, standard_console
-from torchft_plus.paths import escape
 
 _GREETING_S = 1.0
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from lighthouse.common.addresses import IN_FILE
 from torchft_plus.config import RunFile
+from torchft_plus.config.paths import Expander
+from torchft_plus.config.unused_keys import SET_BY_LAUNCHER
 from torchft_plus.launch.program import entry_point, takes_code
-from torchft_plus.paths import Expander
-from torchft_plus.unused_keys import SET_BY_LAUNCHER
 
 
 def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:

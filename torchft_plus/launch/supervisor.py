@@ -24,8 +24,8 @@ from lighthouse.history.faults import is_crash_while_leaving
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import Summary
 from lighthouse.tools import ADDRESS_FILE
-from torchft_plus.chaos_options import SIGNALS
 from torchft_plus.config import RunFile
+from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.launch.backends.choice import make_fleet
 from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
 from torchft_plus.launch.host_watch import HostWatch

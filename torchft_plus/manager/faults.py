@@ -21,8 +21,8 @@ from unittest import mock
 import torch
 
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
-from torchft_plus import fault_orders
 from torchft_plus.communicators.gloo_sockets import break_connections, connections
+from torchft_plus.process import fault_orders
 from torchft_plus.state.donor import session
 from torchft_plus.state.model.memory import bytes_of, local_tensor
 from torchft_plus.state.model.registry import StateRegistry

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 
 from lighthouse.common.messages import Head
-from torchft_plus import standby
 from torchft_plus.communicators.base import Backend
 from torchft_plus.manager import process_end
 from torchft_plus.manager.agent.leader import LeaderAgent
@@ -30,6 +29,7 @@ from torchft_plus.manager.training.readers import Reader
 from torchft_plus.manager.training.shard_step import ShardStep
 from torchft_plus.manager.training.step_data import DataOfSteps, StepData
 from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.process import standby
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.errors import UnsupportedStateError
 from torchft_plus.state.joiner.fetch import FetchReport

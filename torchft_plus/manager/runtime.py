@@ -16,7 +16,6 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Progress
 from lighthouse.common.strangers import raise_descriptor_limit
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus import standby
 from torchft_plus.communicators.base import Backend
 from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.device.threads import note_training_thread
@@ -36,6 +35,7 @@ from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.manager.training.readers import Readers
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.process import standby
 from torchft_plus.reduce.recorded import RecordedOperations
 from torchft_plus.sentinel.sentinel import Sentinel
 from torchft_plus.sentinel.slices import MAX_SLICES

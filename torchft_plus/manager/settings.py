@@ -17,7 +17,7 @@ from lighthouse.common.security import Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.bind import numeric
 from torchft_plus.compat.keys import warn_of_keywords
-from torchft_plus.options import Options, resolve_options
+from torchft_plus.config.options import Options, resolve_options
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import cast
 
 from torchft_plus.config import RunFile
-from torchft_plus.strict_table import parse_overrides
+from torchft_plus.config.strict_table import parse_overrides
 
 OUT_OF_TIME = 128 + 10
 """The launcher's exit status after SIGUSR1."""

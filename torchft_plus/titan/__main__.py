@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Sequence
 
 from lighthouse.common import exit_status
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.check import check_layout

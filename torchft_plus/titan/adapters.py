@@ -6,7 +6,7 @@ import importlib
 from dataclasses import replace
 from typing import Any, Protocol, cast
 
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.unused_keys import drop_unused
 

@@ -12,7 +12,7 @@ from typing import Any
 from unittest import mock
 
 from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.strict_table import override_value, parse_overrides, respell
+from torchft_plus.config.strict_table import override_value, parse_overrides, respell
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import TitanConfig, read, share_batch

@@ -17,8 +17,8 @@ from typing import Any
 from lighthouse.common.addresses import IN_FILE
 from lighthouse.common.security import Security
 from torchft_plus.config import FaultTolerance, RunFile, apply_overrides, check_lighthouse
-from torchft_plus.paths import Expander
-from torchft_plus.strict_table import ConfigError, load_table, parse_overrides
+from torchft_plus.config.paths import Expander
+from torchft_plus.config.strict_table import ConfigError, load_table, parse_overrides
 from torchft_plus.titan.command_line import split
 from torchft_plus.titan.schema import Tables, check_tables, override
 

@@ -9,7 +9,7 @@ import contextlib
 import importlib
 import sys
 
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.config import read

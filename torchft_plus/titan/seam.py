@@ -11,7 +11,7 @@ import torch
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from torchft_plus.communicators.backends import backend, prepare
 from torchft_plus.compat.keys import OldOptions
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.metadata
 import re
 
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.config.strict_table import ConfigError
 
 LEAST_TORCHTITAN, BELOW_TORCHTITAN = (0, 2, 2), (0, 4, 0)
 LEAST_TORCH = (2, 13, 0)

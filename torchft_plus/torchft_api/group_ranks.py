@@ -24,10 +24,10 @@ from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
 from lighthouse.common import exit_status
 from lighthouse.common.addresses import parse_address
-from torchft_plus.heap import instances_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import Ended, ManagerError, StepOutcome
+from torchft_plus.process.heap import instances_of
 from torchft_plus.reduce import rank_layout
 from torchft_plus.reduce.exchange_watch import ExchangeWatch
 from torchft_plus.reduce.local_tensors import gradient_entry, local_gradient, local_part

@@ -18,11 +18,11 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
-from torchft_plus.heap import instances_of
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.process.heap import instances_of
 from torchft_plus.reduce.codec import Int8Codec
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
@@ -103,7 +103,7 @@ class Manager(NativeManager):
         handle_sigterm: on SIGTERM or SIGHUP, finish the step or interrupt the wait, and raise ``Left``.
         security: token and TLS settings of the run. Default: ``TORCHFT_PLUS_TOKEN``, ``TORCHFT_PLUS_TLS_CERT`` and so
             on.
-        options: any field of ``torchft_plus.options.Options`` (``job_id``, ``digest_every``, ``catch_up_max_mb``, ...).
+        options: any field of ``torchft_plus.config.options.Options`` (``job_id``, ``digest_every``, ``catch_up_max_mb``, ...).
             docs/configuration.md describes them as keys of ``[fault_tolerance]``.
 
     Raises:

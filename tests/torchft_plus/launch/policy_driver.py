@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from torchft_plus.config.restarts import RestartOptions
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.interface import (
     Emit,
@@ -20,7 +21,6 @@ from torchft_plus.launch.policy.interface import (
     StopRequested,
     Terminate,
 )
-from torchft_plus.restart_options import RestartOptions
 
 A, B, C = IDS = ("a", "b", "c")
 GRACE_MS = 15_000

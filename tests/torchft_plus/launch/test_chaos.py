@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from lighthouse.history.event import Event
 from lighthouse.history.faults import FAULTS
 from lighthouse.history.record import RunRecord
-from torchft_plus.config import Chaos
+from torchft_plus.config.chaos import Chaos
 from torchft_plus.launch.chaos import ChaosSchedule, Injection
 
 ALL = ["replica_0", "replica_1", "replica_2"]

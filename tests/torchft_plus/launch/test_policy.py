@@ -25,6 +25,7 @@ from policy_driver import (
     terminated,
 )
 
+from torchft_plus.config.restarts import RestartOptions
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.groups import ENDED, Phase
 from torchft_plus.launch.policy.interface import (
@@ -43,7 +44,6 @@ from torchft_plus.launch.policy.interface import (
     StartStandby,
     Terminate,
 )
-from torchft_plus.restart_options import RestartOptions
 
 
 def test_a_dead_rank_takes_its_group_with_it_and_only_its_group() -> None:

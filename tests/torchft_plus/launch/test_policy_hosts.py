@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from policy_driver import LIMITS, STOP, A, B, C, Policy, exited, given_up, gone, start
 
+from torchft_plus.config.restarts import RestartOptions
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.interface import (
     Drained,
@@ -19,7 +20,6 @@ from torchft_plus.launch.policy.interface import (
     Say,
     Start,
 )
-from torchft_plus.restart_options import RestartOptions
 
 
 def moves(who: str, left: str, host: str) -> list[PolicyEffect]:

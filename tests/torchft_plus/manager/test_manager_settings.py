@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from torchft_plus.config.options import Options, variable_of
 from torchft_plus.manager.settings import Settings, SettingsError
-from torchft_plus.options import Options, variable_of
 
 LOCAL = {"TORCHFT_LIGHTHOUSE": "http://127.0.0.1:29510"}
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.device.environment import VISIBLE
-from torchft_plus.strict_table import ConfigError
 from torchft_plus.titan import check, versions
 
 if importlib.util.find_spec("torchtitan") is None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.config import TitanConfig, own_folder, read

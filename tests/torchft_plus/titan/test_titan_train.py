@@ -16,7 +16,7 @@ if importlib.util.find_spec("torchtitan") is None:  # importing it needs our pre
 
 from titan_runs import LOSS, PROCESS, ROOT, TENSORBOARD, Runs
 
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read

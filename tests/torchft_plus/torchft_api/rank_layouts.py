@@ -16,9 +16,10 @@ from torch.distributed.nn.functional import all_reduce, all_to_all_single
 from torch.distributed.tensor import DTensor, Partial
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-from torchft_plus import DistributedDataParallel, LocalSGD, Manager, Optimizer, ProcessGroupGloo, heap
+from torchft_plus import DistributedDataParallel, LocalSGD, Manager, Optimizer, ProcessGroupGloo
 from torchft_plus.data.constant_batch import ConstantBatch
 from torchft_plus.manager.training.outcome import Ended, ManagerError
+from torchft_plus.process import heap
 
 STEPS = 4
 RANKS = 2

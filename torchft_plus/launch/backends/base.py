@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchft_plus.config import RunFile
+from torchft_plus.config.paths import escape
 from torchft_plus.launch.fleet import Loss
-from torchft_plus.paths import escape
 
 _END_S = 2.0
 

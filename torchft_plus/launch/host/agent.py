@@ -14,9 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common.events import EventLog
-from torchft_plus import standby
 from torchft_plus.config import RunFile
-from torchft_plus.fault_orders import send_fault
 from torchft_plus.launch.host import prctl
 from torchft_plus.launch.host.life import HostLife, Rank
 from torchft_plus.launch.host.ports import PortPicker
@@ -32,6 +30,8 @@ from torchft_plus.launch.host.rank_environment import (
 from torchft_plus.launch.host.zygote import python_arguments
 from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
 from torchft_plus.pb import host_pb2 as pb
+from torchft_plus.process import standby
+from torchft_plus.process.fault_orders import send_fault
 
 
 class HostAgent:

@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchft_plus import standby
 from torchft_plus.launch.host.process import ChildProcess
 from torchft_plus.pb import host_pb2 as pb
+from torchft_plus.process import standby
 
 _LINE_CHARS = 1_000
 

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchft_plus import fault_orders
-from torchft_plus.chaos_options import SIGNALS
 from torchft_plus.config import TITAN, RunFile
+from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
+from torchft_plus.process import fault_orders
 
 
 @dataclass(frozen=True, slots=True)

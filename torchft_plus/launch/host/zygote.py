@@ -23,9 +23,9 @@ from importlib.machinery import SourceFileLoader
 from types import ModuleType
 from typing import Any
 
-from torchft_plus import heap
 from torchft_plus.device.environment import driver_is_initialised
 from torchft_plus.launch.host import prctl
+from torchft_plus.process import heap
 
 READY = b"ready"
 ORDER_BYTES = 1 << 17

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lighthouse.history.summary import End as End
-from torchft_plus.restart_options import RestartOptions
+from torchft_plus.config.restarts import RestartOptions
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
+from torchft_plus.config.options import DEFAULT_NONFINITE_STEPS
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE, TreeShape
-from torchft_plus.options import DEFAULT_NONFINITE_STEPS
 from torchft_plus.pb import peer_pb2 as pb
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from torchft_plus.heap import instances_of
+from torchft_plus.process.heap import instances_of
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.values import encode

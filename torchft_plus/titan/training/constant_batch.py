@@ -17,7 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from torchft_plus.batch_options import ShardOptions
+from torchft_plus.config.batch import ShardOptions
 from torchft_plus.data.constant_batch import ConstantBatch
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.manager.training.readers import ReaderState

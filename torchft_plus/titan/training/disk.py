@@ -18,7 +18,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.config.strict_table import ConfigError
 
 logger = logging.getLogger(__name__)
 

@@ -22,11 +22,11 @@ from torch.distributed.fsdp import FSDPModule
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
-from torchft_plus import standby
 from torchft_plus.data.reader_state import from_stored, to_stored
 from torchft_plus.manager import survivor
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Ended, Left
+from torchft_plus.process import standby
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.seam import connect, peers_hold_state
 from torchft_plus.titan.setup_errors import setting_up

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common.messages import Head
+from torchft_plus.config.windows import WindowOptions
 from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.reduce.codec import codec
 from torchft_plus.semi_sync.fragment import Fragment
@@ -21,7 +22,6 @@ from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.outer_state import OuterState
 from torchft_plus.titan.training.state import align
 from torchft_plus.titan.training.step_mode import rank_loss
-from torchft_plus.window_options import WindowOptions
 
 
 class Windows:

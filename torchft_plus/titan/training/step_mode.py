@@ -10,9 +10,9 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common.messages import Head
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.state.joiner.collective import CheckedContainer
-from torchft_plus.strict_table import ConfigError
 from torchft_plus.titan.seam import gradient_reducer
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.experts import ExpertBalance

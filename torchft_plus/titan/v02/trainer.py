@@ -15,7 +15,7 @@ import torch
 import torchtitan.train as stock
 from torchtitan.distributed import utils as dist_utils
 
-from torchft_plus.strict_table import ConfigError, respell
+from torchft_plus.config.strict_table import ConfigError, respell
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.training.joiner import without_drawing_weights
 from torchft_plus.titan.training.mixin import FaultTolerantMixin

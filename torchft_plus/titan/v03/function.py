@@ -12,7 +12,7 @@ from typing import Any, Literal, Union, get_args, get_origin
 from torchtitan.config.manager import ConfigManager
 from torchtitan.trainer import Trainer
 
-from torchft_plus.strict_table import ConfigError, respell
+from torchft_plus.config.strict_table import ConfigError, respell
 from torchft_plus.titan.config import TitanConfig, for_group
 from torchft_plus.titan.schema import Tables
 from torchft_plus.titan.setup_errors import setting_up

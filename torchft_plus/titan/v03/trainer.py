@@ -12,7 +12,7 @@ import torchtitan.train as entry
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.trainer import Trainer
 
-from torchft_plus.strict_table import ConfigError
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.training.joiner import without_drawing_weights
 from torchft_plus.titan.training.mixin import FaultTolerantMixin

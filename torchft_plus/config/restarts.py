@@ -5,7 +5,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from torchft_plus.strict_table import ConfigError, number
+from torchft_plus.config.strict_table import ConfigError, number
 
 MAX_HOSTS = 100_000
 

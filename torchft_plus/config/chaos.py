@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from lighthouse.common.event_schema import events_of
 from lighthouse.compat.events import RENAMED_KINDS
 from lighthouse.history.faults import FAULTS
-from torchft_plus.strict_table import ConfigError, number
+from torchft_plus.config.strict_table import ConfigError, number
 
 SIGNALS = {"kill": "SIGKILL", "stop": "SIGSTOP", "terminate": "SIGTERM", "resume": "SIGCONT"}
 """The faults that are a signal. Only these can strike the Lighthouse."""

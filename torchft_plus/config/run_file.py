@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 from lighthouse.common.addresses import IN_FILE, NAME_RULE, is_address, is_name
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus import toml_file
-from torchft_plus.batch_options import BatchOptions, check_batch
-from torchft_plus.chaos_options import Chaos, check_chaos, check_target, respell_chaos
-from torchft_plus.cluster_options import ClusterOptions, check_cluster
 from torchft_plus.communicators.backends import BACKENDS
 from torchft_plus.compat.keys import OldFaultTolerance, OldLaunch, deprecated_keys
-from torchft_plus.options import Options
-from torchft_plus.paths import Expander
-from torchft_plus.restart_options import MAX_HOSTS, RestartOptions, check_restarts
-from torchft_plus.strict_table import (
+from torchft_plus.config import toml_file
+from torchft_plus.config.batch import BatchOptions, check_batch
+from torchft_plus.config.chaos import Chaos, check_chaos, check_target, respell_chaos
+from torchft_plus.config.cluster import ClusterOptions, check_cluster
+from torchft_plus.config.options import Options
+from torchft_plus.config.paths import Expander
+from torchft_plus.config.restarts import MAX_HOSTS, RestartOptions, check_restarts
+from torchft_plus.config.strict_table import (
     ConfigError,
     Override,
     keys_of,
@@ -36,8 +36,8 @@ from torchft_plus.strict_table import (
     parse_overrides,
     respell,
 )
-from torchft_plus.unused_keys import unused_keys
-from torchft_plus.window_options import WindowOptions, check_windows
+from torchft_plus.config.unused_keys import unused_keys
+from torchft_plus.config.windows import WindowOptions, check_windows
 
 __all__ = ["Chaos", "ConfigError", "FaultTolerance", "Launch", "LighthouseTable", "RunFile", "load_table"]
 

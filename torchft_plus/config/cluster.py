@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from lighthouse.common.addresses import is_address
-from torchft_plus.strict_table import ConfigError, number
+from torchft_plus.config.strict_table import ConfigError, number
 
 _KEYS_OF_BACKENDS = {"hosts": "ssh", "ssh_command": "ssh", "slurm_job": "slurm", "monarch_hosts": "monarch"}
 

@@ -8,7 +8,7 @@ from typing import Any, Literal, get_origin
 
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS, DEFAULT_TIMEOUT_MS, Timeouts
 from torchft_plus.compat.keys import OldOptions
-from torchft_plus.strict_table import load_table, number, override_value
+from torchft_plus.config.strict_table import load_table, number, override_value
 
 DEFAULT_NONFINITE_STEPS = 10
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import Field, field, fields, is_dataclass
 from typing import Any, Literal, TypeVar, Union, cast, get_args, get_origin
 
-from torchft_plus import toml_file
+from torchft_plus.config import toml_file
 
 T = TypeVar("T")
 

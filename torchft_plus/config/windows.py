@@ -5,7 +5,7 @@
 from dataclasses import dataclass, fields
 from typing import Literal
 
-from torchft_plus.strict_table import ConfigError, number
+from torchft_plus.config.strict_table import ConfigError, number
 
 _DILOCO_KEYS = (
     "num_fragments",

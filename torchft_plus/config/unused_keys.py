@@ -8,7 +8,7 @@ from dataclasses import fields
 from typing import Any
 
 from torchft_plus.compat.keys import ADVICE
-from torchft_plus.options import Options
+from torchft_plus.config.options import Options
 
 _READ_BY_LAUNCHER = {
     *("enable", "process_group", "replica_id", "group_size", "min_replica_size", "lighthouse", "budget"),
