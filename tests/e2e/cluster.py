@@ -315,10 +315,11 @@ def started(make: MakeCluster, groups: list[str], ranks: int = 1, **options: obj
 
 
 def end(cluster: Cluster, groups: list[str]) -> None:
-    """Let everybody train on together for a while, and end the run in good order."""
-    together = max(cluster.step(group) for group in groups) + 5
-    for group in groups:
-        cluster.until_step(group, together)
+    """Wait until all groups train, let them commit six steps together, and stop them gracefully."""
+    for more in (1, 6):  # The others may be any number of steps ahead when a restarted group first commits.
+        together = max(cluster.step(group) for group in groups) + more
+        for group in groups:
+            cluster.until_step(group, together)
     for group in groups:
         cluster.signal(group, signal.SIGTERM)
     for group in groups:
@@ -326,7 +327,10 @@ def end(cluster: Cluster, groups: list[str]) -> None:
 
 
 def finish(cluster: Cluster, groups: list[str], survivors: list[str], ranks: int = 1) -> None:
-    """``end``, and what must hold for everybody."""
+    """End the run once five digests can be compared. Check those, and that no survivor lost a step."""
+    until(
+        lambda: cluster.assert_digests_equal(groups, ranks, at_least=0) >= 5, 60, "too few digests", cluster
+    )
     end(cluster, groups)
     for survivor in survivors:
         cluster.assert_no_step_lost(survivor)
