@@ -15,6 +15,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.harness.bench import Result, Table, option, table_of
+from benchmarks.harness.children import ROOT, commits
 from benchmarks.harness.figures import alternate, summarize
 from benchmarks.harness.machine import OtherLoad
 from benchmarks.harness.report import counted
@@ -44,10 +45,11 @@ Blocks = list[dict[str, float]]
 
 
 class Pair:
-    """Two processes of one system that step together. ``addresses`` has the Lighthouse of each managed mode."""
+    """Two processes of one system that step together. ``system`` names them in the results."""
 
-    def __init__(self, stage: Stage, workload: str, addresses: dict[str, str]) -> None:
-        self.system, self.modes = stage.system, (*PLAIN_MODES, *addresses)
+    def __init__(self, stage: Stage, workload: str, system: str) -> None:
+        addresses = _start_lighthouses(stage)
+        self.system, self.modes = system, (*PLAIN_MODES, *addresses)
         self.workers = [stage.worker(f"rank-{rank}", "overhead.worker", **WARM_MALLOC) for rank in (0, 1)]
         setup = {"workload": workload, "lighthouses": addresses}
         self.workers[0].send(rank=0, store_port=0, **setup)
@@ -66,14 +68,23 @@ class Pair:
 def add_options(parser: ArgumentParser) -> None:
     option(parser, "--rounds", 40, "blocks of each mode")
     option(parser, "--workloads", list(WORKLOADS), "what is trained")
+    parser.add_argument("--before", metavar="COMMIT", help="measure this commit too")
 
 
 def measure(options: Namespace) -> Result:
     result: Result = {"rows": [], "sentinel": [], "other_load_cores": {}}
+    systems = [(system, system, ROOT) for system in options.systems]
+    systems += [(name, PLUS, checkout) for name, checkout in commits(options).items() if checkout != ROOT]
     for workload in counted(options.workloads, "workload"):
         with ExitStack() as stack:
-            stages = [stack.enter_context(Stage(options, workload, system)) for system in options.systems]
-            pairs = [Pair(stage, workload, _start_lighthouses(stage)) for stage in stages]
+            pairs = [
+                Pair(
+                    stack.enter_context(Stage(options, f"{workload}-{number}", system, checkout)),
+                    workload,
+                    name,
+                )
+                for number, (name, system, checkout) in enumerate(systems)
+            ]
             load = OtherLoad([worker.process.pid for pair in pairs for worker in pair.workers])
             turns = [(pair, mode, BLOCK_STEPS[workload]) for pair in pairs for mode in pair.modes]
             series = alternate(turns, lambda turn: Pair.run_block(*turn), options.rounds, options.seed)
@@ -81,7 +92,7 @@ def measure(options: Namespace) -> Result:
         for (pair, mode, steps), blocks in series.items():
             names = {"workload": workload, "system": pair.system, "mode": mode}
             result["rows"].append(names | _figures(blocks, series[pair, BASE, steps]))
-            if mode == PLUS:
+            if mode == PLUS and pair.system == PLUS:
                 result["sentinel"].append(names | _sentinel_cost(blocks, series[pair, PLUS_WITHOUT, steps]))
     return result | {"digest_gb_s": digest_speed(), "rounds": options.rounds, "block_steps": BLOCK_STEPS}
 
@@ -150,6 +161,8 @@ def _cost_line(cost: dict[str, Any]) -> dict[str, object]:
 def _line(row: dict[str, Any]) -> dict[str, object]:
     ratio, wall, cpu, cpu_ratio = row["ratio"], row["step_ms"], row["cpu_ms"], row["cpu_ratio"]
     names: dict[str, str] = {BASE: f"plain DDP ({row['system']}'s)", "plain_again": "the same again (A/A)"}
+    if row["system"] != PLUS:
+        names |= {mode: f"{mode} ({row['system']})" for mode in (PLUS, PLUS_WITHOUT)}
     return {
         "mode": names.get(row["mode"], str(row["mode"])),
         "ratio to plain": f"{ratio['median']:.3f}",
