@@ -40,7 +40,7 @@ class Stage(ExitStack):
         self, name: str, module: str, on_line: Callable[[Any], None] | None = None, **env: str
     ) -> Worker:
         """Start ``benchmarks.<module>``, with more variables in its environment."""
-        command = [self._python, "-m", f"benchmarks.{module}"]
+        command = [self._python, "-P", "-m", f"benchmarks.{module}"]
         worker = Worker(name, command, self._env | env, self.folder / f"{name}.log", on_line)
         self.callback(worker.end)
         self.callback(worker.process.kill)
