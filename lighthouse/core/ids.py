@@ -20,6 +20,14 @@ def epoch_of(clock_seconds: float) -> int:
     return min(epoch, _SLOWER_FROM + (epoch - _SLOWER_FROM) // 16, MAX_EPOCH - 2**32)
 
 
+def quorum_number(quorum_id: int) -> int:
+    """Return the short number by which messages name a quorum: 1, 2, 3 and so on.
+
+    It starts again at 1 when the Lighthouse restarts, so programs must compare the full id.
+    """
+    return quorum_id % (1 << COUNTER_BITS)
+
+
 class QuorumIds:
     """Issues ids above every id seen so far, in an epoch above both the stored epoch and the clock's."""
 
