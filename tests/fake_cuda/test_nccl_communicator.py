@@ -104,7 +104,7 @@ def test_a_sticky_error_ends_the_process_with_a_sentence(make: Make) -> None:
     eventually(lambda: members[0].fatal_messages)
     assert operation.error or not operation.poll()
     assert (
-        "only a new process" in members[0].fatal_messages[0]
+        "must be restarted" in members[0].fatal_messages[0]
         and "illegal memory access" in members[0].fatal_messages[0]
     )
     members[0].communicator.stopped.wait(20)

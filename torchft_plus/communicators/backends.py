@@ -1,4 +1,4 @@
-"""The one table of backends. It imports no torch, so the launcher reads it too. See docs/contributing.md."""
+"""The table of backends. It does not import torch, so the launcher can read it too. See docs/contributing.md."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ if TYPE_CHECKING:
 
 
 class BackendRow(NamedTuple):
-    """What is known of a backend without loading it."""
+    """Describes a backend without importing it."""
 
     module: str
-    """It has ``make(name) -> Backend``, and ``prepare(name)`` if something must precede ``init_process_group``."""
+    """Defines ``make(name) -> Backend``, and ``prepare(name)`` if the backend needs setup before ``init_process_group``."""
     torch_name: str
-    """torch must have been built with the backend of this name."""
+    """The torch.distributed backend that torch must have been built with."""
     needs_gpu: bool
 
 
@@ -28,21 +28,21 @@ BACKENDS = {
 
 
 def backend(name: str) -> Backend:
-    """Make the backend called ``name``.
+    """Create the backend called ``name``.
 
     Raises:
-        ValueError: there is none of that name, or one of its variables is wrong.
-        RuntimeError: this torch or this machine lacks it.
+        ValueError: The name is unknown, or one of the backend's environment variables is invalid.
+        RuntimeError: This torch build or this machine does not support the backend.
     """
     if name not in BACKENDS:
         near = difflib.get_close_matches(name.lower(), BACKENDS, n=1, cutoff=0.4)
-        hint = f"did you mean {near[0]!r}?" if near else f"known are {', '.join(BACKENDS)}"
+        hint = f"did you mean {near[0]!r}?" if near else f"use one of {', '.join(BACKENDS)}"
         raise ValueError(f"process group backend {name!r} is unknown: {hint}")
     return importlib.import_module(BACKENDS[name].module).make(name)
 
 
 def prepare(name: str) -> None:
-    """Let a backend of the table set its variables before the trainer makes its own groups. Raises as ``backend``."""
+    """Set the backend's environment variables before the trainer creates its process groups. Raises like ``backend``."""
     module = importlib.import_module(BACKENDS[name].module)
     if hasattr(module, "prepare"):
         module.prepare(name)

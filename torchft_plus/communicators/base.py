@@ -1,7 +1,7 @@
-"""The one interface between training and a communication backend.
+"""The interface between training and a communication backend.
 
-A *communicator* belongs to one quorum on one rank: rank r of every replica group is in one communicator. A *backend* makes
-communicators; to support another library is to write one more backend file. Nothing here imports a backend.
+A *communicator* connects rank r of every replica group for one quorum. A *backend* creates communicators. Supporting another
+library takes one more backend module. This module imports no backend.
 """
 
 from __future__ import annotations
@@ -31,34 +31,34 @@ class CommunicatorSpec:
     world_size: int
     quorum_id: int
     timeout_ms: int
-    """Deadline of every operation."""
+    """The timeout of each operation."""
     name: str = ""
     build_timeout_ms: int | None = None
-    """Deadline of the build, if it is another one."""
+    """The timeout of the build. None means ``timeout_ms``."""
     rendezvous: Rendezvous | None = None
-    """For a backend that needs no store; None: it meets in ``store`` too."""
+    """Exchanges setup data for a backend that needs no store. If None, the backend uses ``store``."""
     cancelled: threading.Event = field(default_factory=threading.Event)
-    """Set when the quorum is given up: the build must end promptly."""
+    """Set when the quorum is abandoned. The build must then return promptly."""
     end_process: Callable[[str], object] = end_now
-    """Called with a sentence when the device is of no use any more."""
+    """Called with an error message when the device has become unusable."""
     report_failure: Callable[[str], object] = lambda reason: None
-    """Called when the communicator has failed and its operations cannot end yet, so that the peers give theirs up meanwhile."""
+    """Called when the communicator has failed but cannot end its operations yet, so that the peers can abort theirs first."""
 
 
 class Operation(Protocol):
-    """A started operation. It always ends: done, or failed (by a peer, by ``Communicator.abort`` or by the deadline)."""
+    """A started collective. It always ends: it completes, or it fails because of a peer, an abort or its timeout."""
 
     def poll(self) -> bool:
-        """True once it has ended. Never blocks."""
+        """Return True if the operation has ended. Never blocks."""
         ...
 
     @property
     def error(self) -> CommunicatorError | None:
-        """Why it failed; None while it runs and after success."""
+        """The failure, or None if the operation is running or has succeeded."""
         ...
 
     def add_done_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once when it has ended, on any thread, at once if it has ended already."""
+        """Call ``callback`` once, on any thread, when the operation ends. Call it immediately if it has already ended."""
         ...
 
 
@@ -68,67 +68,68 @@ class Communicator(ABC):
     def __init__(self, spec: CommunicatorSpec) -> None:
         self.spec = spec
         self.error: CommunicatorError | None = None
-        """First failure, or None. A communicator with an error never works again."""
+        """The first failure, or None. A failed communicator never recovers."""
         self._lock = threading.RLock()
         self._order = PostingOrder()
 
     @abstractmethod
     def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> Operation:
-        """Start an in-place allreduce. It never blocks, and a failure is in the operation.
+        """Start an in-place allreduce. Never blocks; a failure is reported through the returned operation.
 
         The communicator keeps ``tensor`` alive until the operation has ended.
 
         Raises:
-            ValueError: such an ``op`` or ``tensor`` cannot be reduced, which is the caller's mistake.
+            ValueError: The backend cannot reduce this ``tensor`` or does not support ``op``.
         """
 
     @abstractmethod
     def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> Operation:
-        """Start an exchange: part r of ``input`` goes to rank r, part r of ``output`` comes from it.
+        """Start an all-to-all: part r of ``input`` goes to rank r, and part r of ``output`` comes from rank r.
 
-        As ``allreduce`` in everything else.
+        Failures and tensor lifetimes are handled as in ``allreduce``.
 
         Args:
-            output, input: flat, of one dtype and length, which is a multiple of the world size.
+            output, input: Flat tensors of the same dtype and length. The length is a multiple of the world size.
         """
 
     @abstractmethod
     def all_gather(self, output: torch.Tensor, input: torch.Tensor, place: Place | None = None) -> Operation:
-        """Start a gathering: ``input`` of rank r becomes part r of every ``output``.
+        """Start an all-gather: ``input`` of rank r becomes part r of every rank's ``output``.
 
-        As ``allreduce`` in everything else.
+        Failures and tensor lifetimes are handled as in ``allreduce``.
 
         Args:
-            output, input: flat, of one dtype; ``output`` holds ``input`` as often as there are members.
-            place: where it is to be posted, if that was reserved.
+            output, input: Flat tensors of the same dtype. ``output`` is world size times as long as ``input``.
+            place: A position in the posting order, from ``reserve``.
         """
 
     def reserve(self, last: bool) -> Place:
-        """A place for a second collective that depends on the first one, which was started just now.
+        """Reserve a position in the posting order for a collective that depends on the one just started.
 
-        A communicator matches collectives by order: the place is the same on every member, whenever the second is ready. It comes
-        after a few first ones that follow, or, with ``last``, at once; whoever reserves must at some time reserve a last one.
+        Collectives are matched by order, so the position must be the same on every member, whenever the second collective becomes
+        ready. It follows the next few first-stage collectives, or comes immediately if ``last`` is set. The caller must
+        eventually reserve a position with ``last`` set.
         """
         return self._order.reserve(last)
 
     @abstractmethod
     def process_group(self) -> Any:
-        """What has the other collectives, by the names of torch's ``ProcessGroup``."""
+        """Return an object that offers the remaining collectives under the names of torch's ``ProcessGroup``."""
 
     def abort(self, reason: str) -> None:
-        """End every pending operation as failed. Any thread; never blocks; repeatable.
+        """Fail every pending operation. Thread-safe, non-blocking and idempotent.
 
-        Over gloo that takes milliseconds, and the peers notice. Over NCCL an operation ends when its kernel has stopped,
-        and each peer has to abort its own communicator.
+        With gloo this takes milliseconds, and the peers notice. With NCCL an operation ends when its kernel has stopped, and
+        each peer must abort its own communicator.
         """
         self._break(CommunicatorError(reason))
 
     def retire(self) -> None:
-        """Free what the communicator holds, in the background, under a deadline. Implies abort."""
+        """Abort the communicator and free its resources in the background, with a timeout."""
         self.abort("the communicator is retired")
 
     def _break(self, error: CommunicatorError) -> None:
-        # The error comes first: an operation that is stopped may end like a good one.
+        # Set the error first, because a stopped operation may look as if it had succeeded.
         with self._lock:
             if self.error is not None:
                 return
@@ -138,20 +139,20 @@ class Communicator(ABC):
 
     @abstractmethod
     def _stop(self) -> None:
-        """Make all pending operations end, without blocking. Called once, when ``error`` has been set."""
+        """End all pending operations without blocking. Called once, after ``error`` has been set."""
 
 
 class Backend(Protocol):
-    """Makes communicators."""
+    """Creates communicators."""
 
     def create(self, spec: CommunicatorSpec) -> Communicator:
-        """Build a communicator, with all members there. Blocks up to ``spec.build_timeout_ms``, without the GIL; any thread.
+        """Build a communicator that connects all members. Thread-safe; blocks up to ``spec.build_timeout_ms`` without the GIL.
 
         Raises:
-            CommunicatorError: a peer did not arrive or left during the build.
+            CommunicatorError: A peer did not arrive, or left during the build.
         """
         ...
 
     def release(self) -> None:
-        """No further communicator is expected: free, in the background, what was kept of retired ones."""
+        """Free what remains of retired communicators, in the background. Call it when no further build is expected."""
         ...

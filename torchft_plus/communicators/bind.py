@@ -1,4 +1,4 @@
-"""Which local address a backend binds to: always a numeric one, so that nobody asks a name server."""
+"""Chooses the local address that a backend binds to. The address is always numeric, so peers need no DNS lookup."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ _ANY_PORT = 9  # a datagram socket sends nothing on connect; the port is never u
 
 
 def bind_address(store: Store) -> str:
-    """Numeric address for the connections of a communicator that meets its peers over ``store``.
+    """Return the numeric address for the connections of a communicator that finds its peers through ``store``.
 
-    ``TORCHFT_PLUS_BIND`` if set; else the address from which this machine reaches a TCP store; else (a store
-    of one machine) loopback.
+    This is ``TORCHFT_PLUS_BIND`` if set, otherwise the local address that routes to a TCP store, otherwise loopback.
     """
     configured = os.environ.get(ENVIRONMENT_VARIABLE)
     if configured:
@@ -32,10 +31,10 @@ def bind_address(store: Store) -> str:
 
 
 def numeric(host: str) -> str:
-    """``host`` if it is a numeric address, loopback for "localhost", the address of an interface ("eth0"), else one look-up.
+    """Resolve an IP address, "localhost", an interface name such as "eth0", or a host name to a numeric address.
 
     Raises:
-        ValueError: the name is unknown, or the interface has no IPv4 address.
+        ValueError: The name cannot be resolved, or the interface has no IPv4 address.
     """
     if host == "localhost":
         return "127.0.0.1"
@@ -49,7 +48,7 @@ def numeric(host: str) -> str:
         return str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
     except OSError as error:
         raise ValueError(
-            f"the address {host!r} is no numeric address and cannot be looked up ({error}): "
+            f"the address {host!r} is not numeric and cannot be looked up ({error}): "
             f"set {ENVIRONMENT_VARIABLE} to this machine's numeric address"
         ) from error
 
@@ -68,7 +67,7 @@ def _interface_address(name: str) -> str:
 
 
 def local_address_towards(address: str) -> str:
-    """The own address that the routing table picks for ``address``. Sends nothing."""
+    """Return the local address that the routing table picks for ``address``. Sends no packet."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:

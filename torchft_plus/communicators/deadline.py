@@ -1,4 +1,4 @@
-"""Calls into a library that may never return, each on a thread of its own and under a deadline."""
+"""Runs library calls that may never return, each on its own thread and with a timeout."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ Result = TypeVar("Result")
 _POLL_S = 0.01
 _EXIT_S = 0.2
 _DESTRUCTORS_S = 30
-_left_behind: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
-os.register_at_fork(after_in_child=_left_behind.clear)
+_abandoned: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+os.register_at_fork(after_in_child=_abandoned.clear)
 
 
 class DeadlineExceeded(RuntimeError):
-    """The call did not return in time. Its thread is left behind."""
+    """The call did not return in time. Its thread keeps running."""
 
 
 class Cancelled(RuntimeError):
@@ -47,7 +47,7 @@ class _Call(Generic[Result]):
     def run(self) -> None:
         try:
             result = self._function()
-        except BaseException as error:  # noqa: BLE001 - carried over to the waiting thread, or logged if nobody waits
+        except BaseException as error:  # noqa: BLE001 - raised again on the waiting thread
             self.error = error
         else:
             with self._lock:
@@ -60,7 +60,7 @@ class _Call(Generic[Result]):
             self.ended.set()
 
     def abandon(self) -> bool:
-        """Give it up; False if it has just ended after all."""
+        """Mark the call as abandoned. Return False if it has already finished."""
         with self._lock:
             self._abandoned = not self.result and self.error is None
             return self._abandoned
@@ -73,18 +73,18 @@ def call_within(
     discard: Callable[[Result], None] | None = None,
     cancelled: threading.Event | None = None,
 ) -> Result:
-    """Run ``function`` on its own thread and wait for it at most ``timeout_ms``.
+    """Run ``function`` on its own thread and wait at most ``timeout_ms`` for its result.
 
     Args:
-        timeout_ms: how long to wait.
-        function: what may hang.
-        name: of the thread, for people.
-        discard: receives a result that came too late.
-        cancelled: ends the wait when it is set.
+        timeout_ms: How long to wait.
+        function: The call that may hang.
+        name: Names the thread, and the call in error messages.
+        discard: Receives a result that arrives after the wait has ended.
+        cancelled: Ends the wait when set.
 
     Raises:
-        DeadlineExceeded: it did not return in time; the thread is left behind and ends when the call does.
-        Cancelled: ``cancelled`` was set; the thread is left behind likewise.
+        DeadlineExceeded: The call did not return in time. Its thread runs until the call returns.
+        Cancelled: ``cancelled`` was set. The thread also keeps running.
     """
     call = _Call(function, discard)
     thread = threading.Thread(target=call.run, name=name, daemon=True)
@@ -93,7 +93,7 @@ def call_within(
     while not call.ended.wait(timeout_ms / 1000 if cancelled is None else _POLL_S):
         unwanted = cancelled is not None and cancelled.is_set()
         if (unwanted or time.monotonic() >= end_s) and call.abandon():
-            _left_behind.add(thread)
+            _abandoned.add(thread)
             if unwanted:
                 raise Cancelled(f"{name} was cancelled")
             raise DeadlineExceeded(f"{name} did not return within {timeout_ms} ms")
@@ -103,7 +103,7 @@ def call_within(
 
 
 @atexit.register
-def _park_threads_left_behind() -> None:
+def _park_abandoned_threads() -> None:
     """Keep a call that returns while Python finalizes from aborting the process.
 
     Python ends such a thread by unwinding it, and torch's frames turn that into ``std::terminate``. With ``pause`` as
@@ -111,7 +111,7 @@ def _park_threads_left_behind() -> None:
     The handler would also put the main thread to sleep if a C++ destructor failed there, so an alarm limits the time
     that the process may take once Python has finalized.
     """
-    threads, end_s = list(_left_behind), time.monotonic() + _EXIT_S
+    threads, end_s = list(_abandoned), time.monotonic() + _EXIT_S
     for thread in threads:
         thread.join(max(0.0, end_s - time.monotonic()))
     if any(thread.is_alive() for thread in threads):
@@ -123,18 +123,18 @@ def _park_threads_left_behind() -> None:
 
 
 def run_in_background(timeout_ms: int, function: Callable[[], None], name: str) -> None:
-    """Run ``function`` on a daemon thread; say so in the log if it takes longer than ``timeout_ms`` or fails.
+    """Run ``function`` on a daemon thread, and log a warning if it fails or takes longer than ``timeout_ms``.
 
-    At the very end of the interpreter, when no thread can be started any more, it runs in place.
+    During interpreter shutdown, when no thread can be started, it runs on the calling thread.
     """
 
     def watched() -> None:
-        overdue = threading.Timer(timeout_ms / 1000, _say_overdue, (name, timeout_ms))
+        overdue = threading.Timer(timeout_ms / 1000, _log_overdue, (name, timeout_ms))
         overdue.daemon = True
         overdue.start()
         try:
             function()
-        except Exception:  # nobody waits for it: the log is the only reader
+        except Exception:  # No caller waits for the result.
             logger.exception("%s failed", name)
         finally:
             overdue.cancel()
@@ -145,5 +145,5 @@ def run_in_background(timeout_ms: int, function: Callable[[], None], name: str) 
         function()
 
 
-def _say_overdue(name: str, timeout_ms: int) -> None:
-    logger.warning("%s has not returned after %d ms; it is left behind", name, timeout_ms)
+def _log_overdue(name: str, timeout_ms: int) -> None:
+    logger.warning("%s has not returned after %d ms; continuing without waiting for it", name, timeout_ms)

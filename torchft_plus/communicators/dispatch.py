@@ -1,4 +1,4 @@
-"""A torch backend object as a ``torch.distributed.ProcessGroup``, which offers all collectives by one interface."""
+"""Wraps a torch backend object in a ``torch.distributed.ProcessGroup``, which offers all collectives."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from torch.distributed import ProcessGroup
 
 
 def as_process_group(backend: Any, kind: str, device_type: str) -> Any:
-    """Wrap ``backend`` so that its collectives are called as methods of a process group.
+    """Wrap ``backend`` so that its collectives can be called as methods of a process group.
 
     Args:
-        backend: a connected ProcessGroupGloo.
-        kind: name in ``ProcessGroup.BackendType``, for example "GLOO".
-        device_type: of the tensors that it takes.
+        backend: A connected ProcessGroupGloo.
+        kind: A name in ``ProcessGroup.BackendType``, for example "GLOO".
+        device_type: The device type of the backend's tensors.
     """
     make: Any = ProcessGroup  # torch's stub lacks this constructor
     group = make(HashStore(), backend.rank(), backend.size())

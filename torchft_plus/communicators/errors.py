@@ -1,4 +1,4 @@
-"""How communicators and their operations fail."""
+"""The errors of communicators and their operations."""
 
 from __future__ import annotations
 
@@ -12,4 +12,4 @@ class CommunicatorError(RuntimeError):
 
 
 class CommunicatorTimeout(CommunicatorError, TimeoutError):
-    """It was not there in time: for those who catch ``TimeoutError``, as around torchft's groups in child processes."""
+    """An operation or a build timed out. It is also a ``TimeoutError``, which scripts written for torchft catch."""

@@ -1,14 +1,14 @@
 """Communicators over gloo.
 
-What gloo (torch 2.13) does not offer, and how it is made here:
+This module adds what gloo (torch 2.13) lacks:
 
-- abort: by shutting down the group's own connections (``gloo_sockets``); pending operations then end within
-  milliseconds, also at the peers. gloo's ``abort`` and ``shutdown`` do nothing.
-- a failure seen by all: a killed peer fails only the operations of its ring neighbours, so a communicator aborts
-  itself at its first failure, and when one of its connections breaks.
-- waiting without blocking: outcomes come through the future's callback; ``Work.wait`` cannot be interrupted.
-- cancelling a build: gloo cannot be interrupted, so the members of a quorum wait for each other before they call it.
-- averages: sum and divide (pytorch issue 162338).
+- Abort. gloo's ``abort`` and ``shutdown`` do nothing, so we shut down the group's connections (``gloo_sockets``). Pending
+  operations then fail within milliseconds, on the peers too.
+- Failure propagation. A killed peer fails only the operations of its ring neighbours, so a communicator aborts itself at
+  its first failure, and when one of its connections breaks.
+- Non-blocking waits. ``Work.wait`` cannot be interrupted, so results arrive through the future's callback.
+- Cancellable builds. gloo's constructor cannot be interrupted, so the members wait for each other before they call it.
+- Averages. We sum and divide (pytorch issue 162338).
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ from torchft_plus.communicators.posting_order import Place
 logger = logging.getLogger(__name__)
 
 _BUILD_GRACE_MS = 500
-"""gloo keeps the deadline of a build itself; only a store that hangs needs the outer one."""
+"""gloo enforces the build timeout itself. The outer timeout, longer by this margin, covers a store that hangs."""
 _BROKEN_GRACE_S = 0.05
-"""A peer that has all its results may leave while this rank still reads its own; longer it is missing."""
+"""How long a closed connection is tolerated: a peer that has its results may exit while this rank still reads its own."""
 _MAX_POLL_S = 0.01
 _EXIT_S = 2.0
-"""Patience of a process that ends; destroying a group takes 10 ms."""
+"""How long an exiting process waits for its groups to be destroyed. Destroying one takes about 10 ms."""
 
 
 class _GlooResources:
-    """What must outlive a communicator until it can be destroyed: the torch group and duplicates of its connections.
+    """The torch group and duplicates of its sockets, which outlive the communicator until they can be destroyed.
 
-    The last reference is always dropped by a retirement thread: the destructor joins gloo's threads, and our
-    callbacks run on one of them.
+    A background thread always drops the last reference, because the destructor joins gloo's threads and our callbacks run on
+    one of them.
     """
 
     def __init__(self, group: Any, sockets: GroupSockets, spec: CommunicatorSpec) -> None:
@@ -69,13 +69,13 @@ class _GlooResources:
             _live_groups.add(self)
 
     def disconnect(self) -> None:
-        """Pending operations fail, here and at the peers. Repeatable."""
+        """Fail the pending operations, here and on the peers. Idempotent."""
         if not self.disconnected.is_set():
             self.disconnected.set()
             self.sockets.shut_down()
 
     def retire(self) -> None:
-        """Disconnect, and destroy in the background. Repeatable."""
+        """Disconnect, and destroy the group in the background. Idempotent."""
         self.disconnect()
         with _live_groups_lock:
             first, self._retired = not self._retired, True
@@ -85,7 +85,7 @@ class _GlooResources:
             )
 
     def _destroy(self) -> None:
-        """Blocks until gloo's operations have ended: 10 ms after ``disconnect``, else up to their timeout."""
+        """Block until gloo's operations have ended: about 10 ms after ``disconnect``, otherwise up to their timeout."""
         self.dispatch = None
         self.group = None
         if self.watcher is not None:
@@ -101,7 +101,7 @@ _live_groups_lock = threading.Lock()
 
 
 def _leave_to_parent() -> None:
-    """In a forked child no group is ours to end, and none may be destroyed: its threads are not here."""
+    """Detach a forked child from its parent's groups. The child must not destroy them, because it lacks their threads."""
     for group in _live_groups:
         group.sockets.leave_to_parent()
         group.disconnected.set()
@@ -115,7 +115,7 @@ os.register_at_fork(after_in_child=_leave_to_parent)
 
 @atexit.register
 def _retire_all() -> None:
-    """A process that ends must neither wait for frozen peers nor have gloo's threads call into a dead interpreter."""
+    """Retire all groups at exit, so that the process waits for no frozen peer and gloo never calls a finalized interpreter."""
     with _live_groups_lock:
         groups = list(_live_groups)
     for group in groups:
@@ -126,7 +126,7 @@ def _retire_all() -> None:
 
 
 class GlooCommunicator(Communicator):
-    """A communicator over one gloo group. Made by ``GlooBackend.create``."""
+    """A communicator over one gloo group, created by ``GlooBackend.create``."""
 
     def __init__(self, group: _GlooResources) -> None:
         super().__init__(group.spec)
@@ -170,7 +170,7 @@ class GlooCommunicator(Communicator):
         return self._order.post(start, place)
 
     def _start(self, call: Callable[[Any], Any], tensors: tuple[torch.Tensor, ...]) -> PostedOperation:
-        """Have gloo start what ``call`` makes of the group; only ``PostingOrder`` may call this."""
+        """Start the collective that ``call`` issues on the gloo group. Only ``PostingOrder`` may call this."""
         with self._lock:
             error, group = self.error, self._group.group
             operation = PostedOperation(*tensors)
@@ -184,14 +184,14 @@ class GlooCommunicator(Communicator):
             self._end(operation, CommunicatorError(f"gloo did not start the operation: {failure}"))
             return operation
         communicator: weakref.ref[GlooCommunicator] = weakref.ref(self)
-        future.add_done_callback(lambda done: _hear(communicator, operation, done))
+        future.add_done_callback(lambda done: _on_done(communicator, operation, done))
         return operation
 
     def process_group(self) -> Any:
-        """The gloo group as a ``torch.distributed.ProcessGroup``. Do not keep it beyond the communicator.
+        """Return the gloo group as a ``torch.distributed.ProcessGroup``. Do not keep it after the communicator is retired.
 
         Raises:
-            CommunicatorError: the communicator is broken or retired.
+            CommunicatorError: The communicator has failed or is retired.
         """
         if self.error is not None:
             raise self.error
@@ -201,7 +201,7 @@ class GlooCommunicator(Communicator):
             return self._group.dispatch
 
     def retire(self) -> None:
-        """Destroy the group on a background thread. Implies abort."""
+        """Abort the communicator and destroy its group on a background thread."""
         super().retire()
         self._retire_once()
 
@@ -224,28 +224,28 @@ class GlooCommunicator(Communicator):
 
 
 def _watch(communicator_reference: weakref.ref[GlooCommunicator], group: _GlooResources) -> None:
-    """Ends with the connections: each way to give a communicator up shuts them down."""
+    """Fail the communicator when one of its connections breaks. Aborting it closes them, which also ends this thread."""
     group.sockets.wait_broken()
     group.disconnected.wait(_BROKEN_GRACE_S)
     communicator = communicator_reference()
     if communicator is not None and not group.disconnected.is_set():
         peer = group.sockets.broken_peer()
-        who = "a replica" if peer is None else f"replica rank {peer}"
-        communicator._break(CommunicatorError(f"{who} has closed its connection", peer))  # pyright: ignore[reportPrivateUsage]
+        closer = "a replica" if peer is None else f"replica rank {peer}"
+        communicator._break(CommunicatorError(f"{closer} has closed its connection", peer))  # pyright: ignore[reportPrivateUsage]
 
 
 def _brief(error: Exception) -> str:
-    """gloo's error in one clause: without the place in its source and its advice."""
+    """Shorten gloo's error to one clause, without its source location and advice."""
     first = str(error).split("\n", 1)[0]
     return "gloo: " + re.sub(r"^\[[^\]]*\]\s*", "", first).split(". This is typically", 1)[0]
 
 
-def _hear(
+def _on_done(
     communicator_reference: weakref.ref[GlooCommunicator],
     operation: PostedOperation,
     future: torch.futures.Future[Any],
 ) -> None:
-    """Runs on gloo's thread when the operation has ended."""
+    """Finish ``operation`` with the outcome of its future. Runs on gloo's thread."""
     failure: CommunicatorError | None = None
     try:
         future.value()
@@ -259,25 +259,24 @@ def _hear(
 
 
 class GlooBackend:
-    """Makes gloo communicators.
+    """Creates gloo communicators.
 
     Args:
-        host: local address to bind to; by default ``TORCHFT_PLUS_BIND``, else the one from which the store is
-            reached.
+        host: The local address to bind to. Defaults to ``TORCHFT_PLUS_BIND``, or else the address that routes to the store.
     """
 
     def __init__(self, host: str | None = None) -> None:
         self._host = host
 
     def release(self) -> None:
-        """Nothing is kept of a retired communicator."""
+        """Do nothing: a retired gloo communicator frees all its resources."""
 
     def create(self, spec: CommunicatorSpec) -> Communicator:
-        """Build a communicator, all peers connected. Blocks up to its deadline, without the GIL; any thread.
+        """Build a communicator that connects all peers. Thread-safe; blocks up to the build timeout without the GIL.
 
         Raises:
-            CommunicatorTimeout: a peer did not arrive in time; says who, where the store knows.
-            CommunicatorError: a peer left during the build, or ``spec.cancelled`` was set.
+            CommunicatorTimeout: A peer did not arrive in time. The message names the peer if the store shows which.
+            CommunicatorError: A peer left during the build, or ``spec.cancelled`` was set.
         """
         if spec.world_size == 1:
             return LocalCommunicator(spec, lambda: _alone(spec, self._host or "127.0.0.1"))
@@ -293,14 +292,16 @@ class GlooBackend:
                 cancelled=spec.cancelled,
             )
         except Cancelled as error:
-            raise CommunicatorError(f"quorum {spec.quorum_id} ended during its build") from error
+            raise CommunicatorError(
+                f"quorum {spec.quorum_id} ended while its communicator was being built"
+            ) from error
         except DeadlineExceeded as error:
-            raise CommunicatorTimeout(f"{error}: the store of the communicator does not answer") from error
+            raise CommunicatorTimeout(f"{error}: the rendezvous store does not respond") from error
         except Exception as error:
             # torch has no common type for failures of the store and of connections.
             late = time.monotonic() - started_s >= timeout_ms / 1000
             missing = _missing_ranks(spec)
-            detail = f"; not there: replica rank {', '.join(map(str, missing))}" if missing else ""
+            detail = f"; missing: replica rank {', '.join(map(str, missing))}" if missing else ""
             peer_rank = missing[0] if len(missing) == 1 else None
             communicator = f"the gloo communicator of quorum {spec.quorum_id}"
             if late:
@@ -326,7 +327,7 @@ def _build(spec: CommunicatorSpec, host: str) -> _GlooResources:
     sockets = find_sockets(listeners, spec.rank) if listeners is not None else GroupSockets(())
     if not len(sockets):
         logger.warning(
-            "communicator %d: no connections of gloo found; an abort will not reach the peers before their timeout",
+            "could not find gloo's sockets for quorum %d; after an abort, the peers will wait until their timeout",
             spec.quorum_id,
         )
     return _GlooResources(group, sockets, spec)
@@ -371,7 +372,7 @@ def _listeners(spec: CommunicatorSpec) -> dict[int, Endpoint] | None:
 
 
 def _missing_ranks(spec: CommunicatorSpec) -> list[int]:
-    """Ranks that have not arrived, or else have not published their address; empty if the store cannot be asked."""
+    """Return the ranks that have not arrived or not published their address; an empty list if the store is unreachable."""
 
     def ask() -> list[int]:
         for key in (_key,) if spec.rendezvous is None else (_arrival_key, _key):
@@ -380,7 +381,7 @@ def _missing_ranks(spec: CommunicatorSpec) -> list[int]:
         return []
 
     try:
-        return call_within(_BUILD_GRACE_MS, ask, "ask the store")
+        return call_within(_BUILD_GRACE_MS, ask, "store query")
     except (DeadlineExceeded, RuntimeError):
         return []
 

@@ -1,10 +1,10 @@
-"""The TCP connections of one gloo group, found from the addresses that gloo publishes in the store.
+"""Finds the TCP connections of one gloo group from the addresses that gloo publishes in the store.
 
-gloo cannot be aborted: a pending operation ends with its timeout, or when one of its connections breaks.
-So a group is aborted by breaking its own connections. Each rank's record in the store (key ``0/{rank}``: host
-name, ``sockaddr`` of its listener, pair numbers, each with its length before it) names that rank's listener.
-The connections of the group are those with the own listener's port as local or a peer's listener as remote
-address. The format is gloo's own: what is not understood counts as "not found"; the caller falls back.
+gloo has no abort: a pending operation ends only at its timeout or when one of its connections breaks. So we abort a group
+by shutting down its connections. Each rank's store record (key ``0/{rank}``) holds a host name, the ``sockaddr`` of its
+listener and pair numbers, each prefixed by its length. A connection belongs to the group if its local port is this rank's
+listening port, or its remote address is a peer's listener. The format is internal to gloo, so a record that cannot be parsed
+yields no connections, and the caller falls back to gloo's timeout.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Endpoint = tuple[str, int]
 
 
 def parse_listener(record: bytes) -> Endpoint | None:
-    """The listening address in one rank's store record, or None if the record is not as expected."""
+    """Return the listening address in one rank's store record, or None if the record cannot be parsed."""
     try:
         (host_bytes,) = _LENGTH.unpack_from(record, 0)
         if host_bytes > _MAX_HOST_NAME_BYTES:
@@ -51,23 +51,23 @@ def _parse_sockaddr(address: bytes) -> Endpoint | None:
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """A duplicate of one connection of the group, ours to shut down and to close."""
+    """A duplicate of one of the group's sockets, which we may shut down and close."""
 
     socket: socket.socket
     peer_rank: int | None
-    """Known for those that this rank opened."""
+    """The rank at the other end. It is known for connections that this rank opened, and in a group of two."""
 
     def is_broken(self) -> bool:
-        """True if the other end has closed or reset it (also if data is still unread)."""
+        """Return True if the other end has closed or reset the connection, even if data is still unread."""
         poller = select.poll()
         poller.register(self.socket, select.POLLRDHUP)
         return bool(poller.poll(0))
 
 
 class GroupSockets:
-    """Duplicates of all connections of one group of one rank, taken once the group is connected.
+    """Duplicates of all sockets of one gloo group on this rank, taken once the group is connected.
 
-    Duplicates, because gloo closes its own descriptors when a peer breaks first, and numbers are used again.
+    We keep duplicates because gloo closes its descriptors when a peer fails, and the numbers are then reused.
     """
 
     def __init__(self, connections: Iterable[Connection]) -> None:
@@ -77,12 +77,12 @@ class GroupSockets:
         return len(self._connections)
 
     def shut_down(self) -> None:
-        """End every connection, in both directions: pending operations fail here and at the peers."""
+        """Shut down every connection in both directions, so that pending operations fail here and on the peers."""
         for connection in self._connections:
             try:
                 connection.socket.shutdown(socket.SHUT_RDWR)
             except OSError:
-                continue  # the peer was first, or it is closed already
+                continue  # The peer or this process has already closed it.
 
     def wait_broken(self) -> None:
         """Block until one of the connections is broken, by its other end or by ``shut_down``."""
@@ -92,18 +92,18 @@ class GroupSockets:
         poller.poll()
 
     def broken_peer(self) -> int | None:
-        """Rank of the peer if exactly one connection was broken by its other end, and its rank is known.
+        """Return the peer's rank if exactly one connection is broken and its rank is known, else None.
 
-        With several, an innocent one may have aborted in answer to the guilty one, and nobody is named.
+        If several are broken, a healthy peer may have aborted in response to the failed one, so no rank is blamed.
         """
         broken = [connection for connection in self._connections if connection.is_broken()]
         return broken[0].peer_rank if len(broken) == 1 else None
 
     def leave_to_parent(self) -> None:
-        """In a forked child (a data loader's worker): let go of the connections without ending them.
+        """Release the connections in a forked child, such as a data loader worker, without shutting them down.
 
-        Otherwise the peers would not see the parent's death as long as the child lives. gloo's own descriptors keep
-        their numbers, so that nothing closes somebody else's.
+        Otherwise the peers would not see the parent's death while the child lives. The descriptors are redirected to /dev/null
+        instead of closed, so that gloo cannot later close a reused number.
         """
         inodes = {os.fstat(connection.socket.fileno()).st_ino for connection in self._connections}
         nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
@@ -112,27 +112,27 @@ class GroupSockets:
                 if os.fstat(descriptor).st_ino in inodes:
                     os.dup2(nothing, descriptor, inheritable=False)
             except OSError:
-                continue  # the folder's own descriptor
+                continue  # The descriptor that listed the directory is already closed.
         os.close(nothing)
 
     def close(self) -> None:
-        """Give the duplicates back."""
+        """Close the duplicates."""
         for connection in self._connections:
             connection.socket.close()
 
 
 def find_sockets(listeners: Mapping[int, Endpoint], own_rank: int) -> GroupSockets:
-    """Look through this process's sockets for the connections of one group.
+    """Search this process's sockets for the connections of one group.
 
     Args:
-        listeners: listening address of every rank of the group.
-        own_rank: this rank.
+        listeners: The listening address of every rank of the group.
+        own_rank: This process's rank in the group.
     """
     own_port = listeners[own_rank][1]
     rank_of = {endpoint: rank for rank, endpoint in listeners.items() if rank != own_rank}
     found: list[Connection] = []
     for descriptor in _descriptors():
-        # The list holds the number of the folder that was read, which the first duplicate may have got since.
+        # The list includes the descriptor that read the directory, whose number the first duplicate may have reused.
         if any(descriptor == one.socket.fileno() for one in found):
             continue
         duplicate = _duplicate_tcp(descriptor)
@@ -149,7 +149,7 @@ def find_sockets(listeners: Mapping[int, Endpoint], own_rank: int) -> GroupSocke
 
 
 def open_descriptors() -> set[tuple[int, int]]:
-    """Device and inode of all that this process has open."""
+    """Return the device and inode of every file that this process has open."""
     found: set[tuple[int, int]] = set()
     for descriptor in _descriptors():
         with contextlib.suppress(OSError):
@@ -158,7 +158,7 @@ def open_descriptors() -> set[tuple[int, int]]:
 
 
 def connections(spared: Collection[tuple[int, int]] = ()) -> Iterator[socket.socket]:
-    """A duplicate of each TCP socket of this process but those of an earlier ``open_descriptors``, closed after its turn."""
+    """Yield a temporary duplicate of each TCP socket of this process, except those in ``spared`` (see ``open_descriptors``)."""
     for descriptor in _descriptors():
         if (duplicate := _duplicate_tcp(descriptor)) is not None:
             with duplicate:
@@ -167,7 +167,7 @@ def connections(spared: Collection[tuple[int, int]] = ()) -> Iterator[socket.soc
 
 
 def break_connections(spared: Collection[tuple[int, int]] = ()) -> None:
-    """End the ``connections`` of this process in both directions, as its death would. Listeners stay."""
+    """Shut down the ``connections`` of this process in both directions, as its death would. Listeners stay open."""
     for connection in connections(spared):
         if _peer(connection) is not None:
             with contextlib.suppress(OSError):
@@ -189,7 +189,7 @@ def _descriptors() -> list[int]:
 
 
 def _duplicate_tcp(descriptor: int) -> socket.socket | None:
-    """Duplicate first, look afterwards: the number may be closed and used again at any time."""
+    """Duplicate a descriptor if it is a TCP socket. Only the duplicate is inspected, since the number may be reused."""
     try:
         number = os.dup(descriptor)
     except OSError:

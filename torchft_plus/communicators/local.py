@@ -1,4 +1,4 @@
-"""The communicator of a replica that is alone: every operation is done at once."""
+"""The communicator of a quorum with one member. Every operation completes immediately."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from torchft_plus.communicators.posting_order import Place
 
 
 class LocalCommunicator(Communicator):
-    """A communicator of one member. It sends nothing, because a reduction over one member is that member's input.
+    """A communicator with one member. It sends nothing, because a reduction over one member returns that member's input.
 
     Args:
-        spec: its world size must be 1.
-        make_group: builds a raw torch group of one rank, only if somebody asks for it.
+        spec: Its world size must be 1.
+        make_group: Builds a single-rank torch process group. Called on the first use of ``process_group``.
     """
 
     def __init__(self, spec: CommunicatorSpec, make_group: Callable[[], Any]) -> None:
@@ -27,12 +27,12 @@ class LocalCommunicator(Communicator):
         self._group: Any = None
 
     def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> PostedOperation:
-        """Done at once; ``tensor`` is left as it is."""
+        """Complete immediately, leaving ``tensor`` unchanged."""
         check_arguments(tensor, op, "local", tensor.device.type)
         return ended(self.error)
 
     def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
-        """Done at once: a copy."""
+        """Copy ``input`` to ``output`` and complete immediately."""
         check_exchange(output, input, 1, 1, input.device.type)
         output.copy_(input)
         return ended(self.error)
@@ -40,7 +40,7 @@ class LocalCommunicator(Communicator):
     def all_gather(
         self, output: torch.Tensor, input: torch.Tensor, place: Place | None = None
     ) -> PostedOperation:
-        """Done at once: a copy."""
+        """Copy ``input`` to ``output`` and complete immediately."""
         check_exchange(output, input, 1, 1, input.device.type)
         output.copy_(input)
         return ended(self.error) if place is None else place.take(lambda: ended(self.error))

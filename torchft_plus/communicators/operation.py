@@ -1,4 +1,4 @@
-"""Operations that communicators hand out, whatever the backend: a state, an error and callbacks."""
+"""The operation handle that all backends return, and the argument checks that they share."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ REDUCIBLE_DTYPES = frozenset(
         torch.int64,
     }
 )
-"""What every backend reduces."""
+"""The dtypes that every backend can reduce."""
 
 
 class PostedOperation:
-    """An ``Operation`` that the communicator which started it ends with ``finish``. Any thread may call anything.
+    """An ``Operation`` that its communicator ends by calling ``finish``. Thread-safe.
 
-    Holds the tensors it works on until it has ended.
+    It keeps its tensors alive until it has ended.
     """
 
     def __init__(self, *tensors: torch.Tensor) -> None:
@@ -53,16 +53,16 @@ class PostedOperation:
         self._callbacks: list[Callable[[], None]] = []
 
     def poll(self) -> bool:
-        """True once it has ended. Never blocks."""
+        """Return True if the operation has ended. Never blocks."""
         return self._ended
 
     @property
     def error(self) -> CommunicatorError | None:
-        """Why it failed; None while it runs and after success."""
+        """The failure, or None if the operation is running or has succeeded."""
         return self._error
 
     def add_done_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once when it has ended, on the thread that ends it, or at once if it is over."""
+        """Call ``callback`` once, on the thread that ends the operation, or immediately if it has already ended."""
         with self._lock:
             if not self._ended:
                 self._callbacks.append(callback)
@@ -70,7 +70,7 @@ class PostedOperation:
         callback()
 
     def finish(self, error: CommunicatorError | None = None) -> bool:
-        """End it, done (None) or failed. The first call counts; returns whether this was it."""
+        """End the operation, as failed if ``error`` is given. Only the first call has an effect, and it returns True."""
         with self._lock:
             if self._ended:
                 return False
@@ -81,23 +81,23 @@ class PostedOperation:
         for callback in callbacks:
             try:
                 callback()
-            except Exception:  # a listener's bug must not keep the others from hearing
-                logger.exception("a listener of a finished operation failed")
+            except Exception:  # One failing callback must not suppress the others.
+                logger.exception("the done callback of a collective raised an exception")
         return True
 
 
 def ended(error: CommunicatorError | None = None) -> PostedOperation:
-    """An operation that is over: done (None) or failed."""
+    """Return an operation that has already ended, as failed if ``error`` is given."""
     operation = PostedOperation()
     operation.finish(error)
     return operation
 
 
 def check_arguments(tensor: torch.Tensor, op: ReduceOp.RedOpType, backend: str, device_type: str) -> None:
-    """Refuse what not every backend does the same way: it would look like a failure of the communicator.
+    """Reject allreduce arguments that some backend mishandles, which would look like a communicator failure.
 
     Raises:
-        ValueError: ``tensor`` is on another device, strided, or of a dtype that cannot be reduced.
+        ValueError: ``tensor`` is on another device, is not contiguous, or has a dtype that cannot be reduced.
         ValueError: ``op`` is an average (pytorch issue 162338) or a pre-multiplied sum (which gloo lacks).
     """
     if op not in _SUPPORTED:
@@ -106,10 +106,12 @@ def check_arguments(tensor: torch.Tensor, op: ReduceOp.RedOpType, backend: str, 
             "use ReduceOp.SUM and divide by the number of contributors"
         )
     if tensor.dtype not in REDUCIBLE_DTYPES and tensor.dtype != torch.bool:
-        raise ValueError(f"the tensor is {tensor.dtype}, which {backend} does not reduce: cast it")
+        raise ValueError(
+            f"the tensor is {tensor.dtype}, which {backend} does not reduce: cast it to another dtype"
+        )
     if tensor.device.type != device_type:
         raise ValueError(
-            f"the tensor is on {tensor.device}, and {backend} reduces {device_type} tensors: move it"
+            f"the tensor is on {tensor.device}, but {backend} reduces {device_type} tensors: move it to that device"
         )
     if not tensor.is_contiguous():
         raise ValueError(
@@ -120,14 +122,14 @@ def check_arguments(tensor: torch.Tensor, op: ReduceOp.RedOpType, backend: str, 
 def check_exchange(
     larger: torch.Tensor, smaller: torch.Tensor, ratio: int, world_size: int, device_type: str
 ) -> None:
-    """Refuse what would not travel in equal parts.
+    """Reject tensors that cannot be split into one equal part per member.
 
     Args:
-        larger, smaller: output and input; the larger one holds ``ratio`` times the other.
-        world_size: members; each has an equal part of ``larger``.
+        larger, smaller: The output and the input. ``larger`` has ``ratio`` times as many elements.
+        world_size: The number of members.
 
     Raises:
-        ValueError: the tensors are not flat, contiguous, of one dtype, on ``device_type`` and of fitting lengths.
+        ValueError: The tensors are not flat and contiguous, differ in dtype, are not on ``device_type``, or have wrong lengths.
     """
     for tensor in (larger, smaller):
         if tensor.dim() != 1 or not tensor.is_contiguous() or tensor.device.type != device_type:

@@ -1,9 +1,8 @@
-"""In which order a communicator's collectives are posted, when some of them can only be posted later.
+"""Keeps the order of a communicator's collectives the same on every member when some become ready late.
 
-A communicator matches collectives by their order, so this must be the same on every member; but the second collective
-of a reduction in two stages is ready when the first one has ended and its result is computed, which happens at other
-moments on each member. So its place is fixed beforehand, by the order of calls alone, and what comes after it waits for
-it.
+A communicator matches collectives by their order. In a two-stage reduction, the second collective is ready only once the
+first has ended and its result has been processed, which happens at a different time on each member. So its position is
+reserved in advance, from the order of calls alone, and later collectives wait for it.
 """
 
 from __future__ import annotations
@@ -19,34 +18,34 @@ Start = Callable[[], PostedOperation]
 """Posts a collective. Never blocks, never raises."""
 
 AHEAD = 2
-"""So many first stages may be posted before the second stage of an older reduction: they hide its computation."""
+"""How many later first stages may be posted before a reduction's second stage. They overlap with its computation."""
 
 
 @dataclass(slots=True)
 class _Collective:
-    """A collective in its place: posted when all before it are and ``start`` is there."""
+    """A queued collective. It is posted once ``start`` is set and all earlier ones are posted."""
 
     operation: PostedOperation
     start: Start | None = None
 
 
 class Place:
-    """The reserved place of a second stage."""
+    """The reserved position of a second stage in the posting order."""
 
     def __init__(self, order: PostingOrder) -> None:
         self._order = order
         self._entry = _Collective(PostedOperation())
 
     def take(self, start: Start) -> PostedOperation:
-        """The second stage is ready: post it as soon as everything before its place is posted. Any thread; once."""
+        """Post the second stage as soon as all earlier collectives are posted. Call it once, from any thread."""
         return self._order._fill(self._entry, start)  # pyright: ignore[reportPrivateUsage]
 
 
 class PostingOrder:
-    """One communicator's collectives in their order. Any thread may call anything; nothing blocks.
+    """Orders the collectives of one communicator. Thread-safe and non-blocking.
 
-    The order is: first stages and plain collectives as they were called; each second stage after the first stages of
-    the ``ahead`` reductions that follow, or, when one is reserved as the last, at once after that one's first stage.
+    First stages and plain collectives are posted in call order. A second stage follows the first stages of the next ``ahead``
+    reductions, or the first stage of a reduction that is reserved as the last, whichever comes first.
     """
 
     def __init__(self, ahead: int = AHEAD) -> None:
@@ -74,52 +73,52 @@ class PostingOrder:
             return start()
         if at_once:
             operation = start()
-            self._go_on()
+            self._drain()
             return operation
         return entry.operation
 
     def reserve(self, last: bool) -> Place:
-        """A place for the second stage of the reduction whose first stage was posted just now.
+        """Reserve a position for the second stage of the reduction whose first stage was just posted.
 
         Args:
-            last: no further reduction in stages follows soon: do not wait for it.
+            last: No further two-stage reduction follows soon, so pending second stages must not wait for one.
         """
         place = Place(self)
         with self._lock:
             self._without_place.append(place._entry)  # pyright: ignore[reportPrivateUsage]
             while len(self._without_place) > (0 if last else self._ahead):
                 self._entries.append(self._without_place.popleft())
-            mine = not self._broken and not self._posting
-            self._posting = self._posting or mine
-        if mine:
-            self._go_on()  # the stage that has just got its place may have been ready before
+            drains = not self._broken and not self._posting
+            self._posting = self._posting or drains
+        if drains:
+            self._drain()  # The stage that was just queued may already be ready.
         return place
 
     def abandon(self) -> None:
-        """The communicator is broken: nothing waits for its place any more, and every start will say so."""
+        """Stop ordering because the communicator has failed. Every ready collective is started, and fails immediately."""
         with self._lock:
             self._broken = True
             waiting = [*self._entries, *self._without_place]
             self._entries.clear()
             self._without_place.clear()
         for entry in waiting:
-            if entry.start is not None:  # else its reduction's first stage fails, too
+            if entry.start is not None:  # Otherwise the reduction fails through its first stage.
                 _start(entry)
 
     def _fill(self, entry: _Collective, start: Start) -> PostedOperation:
         with self._lock:
             entry.start = start
             broken = self._broken
-            mine = not broken and not self._posting
-            self._posting = self._posting or mine
+            drains = not broken and not self._posting
+            self._posting = self._posting or drains
         if broken:
             _start(entry)
-        elif mine:
-            self._go_on()
+        elif drains:
+            self._drain()
         return entry.operation
 
-    def _go_on(self) -> None:
-        """Post what is ready, one after the other, outside the lock: an operation may end, and tell, at once."""
+    def _drain(self) -> None:
+        """Post the ready collectives in order. The lock is released for each, because its callbacks may run immediately."""
         while True:
             with self._lock:
                 ready = not self._broken and self._entries and self._entries[0].start is not None
@@ -131,11 +130,11 @@ class PostingOrder:
 
 
 def _start(entry: _Collective) -> None:
-    """Post it; the operation that was handed out ends with the one that is posted."""
+    """Post a queued collective, and forward its outcome to the operation that its caller holds."""
     assert entry.start is not None
     posted = entry.start()
 
-    def pass_on() -> None:
+    def forward() -> None:
         entry.operation.finish(posted.error)
 
-    posted.add_done_callback(pass_on)
+    posted.add_done_callback(forward)

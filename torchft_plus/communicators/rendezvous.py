@@ -1,4 +1,4 @@
-"""Where the members of a communicator tell each other a few bytes before the communicator exists."""
+"""Lets the members of a communicator exchange small values before the communicator exists."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from torch.distributed import Store
 
 
 class Rendezvous(Protocol):
-    """Of one communicator. Any thread."""
+    """The key-value exchange of one communicator's build. Thread-safe."""
 
     def put(self, topic: str, value: bytes) -> None:
-        """Tell all members, this one included."""
+        """Publish ``value`` to all members, including this one."""
         ...
 
     def get(self, topic: str, rank: int) -> bytes | None:
-        """What that member has put; None while it has not come."""
+        """Return the value that member ``rank`` has published, or None if it has not arrived yet."""
         ...
 
 
 class MeshRendezvous:
-    """Over the leaders' mesh, which only processes with the run's token can read or write.
+    """A rendezvous over the leaders' mesh, which only processes with the run's token can read or write.
 
     Args:
-        send: has ``received`` called on every member.
+        send: Broadcasts a value, so that ``received`` is called on every member.
     """
 
     def __init__(self, send: Callable[[str, bytes], None]) -> None:
@@ -38,12 +38,12 @@ class MeshRendezvous:
         return self._values.get((topic, rank))
 
     def received(self, topic: str, rank: int, value: bytes) -> None:
-        """A member's value has come."""
+        """Store a value that has arrived from member ``rank``."""
         self._values[topic, rank] = value
 
 
 class StoreRendezvous:
-    """Over a store, for a process group that is used without a Manager."""
+    """A rendezvous over a store, for a process group that is used without a Manager."""
 
     def __init__(self, store: Store, rank: int) -> None:
         self._store = store

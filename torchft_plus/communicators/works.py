@@ -1,4 +1,4 @@
-"""Handles in torch's form (``Work`` with ``wait`` and ``get_future``) for what runs on a communicator or in a Manager."""
+"""torch ``Work`` handles, with ``wait`` and ``get_future``, for operations of a communicator or a Manager."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 
 def reduce_op(options: Any) -> ReduceOp.RedOpType:
-    """The plain reduction named by ``options``: torch's options object, a ReduceOp or one of its members."""
+    """Return the plain reduction type of ``options``, which is a torch options object, a ReduceOp or one of its members."""
     op: Any = getattr(options, "reduceOp", options)
     return getattr(op, "op", op)
 
@@ -28,7 +28,7 @@ def reduce_op(options: Any) -> ReduceOp.RedOpType:
 def as_sum(
     options: Any, results: Sequence[torch.Tensor], members: int
 ) -> tuple[ReduceOp.RedOpType, Callable[[], None] | None]:
-    """What a communicator is to reduce, and the ``finish`` of its work: an average is a sum that is divided afterwards."""
+    """Return the reduction to run and the ``finish`` callback of its work. An average runs as a sum and is divided afterwards."""
 
     def divide() -> None:
         for result in results:
@@ -40,12 +40,12 @@ def as_sum(
 
 
 class OperationWork(Work):
-    """Operations of a communicator as one torch handle: ``wait`` raises what went wrong, as torch's own handles do.
+    """One torch handle for several operations of a communicator. Like torch's own handles, ``wait`` raises on failure.
 
     Args:
-        operations: started operations.
-        tensors: what the future holds at the end.
-        finish: called once, when all have ended well and before anybody is told.
+        operations: The started operations.
+        tensors: The value of the future.
+        finish: Called once if all operations succeed, before any waiter is woken.
     """
 
     def __init__(
@@ -59,10 +59,10 @@ class OperationWork(Work):
         self._tensors = list(tensors)
         self._finish = finish
         self._failure: CommunicatorError | None = None
-        self._left = len(self._operations)
+        self._remaining = len(self._operations)
         self._lock = threading.Lock()
         self._future: Any = None
-        self._over = threading.Event()
+        self._done = threading.Event()
         for operation in self._operations:
             operation.add_done_callback(self._one_ended)
         if not self._operations:
@@ -70,8 +70,8 @@ class OperationWork(Work):
 
     def _one_ended(self) -> None:
         with self._lock:
-            self._left -= 1
-            last = self._left == 0
+            self._remaining -= 1
+            last = self._remaining == 0
         if last:
             self._end()
 
@@ -82,7 +82,7 @@ class OperationWork(Work):
             except Exception as error:  # noqa: BLE001 - No deadline covers this step, so ``wait`` would never return.
                 self._failure = CommunicatorError(f"the result could not be completed: {error}")
         with self._lock:
-            self._over.set()
+            self._done.set()
             wanted = self._future is not None
         if wanted:
             run_callbacks(self._complete)
@@ -94,13 +94,13 @@ class OperationWork(Work):
             self._future.set_exception(error)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block until all have ended.
+        """Block until all operations have ended.
 
         Raises:
-            CommunicatorError: one failed, or ``timeout`` passed (None and zero: the communicator's own deadline ends them).
+            CommunicatorError: An operation failed, or ``timeout`` passed. With None or zero, the communicator's timeout applies.
         """
         seconds = timeout.total_seconds() if timeout else None
-        if not self._over.wait(seconds):
+        if not self._done.wait(seconds):
             raise CommunicatorError(f"the operation did not end within {seconds} s")
         error = self.exception()
         if error is not None:
@@ -108,25 +108,25 @@ class OperationWork(Work):
         return True
 
     def is_completed(self) -> bool:
-        """True once all have ended, well or not."""
-        return self._over.is_set()
+        """Return True once all operations have ended, successfully or not."""
+        return self._done.is_set()
 
     def is_success(self) -> bool:
-        """True once all have ended well."""
-        return self._over.is_set() and self.exception() is None
+        """Return True once all operations have succeeded."""
+        return self._done.is_set() and self.exception() is None
 
     def exception(self) -> CommunicatorError | None:
-        """The first failure."""
+        """Return the first failure, or None."""
         return next((one.error for one in self._operations if one.error is not None), self._failure)
 
     def result(self) -> list[torch.Tensor]:
-        """The tensors."""
+        """Return the result tensors."""
         return self._tensors
 
     def get_future(self) -> Any:
-        """Future of the tensors; holds the failure if there was one."""
+        """Return a future that holds the tensors, or the failure."""
         with self._lock:
-            due = self._future is None and self._over.is_set()
+            due = self._future is None and self._done.is_set()
             self._future = self._future or new_future()
         if due:
             self._complete()
@@ -134,11 +134,11 @@ class OperationWork(Work):
 
 
 class TorchWork(Work):
-    """A handle of torch's with a future, which not every handle of gloo has.
+    """Adds a future to a torch handle, because some of gloo's handles have none.
 
     Args:
-        inner: the handle.
-        tensors: what the future holds at the end.
+        inner: The torch handle.
+        tensors: The value of the future.
     """
 
     def __init__(self, inner: Any, tensors: Sequence[Any]) -> None:
@@ -149,19 +149,19 @@ class TorchWork(Work):
         self._future: Any = None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """As the inner handle's."""
+        """Wait for the inner handle."""
         return bool(self._inner.wait(timeout) if timeout else self._inner.wait())
 
     def is_completed(self) -> bool:
-        """As the inner handle's."""
+        """Return True once the inner handle has completed."""
         return bool(self._inner.is_completed())
 
     def result(self) -> list[Any]:
-        """The tensors."""
+        """Return the result tensors."""
         return self._tensors
 
     def get_future(self) -> Any:
-        """Future of the tensors. Where torch has none, a thread waits for the handle."""
+        """Return a future of the tensors. The first call starts a thread that waits for the inner handle."""
         with self._lock:
             if self._future is not None:
                 return self._future
@@ -172,18 +172,18 @@ class TorchWork(Work):
     def _complete(self) -> None:
         try:
             self._inner.wait()
-        except Exception as error:  # noqa: BLE001 - handed on
+        except Exception as error:  # noqa: BLE001 - passed to the future
             self._future.set_exception(error)
         else:
             self._future.set_result(self._tensors)
 
 
 class FinishedWork(Work):
-    """A handle of what is over.
+    """A handle for an operation that has already ended.
 
     Args:
-        tensors: what the future holds.
-        error: it failed.
+        tensors: The value of the future.
+        error: The failure, if the operation failed.
     """
 
     def __init__(self, tensors: Sequence[Any], error: Exception | None = None) -> None:
@@ -197,23 +197,23 @@ class FinishedWork(Work):
             self._future.set_exception(error)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """True at once, or raises the failure."""
+        """Return True immediately, or raise the failure."""
         del timeout
         if self._failure is not None:
             raise self._failure
         return True
 
     def is_completed(self) -> bool:
-        """True."""
+        """Return True."""
         return True
 
     def get_future(self) -> Any:
-        """A future that has ended."""
+        """Return the completed future."""
         return self._future
 
 
 class InnerWork(Protocol):
-    """What a Manager's allreduce returns."""
+    """The handle that a Manager's allreduce returns."""
 
     def wait(self, timeout: Any = None) -> Any: ...
 
@@ -221,12 +221,12 @@ class InnerWork(Protocol):
 
 
 class SwallowingWork(Work):
-    """A handle that always ends well; failures are told to ``report`` and left to the vote.
+    """A handle that never raises. It passes the first failure to ``report``, and the commit vote decides the step.
 
     Args:
-        inner: the running reductions; none for one that could not be started.
-        tensors: what the future holds at the end, reduced or not.
-        report: told of each failure.
+        inner: The running reductions. Empty if the reduction could not be started.
+        tensors: The value of the future, whether or not they were reduced.
+        report: Called with the first failure.
     """
 
     def __init__(
@@ -241,68 +241,70 @@ class SwallowingWork(Work):
         self._report = report
         self._lock = threading.Lock()
         self._future: Any = None
-        self._ended_well: list[Any] = []
-        self._left = 0
+        self._succeeded: list[Any] = []
+        self._remaining = 0
         self._reported = False
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait for all reductions, as long as the Manager waits; never raises."""
+        """Wait for all reductions, up to the Manager's timeout. Never raises."""
         for work in self._inner:
             try:
                 work.wait(timeout) if timeout else work.wait()
-            except Exception as error:  # noqa: BLE001 - whatever it is, the step is refused at the vote
-                self._say(error)
+            except Exception as error:  # noqa: BLE001 - the commit vote handles every kind of failure
+                self._report_once(error)
         return True
 
     def get_future(self) -> Any:
-        """A future that ends when the reductions do, always with the tensors."""
+        """Return a future that completes with the tensors when the reductions end, even if they fail."""
         with self._lock:
             if self._future is not None:
                 return self._future
             self._future = new_future()
-            self._left = len(self._inner)
+            self._remaining = len(self._inner)
         if not self._inner:
             self._future.set_result(self._tensors)
         for work in self._inner:
             try:
                 work.get_future().add_done_callback(self._one_ended)
             except Exception as error:  # noqa: BLE001 - as in wait
-                self._say(error)
+                self._report_once(error)
                 self._count_down()
         return self._future
 
     def is_completed(self) -> bool:
-        """True once the future has ended."""
+        """Return True once the future has completed."""
         return bool(self.get_future().done())
 
     def is_success(self) -> bool:
-        """Always True once it has ended: the vote knows better."""
+        """Return True once completed, even after a failure. Only the commit vote gives the real outcome."""
         return self.is_completed()
 
     def result(self) -> list[torch.Tensor]:
-        """The tensors."""
+        """Return the result tensors."""
         return self._tensors
 
     def _one_ended(self, future: Any) -> None:
         try:
             future.value()
-            self._ended_well.append(future)
+            self._succeeded.append(future)
         except Exception as error:  # noqa: BLE001 - as in wait
-            self._say(error)
+            self._report_once(error)
         self._count_down()
 
     def _count_down(self) -> None:
         with self._lock:
-            self._left -= 1
-            last = self._left == 0
+            self._remaining -= 1
+            last = self._remaining == 0
         if last and self._future is not None:
-            for future in self._ended_well:
-                future.wait()  # It returns at once, and puts this stream behind the one that wrote the result.
+            for future in self._succeeded:
+                future.wait()  # Does not block. It makes this stream wait for the one that wrote the result.
             self._future.set_result(self._tensors)
 
-    def _say(self, error: Exception) -> None:
+    def _report_once(self, error: Exception) -> None:
         with self._lock:
             first, self._reported = not self._reported, True
         if first:
-            logger.warning("a reduction failed, the step is left to the vote: %s", error)
+            logger.warning(
+                "an allreduce failed; should_commit will decide whether the step commits: %s", error
+            )
             self._report(error)

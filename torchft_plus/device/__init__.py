@@ -1,1 +1,1 @@
-"""The accelerator of a rank: which one it is, its runtime, and how threads beside training use it (docs/gpus.md)."""
+"""A rank's accelerator: how it is selected, its runtime, and how helper threads use it. See docs/gpus.md."""

@@ -1,4 +1,4 @@
-"""Over which network interface a rank serves its state: the one that leads to the Lighthouse is often the slow one."""
+"""Chooses the network interface on which a rank serves its state. The one that routes to the Lighthouse is often slow."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 
 
 def pci_address(device: torch.device) -> str:
-    """Of a GPU, as sysfs writes it: "0000:1b:00.0"."""
+    """Return a GPU's PCI address in sysfs format, such as "0000:1b:00.0"."""
     found = torch.cuda.get_device_properties(device)
     return f"{found.pci_domain_id:04x}:{found.pci_bus_id:02x}:{found.pci_device_id:02x}.0"
 
@@ -19,15 +19,15 @@ def pci_address(device: torch.device) -> str:
 def nearest_interface(
     gpu: str, local_rank: int, address_of: Callable[[str], str], sysfs: Path = Path("/sys")
 ) -> str | None:
-    """Among the fastest physical interfaces that are up and have an address, the nearest: by PCI path, then by NUMA node.
+    """Pick the fastest physical interface that is up and has an address. Break ties by PCI distance, then by NUMA node.
 
     Args:
-        gpu: its ``pci_address``.
-        local_rank: spreads ranks over interfaces that are equally good.
-        address_of: raises ValueError for an interface without an address.
+        gpu: The GPU's ``pci_address``.
+        local_rank: Spreads ranks over equally good interfaces.
+        address_of: Returns an interface's address, or raises ValueError if it has none.
 
     Returns:
-        Its name; None if sysfs shows none, as in many containers.
+        The interface's name, or None if sysfs lists none, as in many containers.
     """
     place = (sysfs / "bus/pci/devices" / gpu).resolve()
     scores: dict[str, tuple[int, int, bool]] = {}

@@ -1,7 +1,7 @@
-"""The few calls of CUDA's or HIP's runtime that torch's own binding cannot make for us.
+"""Bindings for the few CUDA or HIP runtime calls that we cannot make through torch.
 
-torch holds the GIL in ``Event.query``, which may wait for the context's lock, and so for a dead peer's kernel. Its streams
-come from a pool of 32, so that ours would sooner or later be one of FSDP's. It has no call for a thread's capture mode.
+torch holds the GIL in ``Event.query``, which may wait for the context's lock, and thus for a dead peer's kernel. Its streams
+come from a pool of 32, so ours would eventually be one of FSDP's. It cannot set a thread's capture mode.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
     "EventQuery": (c_void_p,),
     "GetErrorString": (c_int,),
 }
-"""Without their prefix. These, and the numbers below, are the same in cuda_runtime_api.h and hip_runtime_api.h."""
+"""Function names without their prefix. They and the constants below match cuda_runtime_api.h and hip_runtime_api.h."""
 
 STREAM_NON_BLOCKING = 1
 EVENT_BLOCKING_SYNC, EVENT_DISABLE_TIMING = 1, 2
@@ -37,28 +37,28 @@ NOT_READY = 600
 
 
 class DeviceError(RuntimeError):
-    """A call of the runtime failed. Those made here fail only when the context has a sticky error."""
+    """A runtime call failed. The calls in this module fail only when the device context has a sticky error."""
 
 
 def is_rocm() -> bool:
-    """True in a ROCm build of torch, whose devices are still called "cuda"."""
+    """Return True in a ROCm build of torch, whose devices are still called "cuda"."""
     return getattr(torch.version, "hip", None) is not None
 
 
 def torch_library() -> ctypes.CDLL:
-    """torch's GPU library. A symbol that is looked up in it comes from the very runtime or NCCL that torch uses.
+    """Return torch's GPU library. Symbols looked up in it resolve to the same runtime and NCCL that torch uses.
 
     Raises:
-        OSError: this is a CPU build.
+        OSError: This is a CPU build of torch.
     """
     return ctypes.CDLL("libtorch_hip.so" if is_rocm() else "libtorch_cuda.so", os.RTLD_NOLOAD)
 
 
 class Runtime:
-    """Streams and events as plain handles. Every call gives up the GIL, and raises ``DeviceError`` if it fails.
+    """Streams and events as plain handles. Every call releases the GIL, and raises ``DeviceError`` on failure.
 
     Args:
-        library: has the functions, itself or in what it is linked to.
+        library: Exports the functions, directly or through its dependencies.
         prefix: "cuda" or "hip".
     """
 
@@ -70,14 +70,14 @@ class Runtime:
         self._functions["GetErrorString"].restype = c_char_p
 
     def enter_thread(self, device_index: int) -> None:
-        """This thread uses that device, and its calls do not invalidate a graph that another thread captures."""
+        """Bind this thread to a device, in a mode that does not invalidate another thread's graph capture."""
         self._call("SetDevice", device_index)
         self._call("ThreadExchangeStreamCaptureMode", byref(c_int(CAPTURE_RELAXED)))
 
     def create_stream(self, urgent: bool = False) -> int:
-        """Creates a stream on this thread's device, and returns its handle.
+        """Create a stream on this thread's device, and return its handle.
 
-        The stream does not synchronise with the default stream. If ``urgent``, it has the highest priority.
+        The stream does not synchronize with the default stream. If ``urgent``, it has the highest priority.
         """
         stream, least, greatest = c_void_p(), c_int(), c_int()
         self._call("DeviceGetStreamPriorityRange", byref(least), byref(greatest))
@@ -85,35 +85,35 @@ class Runtime:
         return stream.value or 0
 
     def destroy_stream(self, stream: int) -> None:
-        """Free it when its work is done."""
+        """Free the stream once its work is done."""
         self._call("StreamDestroy", stream)
 
     def is_capturing(self, stream: int) -> bool:
-        """True while its work is captured into a graph."""
+        """Return True while the stream is being captured into a graph."""
         status = c_int()
         self._call("StreamIsCapturing", stream, byref(status))
         return bool(status.value)
 
     def create_event(self) -> int:
-        """An event on this thread's device, for which a thread waits without spinning."""
+        """Create an event on this thread's device. Threads that wait for it sleep instead of spinning."""
         event = c_void_p()
         self._call("EventCreateWithFlags", byref(event), EVENT_BLOCKING_SYNC | EVENT_DISABLE_TIMING)
         return event.value or 0
 
     def record(self, event: int, stream: int) -> None:
-        """The event passes when ``stream`` has done what it was given so far."""
+        """Record the event, so that it completes after the work now queued on ``stream``."""
         self._call("EventRecord", event, stream)
 
     def follow(self, stream: int, event: int) -> None:
-        """What ``stream`` is given from now on waits for the event as it is recorded now."""
+        """Make future work on ``stream`` wait for the event's current recording."""
         self._call("StreamWaitEvent", stream, event, 0)
 
     def synchronize(self, event: int) -> None:
-        """Block until the event has passed."""
+        """Block until the event has completed."""
         self._call("EventSynchronize", event)
 
     def has_passed(self, event: int) -> bool:
-        """Whether the event has passed."""
+        """Return True if the event has completed."""
         return self._call("EventQuery", event) != NOT_READY
 
     def _call(self, name: str, *arguments: object) -> int:
@@ -126,10 +126,10 @@ class Runtime:
 
 @functools.cache
 def runtime() -> Runtime:
-    """The runtime that torch has loaded. This does not initialise the driver."""
+    """Return the runtime that torch has loaded. This does not initialize the driver."""
     return Runtime(torch_library(), "hip" if is_rocm() else "cuda")
 
 
 def has_passed(event: Any) -> bool:
-    """``event.query()`` of what ``record_event`` gave, without the GIL."""
+    """Return ``event.query()`` for an event from ``record_event``, without holding the GIL."""
     return runtime().has_passed(event.cuda_event) if event.device.type == "cuda" else event.query()

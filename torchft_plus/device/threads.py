@@ -1,6 +1,6 @@
-"""How our threads use the GPU beside training: on the rank's device, on side streams, without disturbing a graph capture.
+"""Lets helper threads use the rank's GPU on side streams, without disturbing a graph capture.
 
-A new thread would work on device 0, which costs a context there, and on the default stream, behind all of training.
+By default, a new thread would create a context on device 0, and its work would queue behind training on the default stream.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import torch
 from torchft_plus.device.runtime import runtime
 
 _training: list[torch.cuda.Stream] = []
-"""The training thread's stream, if this process uses a GPU. A process is one rank."""
+"""The training thread's stream, if this process uses a GPU. Each process is one rank."""
 _callbacks = ThreadPoolExecutor(256, "callbacks")
-"""It starts a thread only if all that it has are busy."""
+"""Runs future callbacks. It starts a new thread only when all existing ones are busy."""
 
 
 def note_training_thread() -> torch.device | None:
-    """The caller trains: its current GPU, which is returned, is the rank's. None if it uses none."""
+    """Record the caller as the training thread. Return its current GPU, or None if CUDA is not initialized."""
     if not torch.cuda.is_initialized():
         return None
     _training[:] = [torch.cuda.current_stream()]
@@ -31,28 +31,28 @@ def note_training_thread() -> torch.device | None:
 
 
 def become_helper(purpose: str) -> None:
-    """From now on the calling thread, which is one of ours, works on the ``side_stream`` of that purpose."""
+    """Bind the calling helper thread to the rank's GPU and to the ``side_stream`` for ``purpose``."""
     for stream in _training:
         runtime().enter_thread(stream.device.index)
         torch.cuda.set_stream(side_stream(stream.device, purpose))
 
 
 def training_stream() -> AbstractContextManager[Any]:
-    """Within the block a helper works in the order of training, and allocates memory that training may keep."""
+    """Return a context in which a helper thread uses the training stream, so that training may keep what it allocates."""
     return torch.cuda.stream(_training[0]) if _training else nullcontext()
 
 
 @functools.cache
 def side_stream(device: torch.device, purpose: str) -> torch.cuda.Stream:
-    """The process's one stream for a purpose on a GPU. torch never hands it to anybody else."""
+    """Return this process's private stream for ``purpose`` on a GPU. It is not part of torch's stream pool."""
     with torch.cuda.device(device):
         return torch.cuda.ExternalStream(runtime().create_stream(), device)
 
 
 def record_event(device: torch.device) -> Any:
-    """An event behind what this thread's stream was given. Any thread may drop it.
+    """Record an event on this thread's current stream. Any thread may drop the event.
 
-    When a ``torch.Event`` is dropped it makes a context on that thread's device, which is device 0 for most threads.
+    Dropping a generic ``torch.Event`` would create a context on the dropping thread's device, which is usually device 0.
     """
     if device.type == "cuda":
         return torch.cuda.current_stream(device).record_event()
@@ -60,19 +60,21 @@ def record_event(device: torch.device) -> Any:
 
 
 def wait_for_stream(device: torch.device) -> None:
-    """Block until ``device`` has done what this thread's stream was given."""
+    """Block until this thread's current stream on ``device`` is idle."""
     if device.type != "cpu":
         torch.accelerator.current_stream(device).synchronize()
 
 
 def new_future() -> Any:
-    """A ``torch.futures.Future`` whose waiters and callbacks come behind the stream that completed it."""
+    """Return a ``torch.futures.Future`` whose waiters and callbacks synchronize with the stream that completed it."""
     return torch.futures.Future(devices=[stream.device for stream in _training])
 
 
 def run_callbacks(complete: Callable[[], None]) -> None:
-    """Complete a script's future. Its callbacks may wait for further collectives, and an NCCL communicator ends all on
-    one thread."""
+    """Complete a user's future on a pool thread if this process uses a GPU.
+
+    Its callbacks may wait for further collectives, which would deadlock on the one thread that finishes all NCCL operations.
+    """
 
     def run() -> None:
         become_helper("results")

@@ -293,7 +293,7 @@ def test_a_peer_that_does_not_come_is_named_within_the_deadline(monkeypatch: pyt
     )  # A busy machine must not pass for a store that hangs.
     started = time.monotonic()
     with pytest.raises(
-        CommunicatorTimeout, match="timed out after 1 seconds; not there: replica rank 1"
+        CommunicatorTimeout, match="timed out after 1 seconds; missing: replica rank 1"
     ) as caught:
         GlooBackend().create(
             CommunicatorSpec(HashStore(), 0, 2, 3, timeout_ms=60_000, build_timeout_ms=1_000)
@@ -339,7 +339,7 @@ def test_a_tensor_that_gloo_cannot_reduce_is_the_caller_s_mistake_and_breaks_not
     communicators = _threads_as_ranks(2)
     for tensor, sentence in [
         (torch.ones(1, dtype=torch.int16), r"torch.int16, which gloo does not reduce: cast it"),
-        (torch.ones(1, device="meta"), r"on meta, and gloo reduces cpu tensors: move it"),
+        (torch.ones(1, device="meta"), r"on meta, but gloo reduces cpu tensors: move it"),
         (torch.ones(4, 4)[:, :2], r"shape \(4, 2\) is not contiguous"),
     ]:
         with pytest.raises(ValueError, match=sentence):

@@ -1,5 +1,6 @@
-"""Communicators on the C API of NCCL or RCCL, without a torch process group and so without its watchdog (docs/gpus.md).
+"""Communicators on the C API of NCCL or RCCL. They use no torch process group, so torch's watchdog never sees them.
 
-From the bottom: ``api`` binds the library, ``handle`` keeps its rules for one handle, ``calls`` turns tensors into
-arguments, ``communicator`` runs and ends operations, ``plan`` and ``build`` make the next communicator, ``backend`` owns them all.
+From the bottom up: ``api`` binds the library, ``handle`` enforces its rules for one handle, ``calls`` turns tensors into
+arguments, ``communicator`` runs and stops operations, ``plan`` and ``build`` create the next communicator, and ``backend``
+owns them all. See docs/gpus.md.
 """

@@ -1,4 +1,4 @@
-"""NCCL's and RCCL's C API by ctypes, which gives up the GIL in every call. Source of all numbers: nccl.h."""
+"""ctypes bindings for the C API of NCCL and RCCL. Every call releases the GIL. All constants come from nccl.h."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ REDUCTIONS = {"SUM": 0, "PRODUCT": 1, "MAX": 2, "MIN": 3}
 
 
 class UniqueId(ctypes.Structure):
-    """``ncclUniqueId``. An array of ``c_char`` would end at its first zero."""
+    """``ncclUniqueId``. It uses ``c_ubyte`` because ctypes truncates a ``c_char`` array at its first zero."""
 
     _fields_ = (("internal", ctypes.c_ubyte * 128),)
 
 
 class Config(ctypes.Structure):
-    """The head of ``ncclConfig_t``, the same since 2.17. The library copies ``size`` bytes over its own defaults."""
+    """The leading fields of ``ncclConfig_t``, unchanged since 2.17. The library copies ``size`` bytes over its defaults."""
 
     _fields_ = (
         ("size", c_size_t),
@@ -51,7 +51,7 @@ class Config(ctypes.Structure):
 
     @classmethod
     def non_blocking(cls, max_ctas: int) -> Config:
-        """For a communicator that can be aborted at any time, and whose kernels take at most so many thread blocks."""
+        """Return the config of a non-blocking communicator whose kernels use at most ``max_ctas`` thread blocks."""
         return cls(ctypes.sizeof(cls), 0xCAFEBEEF, 21700, 0, UNDEFINED, UNDEFINED, max_ctas)
 
 
@@ -85,14 +85,14 @@ FEATURES = {"revoke": ("CommRevoke",), "shrink": ("CommShrink",), "grow": ("Comm
 
 
 class NcclError(RuntimeError):
-    """A call has failed, or its communicator has."""
+    """An NCCL call or its communicator has failed."""
 
 
 class Nccl:
-    """The functions of one library, each looked up by itself: a version says little about a vendor's build.
+    """The functions of one NCCL or RCCL library. Each is looked up by name, because vendor builds differ within a version.
 
     Raises:
-        RuntimeError: it lacks one that every communicator needs.
+        RuntimeError: The library lacks a required function.
     """
 
     def __init__(self, library: ctypes.CDLL) -> None:
@@ -107,14 +107,14 @@ class Nccl:
         self.features = frozenset(
             name for name, needs in FEATURES.items() if self._functions.keys() >= set(needs)
         )
-        """Those of ``FEATURES`` that it has."""
+        """The keys of ``FEATURES`` that the library supports."""
 
     @classmethod
     def of_torch(cls) -> Nccl:
-        """The library that torch has loaded; the system's if torch was built with a hidden copy inside.
+        """Return the library that torch has loaded, or the system's if torch links a private copy statically.
 
         Raises:
-            OSError: there is none.
+            OSError: No library was found.
         """
         library = torch_library()
         if not hasattr(library, "ncclGetVersion"):
@@ -123,7 +123,7 @@ class Nccl:
 
     @property
     def version(self) -> str:
-        """For people: "2.29.7"."""
+        """The version as text, such as "2.29.7"."""
         code = c_int()
         self.call("GetVersion", byref(code))
         return f"{code.value // 10000}.{code.value // 100 % 100}.{code.value % 100}"
@@ -139,17 +139,17 @@ class Nccl:
             raise NcclError(": ".join([subject, *(text.decode(errors="replace") for text in texts if text)]))
 
     def unique_id(self) -> bytes:
-        """The id of a new communicator. The library now has a thread that waits for its ranks: see ``release_id``."""
+        """Create the id of a new communicator. This starts a library thread that waits for the ranks; see ``release_id``."""
         unique = UniqueId()
         self.call("GetUniqueId", byref(unique))
         return bytes(unique)
 
 
 def release_id(unique_id: bytes) -> None:
-    """End the library's thread behind an id whose ranks will not all come; it would wait for ever.
+    """Stop the library's bootstrap thread for an abandoned id. It would otherwise wait forever for the missing ranks.
 
-    An id begins with a magic number and the address of that thread's socket. The thread ends when a caller shows the
-    number and hangs up (src/bootstrap.cc). If the layout should change, a thread is left behind and nothing else happens.
+    An id starts with a magic number and the address of that thread's socket. The thread exits when a client sends the number
+    and disconnects (src/bootstrap.cc). If this layout changes, the only effect is a leaked thread.
     """
     (family,), (port,), (scope,) = (
         struct.unpack_from(form, unique_id, at) for form, at in (("=H", 8), (">H", 10), ("=I", 32))

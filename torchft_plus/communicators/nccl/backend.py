@@ -1,4 +1,4 @@
-"""Makes the NCCL communicators of one process group, and hands each old one to the build of the next."""
+"""Creates the NCCL communicators of one process group, and passes each old one to the build of the next."""
 
 from __future__ import annotations
 
@@ -39,31 +39,31 @@ _all_communicators: weakref.WeakSet[NcclCommunicator] = weakref.WeakSet()
 
 
 def prepare(name: str = "nccl") -> Nccl:
-    """Find the library and set the variables that communicators need. Best called before ``init_process_group``.
+    """Load the library and set the environment variables that communicators need. Call it before ``init_process_group``.
 
     Raises:
-        RuntimeError: this torch or this machine has no such backend.
-        ValueError: a variable is wrong.
+        RuntimeError: This torch build or this machine does not support the backend.
+        ValueError: An environment variable is invalid.
     """
     if name == "rccl" and not is_rocm():
-        raise RuntimeError("backend rccl needs a ROCm build of torch, which this is not: use nccl or gloo")
+        raise RuntimeError("backend rccl needs a ROCm build of torch: install one, or use nccl or gloo")
     if not dist.is_nccl_available():
         raise RuntimeError(f"backend {name} is not built into this torch: install a GPU build, or use gloo")
     if not torch.cuda.is_available():
-        raise RuntimeError(f"backend {name} needs a GPU, and torch sees none on this machine: use gloo")
+        raise RuntimeError(f"backend {name} needs a GPU, but torch finds none on this machine: use gloo")
     nccl = Nccl.of_torch()
     new = prepare_environment(wanted_features(nccl, os.environ), os.environ)
     if new:
         text = " ".join(f"{variable}={value}" for variable, value in new.items())
         late = dist.is_initialized() and "nccl" in dist.get_backend_config()
-        advice = "; the trainer's group was made before, so export these before the start" if late else ""
+        advice = ". init_process_group has already run, so export these variables at launch" if late else ""
         level = logging.WARNING if new.keys() - TORCH_DEFAULTS.keys() else logging.INFO
-        logger.log(level, "%s is set, so that this process survives a peer's death%s", text, advice)
+        logger.log(level, "setting %s so that this process survives a peer's death%s", text, advice)
     return nccl
 
 
 class NcclBackend:
-    """A ``Backend``; "rccl" is the same on a ROCm build of torch."""
+    """The ``Backend`` for NCCL, and for RCCL on a ROCm build of torch."""
 
     def __init__(self, settings: NcclSettings, name: str = "nccl") -> None:
         self.name = name
@@ -72,7 +72,7 @@ class NcclBackend:
         self._communicators: list[NcclCommunicator] = []
 
     def create(self, spec: CommunicatorSpec) -> Communicator:
-        """See ``Backend``. The caller has retired the communicator before it."""
+        """See ``Backend``. The caller must have retired the previous communicator."""
         if spec.world_size > 1:
             return self._build(spec, self._claim_old())
         self.release()
@@ -101,7 +101,7 @@ class NcclBackend:
         except RuntimeError as error:
             if isinstance(error, DeviceError):
                 spec.end_process(self._settings.describe(error))
-            build.give_up()
+            build.abandon()
             kind = (
                 CommunicatorTimeout
                 if isinstance(error, CommunicatorTimeout | DeadlineExceeded)
@@ -118,7 +118,7 @@ class NcclBackend:
 
 
 def make(name: str) -> NcclBackend:
-    """The backend for the current device, with torch's own libraries. Raises as ``prepare``."""
+    """Create the backend for the current device, using the libraries that torch has loaded. Raises like ``prepare``."""
     nccl, device = prepare(name), torch.device("cuda", torch.cuda.current_device())
     note_training_thread()
     settings = NcclSettings(nccl, runtime(), device, wanted_features(nccl, os.environ), max_ctas(os.environ))
@@ -135,7 +135,7 @@ def make(name: str) -> NcclBackend:
 
 @atexit.register
 def _stop_all() -> None:
-    """The driver's teardown would wait for a kernel that still runs. Memory goes with the process: freeing it may hang."""
+    """Stop running kernels at exit, since the driver's teardown would wait for them. Nothing is freed: that could hang."""
     communicators = list(_all_communicators)
     for communicator in communicators:
         communicator.retire()

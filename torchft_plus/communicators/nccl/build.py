@@ -1,7 +1,7 @@
-"""From the communicators of earlier quorums to the next one.
+"""Builds the next quorum's communicator, reusing or freeing those of earlier quorums.
 
-Each member makes its offer when its old kernels have stopped, so the exchange of offers is also the barrier after which
-memory may be freed that the kernels of peers were reading.
+Each member publishes its offer once its old kernels have stopped. The exchange of offers is therefore also the barrier after
+which it is safe to free memory that the peers' kernels were reading.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _POLL_S = 0.001
 
 
 class Build:
-    """One attempt.
+    """One attempt to build a communicator.
 
     Args:
-        old: broken communicators that were claimed, the newest last. They are freed however this ends.
+        old: Failed communicators that the caller has claimed, oldest first. They are freed whether or not the build succeeds.
     """
 
     def __init__(
@@ -47,14 +47,14 @@ class Build:
         self._own_id: bytes | None = None
 
     def run(self) -> NcclCommunicator:
-        """Build it, on a thread that ends afterwards: a failed init leaves the library's group of that thread open.
+        """Build the communicator. Use a fresh thread, because a failed init leaves NCCL's thread-local group open.
 
         Raises:
-            RuntimeError: ``CommunicatorError`` for peers, deadline and cancellation; others from the library and the store.
+            RuntimeError: A ``CommunicatorError`` for a missing peer, timeout or cancellation; others from NCCL or the store.
         """
         self._settings.enter_thread()
         plan = choose(self._exchange_offers())
-        parent = self._old[-1].handle if self._spec.rank < plan.heirs else None
+        parent = self._old[-1].handle if self._spec.rank < plan.members_with_parent else None
         for communicator in self._old:
             if not communicator.quiet.is_set():
                 free(self._settings, [communicator.handle], after_grace=False)
@@ -66,8 +66,8 @@ class Build:
         free(self._settings, [communicator.handle for communicator in self._old], after_grace=False)
         return NcclCommunicator(self._spec, self._settings, self._new, plan)
 
-    def give_up(self) -> None:
-        """Free all of it in the background, also while ``run`` hangs in the library."""
+    def abandon(self) -> None:
+        """Free the new and old communicators in the background, even while ``run`` is blocked in the library."""
         self._end_s = 0
         free(
             self._settings,
@@ -78,14 +78,14 @@ class Build:
             release_id(self._own_id)
 
     def _exchange_offers(self) -> list[NcclOffer]:
-        # A kernel that does not stop in time must not keep everybody from training.
-        patience_s = time.monotonic() + self.timeout_ms / 3000
+        # A kernel that does not stop in time must not block the whole quorum.
+        stop_by_s = time.monotonic() + self.timeout_ms / 3000
         self._until(
             lambda: (
                 all(communicator.stopped.is_set() for communicator in self._old)
-                or time.monotonic() > patience_s
+                or time.monotonic() > stop_by_s
             ),
-            "the last communicator did not stop",
+            "the previous communicator's kernels did not stop",
         )
         self._rendezvous.put("offer", self._offer().SerializeToString())
         return [NcclOffer.FromString(self._receive("offer", rank)) for rank in range(self._spec.world_size)]
@@ -120,7 +120,7 @@ class Build:
         )
 
     def _join(self, plan: BuildPlan, parent: Handle | None) -> None:
-        """Init or grow: rank 0 makes an id, by which those without a parent find it."""
+        """Start an init or a grow. Rank 0 creates the unique id through which members without a parent connect."""
         nccl, size, rank = self._settings.nccl, self._spec.world_size, self._spec.rank
         if rank == 0:
             self._own_id = nccl.unique_id() if parent is None else self._id_for_growth(parent)
@@ -154,6 +154,6 @@ class Build:
 
     def _pause(self, failure: str, peer_rank: int | None = None) -> None:
         if self._spec.cancelled.wait(_POLL_S):
-            raise CommunicatorError("its quorum was given up")
+            raise CommunicatorError("the quorum was abandoned")
         if time.monotonic() > self._end_s:
             raise CommunicatorTimeout(f"{failure} within {self.timeout_ms} ms", peer_rank)

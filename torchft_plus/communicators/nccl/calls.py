@@ -1,4 +1,4 @@
-"""Collectives on tensors as calls of the library. Pure: what is wrong with an argument is the caller's ``ValueError``."""
+"""Translates collectives on tensors into NCCL calls without running them. Invalid arguments raise ``ValueError``."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ class Call:
     name: str
     arguments: tuple[int, ...]
     tensors: tuple[Tensor, ...]
-    """They stay alive until the kernel has ended."""
+    """Kept alive until the kernel has ended."""
 
     @property
     def route(self) -> tuple[object, ...]:
-        """Calls of one route use the same connections: the library chooses them by peer, or by size, dtype and reduction."""
+        """A key shared by calls that use the same connections. NCCL picks them by peer, or by size, dtype and reduction."""
         return self.name, *self.arguments[-1 if self.name in ("Send", "Recv") else len(self.tensors) :]
 
 
 class Calls:
-    """Makes the calls of one member. Tensors are contiguous and on ``device``; what is not reduced travels as bytes.
+    """Builds the calls of one member. Tensors must be contiguous and on ``device``. Data that is not reduced is sent as bytes.
 
     Args:
-        device: the communicator's.
-        rank: of this member.
-        members: how many there are.
+        device: The communicator's device.
+        rank: This member's rank.
+        members: The number of members.
     """
 
     def __init__(self, device: torch.device, rank: int, members: int) -> None:
@@ -61,7 +61,7 @@ class Calls:
         return [self._call("Recv", (tensor,), tensor.nbytes, _BYTE, self._peer(peer))]
 
     def send_each(self, parts: Tensor | Sequence[Tensor]) -> list[Call]:
-        """Part r goes to member r. One tensor is cut into equal parts, here and below."""
+        """Send part r to member r. Here and in the methods below, a single tensor is split into equal parts."""
         return [call for peer, part in enumerate(self._parts(parts)) for call in self.send(part, peer)]
 
     def recv_each(self, parts: Tensor | Sequence[Tensor]) -> list[Call]:
@@ -100,8 +100,8 @@ class Calls:
     def _checked(self, tensor: Tensor) -> Tensor:
         if tensor.device.type != self._device.type or tensor.device.index not in (None, self._device.index):
             raise ValueError(
-                f"the tensor is on {tensor.device}, and this rank's NCCL works on {self._device}: move it, or call"
-                " torch.cuda.set_device before the Manager is made"
+                f"the tensor is on {tensor.device}, but this rank's NCCL communicator is on {self._device}: move the tensor,"
+                " or call torch.cuda.set_device before creating the Manager"
             )
         if (
             tensor.layout != torch.strided
@@ -109,7 +109,7 @@ class Calls:
             or (tensor.numel() and not tensor.data_ptr())
         ):
             raise ValueError(
-                f"the tensor of shape {tuple(tensor.shape)} is not contiguous memory: pass a plain copy"
+                f"the tensor of shape {tuple(tensor.shape)} is not contiguous in memory: pass a dense, contiguous copy"
             )
         return tensor
 
@@ -119,9 +119,7 @@ class Calls:
         if isinstance(parts, Tensor) and count % members == 0:
             return self._checked(parts).view(members, count // members).unbind()
         if isinstance(parts, Tensor) or count != members:
-            raise ValueError(
-                f"{count} elements or tensors are not one equal part for each of {members} members"
-            )
+            raise ValueError(f"{count} elements or tensors cannot be split equally among {members} members")
         return parts
 
     def _peer(self, rank: int) -> int:
@@ -136,7 +134,9 @@ def _reduction(tensor: Tensor, op: ReduceOp.RedOpType) -> tuple[int, int, int]:
             f"op is {op.name}, which an NCCL communicator does not reduce: use one of {', '.join(REDUCTIONS)}"
         )
     if tensor.dtype not in DTYPES:
-        raise ValueError(f"the tensor is {tensor.dtype}, which NCCL does not reduce: cast it")
+        raise ValueError(
+            f"the tensor is {tensor.dtype}, which NCCL does not reduce: cast it to another dtype"
+        )
     name = "MAX" if tensor.dtype == torch.bool and op.name == "SUM" else op.name  # A bool must stay 0 or 1.
     return tensor.numel(), DTYPES[tensor.dtype], REDUCTIONS[name]
 

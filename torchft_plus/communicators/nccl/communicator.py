@@ -1,8 +1,8 @@
-"""The operations of one communicator. Callers never enter the library: they record an event and append to a queue.
+"""Runs the operations of one NCCL communicator. Callers never enter the library: they record an event and enqueue a task.
 
-Three threads belong to a communicator. The *launcher* posts one operation after the other. The *waiter* sleeps in the event behind
-the oldest one. The *watch* looks at errors and deadlines, and stops the kernels when the communicator breaks; it makes no call that
-needs the device's context, whose lock may be held by somebody who waits for those very kernels.
+Each communicator has three threads. The *launcher* posts operations in order. The *waiter* blocks on the event that follows the
+oldest one. The *watcher* checks for errors and timeouts, and stops the kernels after a failure. It makes no call that needs the
+device context, because a thread that waits for those kernels may hold the context's lock.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 _WATCH_S = 0.02
 _STOP_POLL_S = 0.001
 _POST_S = 0.02
-"""A call that is in progress for longer is taken to wait for a peer's connection."""
+"""A call that stays in progress for longer than this is assumed to be waiting for a peer to connect."""
 
 
 @dataclass(slots=True, eq=False)
@@ -44,16 +44,16 @@ class _Task:
     operation: PostedOperation
     calls: Sequence[Call]
     events: list[int]
-    """One behind its inputs and, once it is posted, one behind its kernel."""
+    """An event that follows the inputs and, once the task is posted, one that follows its kernel."""
     deadline_s: float
     started: bool = False
-    """Its inputs are there."""
+    """True once the inputs are ready on the device."""
 
 
 class NcclCommunicator(Communicator):
-    """An operation is good if its event has passed, and after that neither library nor communicator has an error.
+    """An NCCL communicator. An operation succeeds if its event completes and no error is reported afterwards.
 
-    A broken communicator stops its kernels and keeps its handle, which whoever builds the next one may ``claim``.
+    A failed communicator stops its kernels but keeps its handle, which the next build may ``claim``.
     """
 
     def __init__(
@@ -63,9 +63,9 @@ class NcclCommunicator(Communicator):
         self.plan = plan
         self.handle = handle
         self.stopped = threading.Event()
-        """It is broken, and none of its kernels reads the memory of a peer."""
+        """Set once the communicator has failed and none of its kernels can still read a peer's memory."""
         self.quiet = threading.Event()
-        """And nothing is in progress that could become such a kernel."""
+        """Set once, in addition, no call is in progress that could launch a kernel."""
         self._settings = settings
         self._calls = Calls(settings.device, spec.rank, spec.world_size)
         self._stream = settings.runtime.create_stream(urgent=True)
@@ -97,7 +97,7 @@ class NcclCommunicator(Communicator):
         return NcclGroup(self.spec, self._settings.device, self._calls, self._start)
 
     def claim(self) -> bool:
-        """True for the first caller, who has to free the handle. If nobody comes, a broken communicator does it itself."""
+        """Return True to the first caller, which must free the handle. An unclaimed failed communicator frees itself."""
         with self._changed:
             first = not self._claimed.is_set()
             self._claimed.set()
@@ -143,12 +143,12 @@ class NcclCommunicator(Communicator):
             self._fatal(self._settings.describe(error))
         except Exception as error:  # Without this thread, operations would never end.
             logger.exception("a thread of an NCCL communicator failed")
-            self._fatal(f"a thread of its NCCL communicator failed ({error!r})")
+            self._fatal(f"a thread of this rank's NCCL communicator failed ({error!r})")
 
-    def _fatal(self, sentence: str) -> None:
-        self.abort(sentence)
-        self.spec.end_process(sentence)
-        with self._changed:  # Only a test comes here.
+    def _fatal(self, message: str) -> None:
+        self.abort(message)
+        self.spec.end_process(message)
+        with self._changed:  # Reached only in tests, whose end_process returns.
             self.quiet.set()
             self._changed.notify_all()
 
@@ -170,13 +170,13 @@ class NcclCommunicator(Communicator):
                 self._changed.notify_all()
 
     def _may_post(self) -> bool:
-        """A route connects at its first use, and cannot be revoked meanwhile. So no kernel may be running then."""
+        """Return True if the next task can be posted. A route's first use cannot be revoked, so it waits for running kernels."""
         return bool(self._queued) and (
             not self._running or all(call.route in self._connected for call in self._queued[0].calls)
         )
 
     def _post(self, task: _Task) -> None:
-        """Returns when the kernel is on the stream, or will never be."""
+        """Post a task. Return once its kernel is on the stream or the communicator has failed."""
         nccl, handle = self._settings.nccl, self.handle
 
         def post() -> None:
@@ -226,17 +226,17 @@ class NcclCommunicator(Communicator):
         self.quiet.set()
         self._settings.runtime.destroy_stream(self._stream)
 
-    # --- the watch ---
+    # --- the watcher ---
 
     def _watch(self) -> None:
         while not self._broken.wait(_WATCH_S):
-            self._look()
+            self._check_health()
         self._stop_kernels()
-        self._outwait_kernels()
+        self._wait_for_kernels()
         if not self._claimed.wait(self.spec.timeout_ms / 1000) and self.claim():
             free(self._settings, [self.handle], after_grace=False)
 
-    def _look(self) -> None:
+    def _check_health(self) -> None:
         with self._changed:
             oldest = next(iter(self._running), None) or self._posting or next(iter(self._queued), None)
         if oldest is None:
@@ -249,19 +249,19 @@ class NcclCommunicator(Communicator):
             self._break(CommunicatorTimeout(f"an operation did not end within {self.spec.timeout_ms} ms"))
 
     def _stop_kernels(self) -> None:
-        """By a revoke if that can be done, else by an abort. An idle communicator is left as it is, so that it can grow."""
+        """Stop running kernels by a revoke if possible, else by an abort. An idle communicator stays intact, so it can grow."""
         handle, started_s = self.handle, time.monotonic()
-        patience_s = self._settings.grace_ms / 1000 if "revoke" in self._settings.features else 0
+        grace_s = self._settings.grace_ms / 1000 if "revoke" in self._settings.features else 0
         reported = False
         while self._in_library():
             waited_s = time.monotonic() - started_s
-            if waited_s >= patience_s or handle.aborting:
+            if waited_s >= grace_s or handle.aborting:
                 free(self._settings, [handle], after_grace=False)
                 return
             if handle.revoke():
                 break
             if waited_s > _POST_S and not reported:
-                # Operations end only with the abort, which would fault the kernels of peers that know nothing.
+                # Operations end only with the abort, which would fault the kernels of peers that have not been notified.
                 self.spec.report_failure(str(self.error))
                 reported = True
             if waited_s > _POST_S and not self._running:
@@ -269,9 +269,9 @@ class NcclCommunicator(Communicator):
             self.quiet.wait(_STOP_POLL_S)
         # Only a communicator whose revoke has ended can be shrunk.
         with suppress(NcclError):
-            handle.confirm(lambda: time.monotonic() > started_s + patience_s)
+            handle.confirm(lambda: time.monotonic() > started_s + grace_s)
 
-    def _outwait_kernels(self) -> None:
+    def _wait_for_kernels(self) -> None:
         settings = self._settings
         if not self.quiet.wait(settings.abort_timeout_ms / 1000):
             free(settings, [self.handle], after_grace=False)
@@ -281,7 +281,7 @@ class NcclCommunicator(Communicator):
         self.stopped.set()
 
     def _end_process_if_stuck(self) -> None:
-        """A kernel that still waits for its inputs is not stuck: the trainer has its own deadline for those."""
+        """End the process if a kernel survives its abort. One that waits for its inputs is left to the trainer's timeout."""
         limit_ms, stuck = self._settings.stuck_timeout_ms, False
         while not stuck:
             started = [task for task in self._in_library() if task.started]

@@ -1,4 +1,4 @@
-"""All collectives of ``torch.distributed.ProcessGroup``, by its names and arguments, as operations of an NCCL communicator."""
+"""The collectives of ``torch.distributed.ProcessGroup``, with the same names and arguments, on an NCCL communicator."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Tensors = list[Tensor]
 
 
 class NcclGroup:
-    """They keep the communicator's order and deadline, and end with it. As with torch's NCCL, tags are ignored."""
+    """Collectives that share the communicator's order, timeout and failures. As in torch's NCCL backend, tags are ignored."""
 
     def __init__(
         self,

@@ -1,8 +1,8 @@
-"""One non-blocking ``ncclComm_t``, and the library's rules for it.
+"""Wraps one non-blocking ``ncclComm_t`` and enforces the library's rules for it.
 
-One thread at a time is inside it, and none once its abort has begun. After a call nothing but its state may be asked until
-that is no longer "in progress". It may be revoked only if a "success" has been seen since the last call (2.28.7 to 2.30.7
-keep a dangling pointer otherwise).
+Only one thread may use a handle at a time, and none once its abort has begun. After a call, only its state may be queried
+until that is no longer "in progress". It may be revoked only if "success" was seen since the last call, because NCCL 2.28.7
+to 2.30.7 otherwise keep a dangling pointer.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _LOCK_SLICE_S = 0.01
 
 
 class HandleState(enum.Enum):
-    """What the library last said."""
+    """The state that the library last reported."""
 
     IN_PROGRESS = enum.auto()
     READY = enum.auto()
@@ -33,16 +33,16 @@ class HandleState(enum.Enum):
 
 
 class Handle:
-    """Any thread may call anything. The lock is held around single calls, never over a wait."""
+    """A thread-safe ``ncclComm_t``. The lock is held for single library calls, never across a wait."""
 
     def __init__(self, settings: NcclSettings) -> None:
         self.pointer = c_void_p()
-        """The library may write it after the call that makes it has returned."""
+        """The library may write this after the call that creates the communicator has returned."""
         self.state = HandleState.READY
         self.revoked = False
         self.aborting = False
         self.gone = threading.Event()
-        """Its abort has returned."""
+        """Set when ``abort`` has finished."""
         self._settings = settings
         self._nccl = settings.nccl
         self._lock = threading.Lock()
@@ -51,39 +51,39 @@ class Handle:
         self._calls = self._reaped_calls = self._successes = 0
 
     def call(self, function: Callable[[], None]) -> None:
-        """Run ``function``, which calls the library with this handle. ``poll`` comes next.
+        """Run ``function``, which calls the library with this handle. Use ``poll`` to wait for its completion.
 
         Raises:
-            NcclError: it was refused, or the communicator has failed or is aborted.
+            NcclError: The library rejected the call, or the communicator has failed or was aborted.
         """
         while not self._try(function):
             pass
 
     def poll(self) -> bool:
-        """True if no call is in progress. It waits for nobody: while another thread is inside, the answer is False.
+        """Return True if no call is in progress. Return False without waiting if another thread is using the handle.
 
         Raises:
-            NcclError: it has failed, or is aborted.
+            NcclError: The communicator has failed or was aborted.
         """
         with self._inside() as entered:
             return entered and self._ask()
 
-    def confirm(self, given_up: Callable[[], object]) -> None:
-        """Wait until the library says "success" after this moment, to whichever thread. "In progress" would hide an error.
+    def confirm(self, cancelled: Callable[[], object]) -> None:
+        """Wait until any thread sees a fresh "success" from the library. "In progress" could hide an error.
 
         Raises:
-            NcclError: as ``poll``, or ``given_up`` said so.
+            NcclError: As in ``poll``, or ``cancelled`` returned a true value.
         """
-        # An answer that is on its way now may be older than this moment.
+        # A query that is already under way may return a stale result, so wait for the one after it.
         enough, pause_s = self._successes + 2, 0.0
         while self._successes < enough and not self.poll():
-            if given_up():
-                raise NcclError("the operation was given up")
-            time.sleep(pause_s)  # The library has nothing to wait on.
+            if cancelled():
+                raise NcclError("the operation was cancelled")
+            time.sleep(pause_s)  # The library offers no blocking wait.
             pause_s = min(0.001, pause_s + 0.00002)
 
     def revoke(self) -> bool:
-        """End its kernels, and keep what kernels of peers may be reading. False if that cannot be done now."""
+        """Stop the kernels but keep the memory that peers' kernels may be reading. Return False if that is not possible yet."""
         with suppress(NcclError), self._inside() as entered:
             if not entered:
                 return False
@@ -96,15 +96,15 @@ class Handle:
         return False
 
     def abort(self) -> None:
-        """End whatever it does and free it. The library may hang in this. Only the first call counts."""
+        """Stop all work and free the communicator. This may hang in the library. Only the first call has an effect."""
         if not self._abort_once.acquire(blocking=False):
             return
         self.aborting = True
-        # Nobody enters any more. A call that is stuck inside is ended by nothing but the abort itself.
+        # No new call can start now. Only the abort itself can unblock a call that is stuck in the library.
         if self._lock.acquire(timeout=self._settings.grace_ms / 1000 if self.pointer else -1):
             self._lock.release()
         else:
-            logger.warning("a call into NCCL does not return: its communicator is aborted under it")
+            logger.warning("an NCCL call has not returned; aborting its communicator to unblock it")
         try:
             if self.pointer:
                 self._nccl.call("CommAbort", self.pointer)
@@ -150,16 +150,16 @@ class Handle:
 
 
 def free(settings: NcclSettings, handles: Sequence[Handle], *, after_grace: bool) -> None:
-    """Abort communicators one after the other, on a thread that nobody waits for.
+    """Abort communicators one at a time on a background thread.
 
     Args:
-        after_grace: no barrier has told that the peers' kernels have stopped, so they get time for it.
+        after_grace: Wait ``grace_ms`` first, because no barrier has confirmed that the peers' kernels have stopped.
     """
 
     def abort() -> None:
         time.sleep(settings.grace_ms / 1000 if after_grace else 0)
         settings.enter_thread()
-        # One that has no handle yet is being made from another, and only that one's abort ends this.
+        # A handle without a pointer is still being derived from its parent, and only the parent's abort stops that.
         for handle in sorted(handles, key=lambda one: not one.pointer):
             handle.abort()
 

@@ -1,4 +1,4 @@
-"""How the members of a quorum come by their communicator: from the last one if they can, else anew. Pure."""
+"""Decides whether a quorum's communicator is derived from the previous one or initialized from scratch. No I/O."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from torchft_plus.pb.peer_pb2 import NcclOffer
 
 @dataclass(frozen=True, slots=True)
 class BuildPlan:
-    """The same on every member, because all have the same offers."""
+    """How to build a communicator. Every member computes the same plan from the same offers."""
 
     way: Literal["init", "shrink", "grow"]
     name: str
-    """Of the new communicator, for the next offers."""
+    """Identifies the new communicator in the offers of the next build."""
     excluded: tuple[int, ...] = ()
-    """The parent's ranks that a shrink leaves out."""
-    heirs: int = 0
-    """So many members, the first ones, build on their last communicator."""
+    """The parent's ranks that a shrink excludes."""
+    members_with_parent: int = 0
+    """How many members, counted from rank 0, derive the new communicator from their previous one."""
 
 
 def choose(offers: Sequence[NcclOffer]) -> BuildPlan:
-    """Shrink if only members are missing, grow if only members are new, and if every library can.
+    """Choose shrink if members only left, grow if members only joined, and init otherwise or if a library lacks the feature.
 
-    The library keeps the order of old members and puts new ones last. The Lighthouse mostly does the same; if not: init.
+    NCCL keeps the order of old members and appends new ones. If the Lighthouse ordered them differently, the plan is init.
 
     Args:
-        offers: by replica rank.
+        offers: One per member, in replica rank order.
     """
     first = offers[0]
     kept = [
@@ -41,5 +41,5 @@ def choose(offers: Sequence[NcclOffer]) -> BuildPlan:
                 "shrink", first.name, tuple(sorted(set(range(first.parent_size)) - set(kept))), len(kept)
             )
         if 1 < len(kept) == first.parent_size < len(offers) and all(offer.can_grow for offer in offers):
-            return BuildPlan("grow", first.name, heirs=len(kept))
+            return BuildPlan("grow", first.name, members_with_parent=len(kept))
     return BuildPlan("init", first.name)

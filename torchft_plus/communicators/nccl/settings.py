@@ -1,4 +1,4 @@
-"""What all NCCL communicators of a process have in common, and what the environment must and must not say for them."""
+"""Settings shared by the NCCL communicators of a process, and the environment variables that they need or forbid."""
 
 from __future__ import annotations
 
@@ -29,45 +29,45 @@ _FORBIDDEN = {
 
 @dataclass(frozen=True, slots=True)
 class NcclSettings:
-    """The libraries, the GPU, and how patient a communicator is with them."""
+    """The libraries, the GPU and the timeouts of a process's communicators."""
 
     nccl: Nccl
     runtime: Runtime
     device: torch.device
-    """With an index."""
+    """The rank's GPU, with an explicit index."""
     features: frozenset[str]
     max_ctas: int = DEFAULT_MAX_CTAS
-    """Thread blocks of a collective. With few, it is resident beside the trainer's, in whatever order they were launched."""
+    """Thread blocks per collective. A small kernel can run beside the trainer's, whatever the launch order."""
     grace_ms: int = 2_000
-    """So long peers get to stop their kernels where no barrier tells, and a call gets to come back from the library."""
+    """How long to wait for peers to stop their kernels when there is no barrier, and for a library call to return."""
     abort_timeout_ms: int = 10_000
-    """Operations of a broken communicator are told of it when their kernels have ended, or after so long."""
+    """Operations of a failed communicator fail when their kernels end, or after this time."""
     stuck_timeout_ms: int = 120_000
-    """A kernel that outlives its abort for so long ends the process: each wait for the whole device would hang."""
+    """The process exits if a kernel outlives its abort by this time, because any device synchronization would hang."""
     unused_events: deque[int] = field(default_factory=deque[int])
-    """Events are used again: to destroy one needs the context, and the thread that breaks a communicator must not wait for that."""
+    """Events for reuse. Destroying one needs the device context, which the thread that fails a communicator must not wait for."""
 
     def enter_thread(self) -> None:
-        """What every thread of a communicator does first."""
+        """Bind the calling thread to the GPU. Every thread of a communicator calls this first."""
         self.runtime.enter_thread(self.device.index)
 
     def mark_inputs(self) -> int:
-        """An event behind what the caller's current stream was given. It goes back into ``unused_events``.
+        """Record an event on the caller's current stream. Return the event to ``unused_events`` after use.
 
         Raises:
-            ValueError: that stream is being captured.
+            ValueError: That stream is being captured into a graph.
         """
         on_gpu = self.device.type == "cuda"  # The fake library of the tests takes host tensors too.
         with torch.cuda.device(self.device) if on_gpu else nullcontext():
             stream = torch.cuda.current_stream(self.device).cuda_stream if on_gpu else 0
             if self.runtime.is_capturing(stream):
                 raise ValueError(
-                    "a collective between replicas cannot be captured into a graph: its members change"
+                    "a collective between replicas cannot be captured into a CUDA graph, because the members change: run it eagerly"
                 )
             return self.mark(stream)
 
     def mark(self, stream: int) -> int:
-        """As ``mark_inputs``, on a thread of a communicator."""
+        """Record an event on ``stream``. Call it from a thread that is bound to the GPU."""
         try:
             event = self.unused_events.pop()
         except IndexError:
@@ -76,12 +76,12 @@ class NcclSettings:
         return event
 
     def describe(self, error: Exception) -> str:
-        """The last sentence of a process whose device has failed."""
-        return f"{self.device} has an error that only a new process is rid of ({str(error).splitlines()[0]})"
+        """Return the exit message of a process whose device has failed."""
+        return f"{self.device} has an unrecoverable error, so this process must be restarted ({str(error).splitlines()[0]})"
 
 
 def wanted_features(nccl: Nccl, environment: Mapping[str, str]) -> frozenset[str]:
-    """Those of the library that ``TORCHFT_PLUS_NCCL_WITHOUT`` leaves. Raises ValueError."""
+    """Return the library's features that ``TORCHFT_PLUS_NCCL_WITHOUT`` does not disable. Raises ValueError."""
     text = environment.get("TORCHFT_PLUS_NCCL_WITHOUT", "")
     without = set(text.replace(",", " ").split())
     if without - FEATURES.keys():
@@ -90,7 +90,7 @@ def wanted_features(nccl: Nccl, environment: Mapping[str, str]) -> frozenset[str
 
 
 def max_ctas(environment: Mapping[str, str]) -> int:
-    """From ``TORCHFT_PLUS_NCCL_MAX_CTAS``. Raises ValueError."""
+    """Parse ``TORCHFT_PLUS_NCCL_MAX_CTAS``. Raises ValueError."""
     text = environment.get("TORCHFT_PLUS_NCCL_MAX_CTAS") or str(DEFAULT_MAX_CTAS)
     if not (text.isdecimal() and 1 <= int(text) <= 64):
         raise ValueError(f"TORCHFT_PLUS_NCCL_MAX_CTAS is {text!r}: give 1 to 64")
@@ -98,13 +98,13 @@ def max_ctas(environment: Mapping[str, str]) -> int:
 
 
 def prepare_environment(features: frozenset[str], environment: MutableMapping[str, str]) -> dict[str, str]:
-    """Set what communicators need and the user has left open. The libraries read it once, at their first communicator.
+    """Set the variables that communicators need, unless the user has. The libraries read them once, at their first communicator.
 
     Returns:
-        What was set now.
+        The variables that this call has set.
 
     Raises:
-        ValueError: a variable, or NCCL's file of them, would let a peer's death hang this process.
+        ValueError: A variable, in the environment or a configuration file, would let a peer's death hang this process.
     """
     given = _configuration_files(environment) | dict(environment)
     for name, why in _FORBIDDEN.items():
@@ -123,7 +123,10 @@ def prepare_environment(features: frozenset[str], environment: MutableMapping[st
     for name, value in (needed or {"NCCL_CUMEM_ENABLE": "1"}).items():
         if given.get(name, value) != value:
             logger.warning(
-                "%s is %s: only with %s does this library survive every abort", name, given[name], value
+                "%s is %s, so aborting a collective may crash or hang a surviving rank: set it to %s",
+                name,
+                given[name],
+                value,
             )
     missing = {name: value for name, value in (TORCH_DEFAULTS | needed).items() if name not in given}
     environment.update(missing)
