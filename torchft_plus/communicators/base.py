@@ -116,6 +116,10 @@ class Communicator(ABC):
     def process_group(self) -> Any:
         """Return an object that offers the remaining collectives under the names of torch's ``ProcessGroup``."""
 
+    def progress(self) -> int:
+        """Return a counter that grows while data is moving. Thread-safe and non-blocking."""
+        return 0
+
     def abort(self, reason: str) -> None:
         """Fail every pending operation. Thread-safe, non-blocking and idempotent.
 
