@@ -1,4 +1,4 @@
-"""The API of the Kubernetes cluster that this process runs in, by its pod's service account."""
+"""A client for the API of the Kubernetes cluster that this process runs in."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ _ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 
 class KubernetesApi:
-    """For any thread.
+    """Calls the API server with the pod's service account. Thread-safe.
 
     Args:
-        timeout_s: of each call.
+        timeout_s: The timeout of each call, in seconds.
 
     Raises:
-        ApiError: this is no pod with a service account.
+        ApiError: This process is not in a pod with a service account.
     """
 
     def __init__(self, timeout_s: float = 10.0) -> None:
@@ -32,15 +32,15 @@ class KubernetesApi:
             self.namespace = (self._account / "namespace").read_text().strip()
             self._context = ssl.create_default_context(cafile=self._account / "ca.crt")
         except (KeyError, ValueError, OSError) as error:
-            raise ApiError(f"this is no pod with a service account ({error!r})") from error
+            raise ApiError(f"this process is not in a pod with a service account ({error!r})") from error
         self._server = f"https://{join_address(host, port)}"
 
     def call(
         self, method: str, path: str, body: object = None, allowed: Collection[int] = ()
     ) -> tuple[int, Any]:
-        """See ``call_json``."""
+        """Send a request to ``path``. See ``call_json`` for the arguments and the result."""
         try:
-            token = (self._account / "token").read_text().strip()  # The kubelet replaces it within an hour.
+            token = (self._account / "token").read_text().strip()  # The kubelet rotates it hourly.
         except OSError as error:
             raise ApiError(f"the token of the service account cannot be read: {error.strerror}") from error
         return call_json(

@@ -1,4 +1,4 @@
-"""One call to a server that speaks JSON over HTTP, as etcd and Kubernetes do."""
+"""A minimal JSON-over-HTTP client for etcd and Kubernetes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 
 
 class ApiError(OSError):
-    """The server did not answer, or refused; the text says which and why."""
+    """The server did not answer, or returned an error."""
 
 
 def call_json(
@@ -25,18 +25,19 @@ def call_json(
     headers: Mapping[str, str] | None = None,
     allowed: Collection[int] = (),
 ) -> tuple[int, Any]:
-    """Returns the status and the answer.
+    """Send one request, bypassing any proxy, and return the HTTP status and the decoded response.
 
     Args:
-        method, url: of the request. No proxy comes between.
-        body: sent as JSON, unless it is None.
-        timeout_s: for connecting, and for each read.
-        context: for an https address.
-        headers: further ones.
-        allowed: the statuses of 400 and above that are answers.
+        method: The HTTP method.
+        url: The URL.
+        body: Sent as JSON, unless it is None.
+        timeout_s: The timeout for connecting and for each read, in seconds.
+        context: The TLS context for an https URL.
+        headers: Additional headers.
+        allowed: Error statuses to return, with None as the response, instead of raising.
 
     Raises:
-        ApiError: there was no answer, or one with another such status.
+        ApiError: The server did not answer, or returned an error status that is not in ``allowed``.
     """
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(
@@ -51,9 +52,9 @@ def call_json(
                 return reply.status, json.load(reply)
         except urllib.error.HTTPError as error:
             with error:
-                status, said = error.code, error.read(2_000).decode(errors="replace")
+                status, text = error.code, error.read(2_000).decode(errors="replace")
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise ApiError(f"{url} did not answer: {getattr(error, 'reason', error)}") from error
     if status not in allowed:
-        raise ApiError(f"{method} {url} was refused with {status}: {' '.join(said.split())[:300]}")
+        raise ApiError(f"{method} {url} was refused with {status}: {' '.join(text.split())[:300]}")
     return status, None

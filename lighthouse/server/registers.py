@@ -1,4 +1,4 @@
-"""Named values that several Lighthouses share, with a conditional write: in etcd, or in Leases of Kubernetes."""
+"""Key-value stores with compare-and-swap that several Lighthouses share: etcd, and Kubernetes Leases."""
 
 from __future__ import annotations
 
@@ -15,41 +15,41 @@ from lighthouse.common.web_api import ApiError, call_json
 
 SCHEMES = ("etcd://", "etcds://", "kubernetes://")
 _ETCD_CALL_S = 0.5
-"""A member of etcd holds a call for as long as it has no leader, also when another member has one already."""
+"""Short, because an etcd member without a leader blocks calls even when other members already have one."""
 _ANNOTATION = "torchft-plus/value"
 
 
 class Registers(Protocol):
-    """Both calls are linearizable, are for any thread, and raise ApiError. A write that has raised may have been made."""
+    """A linearizable, thread-safe store. Its methods raise ApiError; a write that raised may still have been applied."""
 
     def get(self, key: str) -> tuple[str, str]:
-        """The value and its version; both are empty if there is none."""
+        """Return the value and its version. Both are empty if the key does not exist."""
         ...
 
     def put(self, key: str, value: str, version: str) -> bool:
-        """Write if the version is still ``version``. Returns whether it was."""
+        """Write the value if the key's version is still ``version``. Return whether it was written."""
         ...
 
 
 def open_registers(store: str) -> Registers:
-    """Those of "etcd://HOST:PORT,HOST:PORT/NAME" (or etcds) or "kubernetes://NAME". Raises ValueError and ApiError."""
+    """Open "etcd://HOST:PORT,HOST:PORT/NAME" (or etcds) or "kubernetes://NAME". Raises ValueError and ApiError."""
     scheme, _, rest = store.partition("://")
     members, _, name = ("", "", rest) if scheme == "kubernetes" else rest.partition("/")
     if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,99}", name):
         raise ValueError(
-            f"the store {store!r} ends in no name of small letters, digits and dashes:"
+            f"the store {store!r} does not end in a name of lowercase letters, digits and dashes:"
             " write etcd://HOST:PORT,HOST:PORT/NAME or kubernetes://NAME"
         )
     return Leases(name) if scheme == "kubernetes" else Etcd(members.split(","), name, tls=scheme == "etcds")
 
 
 class Etcd:
-    """Keys below ``/torchft-plus/NAME/``, by the JSON gateway of etcd 3.4 or newer.
+    """Stores keys under ``/torchft-plus/NAME/``, through the JSON gateway of etcd 3.4 or newer.
 
     Args:
-        members: "host:port" of each. After a failure the next one is asked.
-        name: of this Lighthouse and its standbys.
-        tls: with the files in etcdctl's variables ``ETCDCTL_CACERT``, ``ETCDCTL_CERT`` and ``ETCDCTL_KEY``.
+        members: The "host:port" of each etcd member. After a failed call, the next member is used.
+        name: The name that this Lighthouse shares with its standbys.
+        tls: Whether to use TLS, with the files in etcdctl's variables ``ETCDCTL_CACERT``, ``ETCDCTL_CERT`` and ``ETCDCTL_KEY``.
     """
 
     def __init__(self, members: list[str], name: str, tls: bool) -> None:
@@ -63,7 +63,7 @@ class Etcd:
                     self._context.load_cert_chain(certificate, os.environ.get("ETCDCTL_KEY"))
             except OSError as error:
                 raise ValueError(
-                    f"the files in ETCDCTL_CACERT, _CERT and _KEY cannot be used: {error}"
+                    f"the TLS files in ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY cannot be loaded: {error}"
                 ) from error
 
     def get(self, key: str) -> tuple[str, str]:
@@ -91,7 +91,7 @@ class Etcd:
 
 
 class Leases:
-    """One Lease for each key, in the pod's namespace. The value is an annotation, and its version the resourceVersion."""
+    """Stores each key as a Lease in the pod's namespace. The value is an annotation; the version is the resourceVersion."""
 
     def __init__(self, name: str) -> None:
         self._api, self._name = KubernetesApi(timeout_s=2.0), name

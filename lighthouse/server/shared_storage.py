@@ -1,6 +1,6 @@
-"""A store that several Lighthouses share, of which one serves and the others stand by (docs/operations.md).
+"""A store that several Lighthouses share, with an election of the active one (docs/operations.md).
 
-The election only says who is to serve. It is rule L1 that keeps two apart: each write depends on the stored epoch.
+Safety does not depend on the election: each write is conditional on the stored epoch (rule L1).
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 RENEW_S = 0.25
 TERM_S = 1.5
-"""A standby takes over when it has seen no renewal for so long, while it could see the store."""
+"""A standby takes over after it has watched the store for this long without a renewal."""
 RETRY_S = 30.0
-"""A Lighthouse ends when the store has not answered for so long."""
+"""A Lighthouse exits if the store has not answered for this long."""
 RECORD_FORMAT = 1
 _HOLDER = "holder"
 
 
 class SharedStorage:
-    """See ``Storage``. Call ``await_turn`` before anything else.
+    """A ``Storage`` in etcd or Kubernetes. Call ``await_turn`` before anything else.
 
     Args:
-        registers: where it lies.
-        name: for sentences.
+        registers: The underlying store.
+        name: The store's name in messages.
     """
 
     def __init__(self, registers: Registers, name: str) -> None:
@@ -52,8 +52,12 @@ class SharedStorage:
         self._renewer: threading.Thread | None = None
 
     def await_turn(self) -> None:
-        """Block until no other Lighthouse serves. That has no deadline, but a store that never answers raises StorageError."""
-        seen, since_s, is_told = self._retrying(lambda: self._registers.get(_HOLDER)), time.monotonic(), False
+        """Block until no other Lighthouse is active, without a deadline. Raises StorageError if the store never answers."""
+        seen, since_s, is_logged = (
+            self._retrying(lambda: self._registers.get(_HOLDER)),
+            time.monotonic(),
+            False,
+        )
         while True:
             try:
                 if (holder := self._registers.get(_HOLDER)) != seen:
@@ -63,8 +67,8 @@ class SharedStorage:
                     return
             except ApiError:
                 since_s = time.monotonic()  # The holder could not renew meanwhile either.
-            if seen[0] and not is_told:
-                is_told = True
+            if seen[0] and not is_logged:
+                is_logged = True
                 logger.info("standing by for the Lighthouse %s", seen[0].partition(" ")[0])
             time.sleep(RENEW_S / 2)
 
@@ -88,19 +92,19 @@ class SharedStorage:
 
         def attempt() -> bool:
             stored, version = self._registers.get(key)
-            if stored == value:  # An attempt without an answer was made.
+            if stored == value:  # An earlier attempt succeeded, but its reply was lost.
                 return True
             before = self._decode(stored)
             if (None if before is None else before.epoch) != expected_epoch:
                 return False
             if not self._registers.put(key, value, version):
-                raise ApiError("somebody else writes to it")  # That may be an earlier attempt of ours.
+                raise ApiError("another write changed the record")  # It may be an earlier attempt of ours.
             return True
 
         return self._retrying(attempt)
 
     def close(self) -> None:
-        """Give the claim up, so that a standby takes over at once."""
+        """Release the claim, so that a standby takes over at once."""
         self._closing.set()
         if self._renewer is not None:
             self._renewer.join(2 * TERM_S)

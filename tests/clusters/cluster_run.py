@@ -28,7 +28,7 @@ class ClusterRun:
 
     Args:
         directory: the working directory of all its processes.
-        groups: how many.
+        groups: the number of replica groups.
         keys: further lines of the file, which begin within [launch].
     """
 
@@ -60,7 +60,7 @@ class ClusterRun:
         )
 
     def tool(self, *words: str, status: int = 0) -> str:
-        """What a command of ours prints."""
+        """Run a torchft-plus command and return its output."""
         done = subprocess.run(
             [*PROGRAM, *words],
             cwd=self.directory,
@@ -74,7 +74,7 @@ class ClusterRun:
         return done.stdout + done.stderr
 
     def events(self, log: str, kind: str, after: float = 0.0, **fields: object) -> list[Event]:
-        """Of the launcher's folder."""
+        """Return matching events from the run folder."""
         return read_events(self.folder / "events" / f"{log}.jsonl", kind, after, fields)
 
     def life(self, name: str) -> Event:
@@ -83,14 +83,14 @@ class ClusterRun:
     def until(self, condition: Callable[[], object], what: str, timeout_s: float = 150) -> None:
         end_s = time.monotonic() + timeout_s
         while not condition():
-            assert time.monotonic() < end_s, f"waited in vain for {what}"
+            assert time.monotonic() < end_s, f"timed out waiting for {what}"
             assert self.launcher is None or self.launcher.poll() is None or condition(), (
                 f"the launcher ended before {what}"
             )
             time.sleep(0.1)
 
     def await_all(self, after: float = 0.0, names: Sequence[str] = ()) -> float:
-        """Until these groups, by default all, have committed five steps together. Returns the time of the first."""
+        """Wait until these groups, by default all, have committed five steps together. Return the time of the first."""
         names = names or self.names
 
         def together(name: str) -> list[Event]:
@@ -100,8 +100,8 @@ class ClusterRun:
         return together(names[0])[0]["time"]
 
     def await_life(self, name: str, after: float) -> float:
-        """Until a new life of the group trains with all. Returns the seconds to its first commit."""
-        self.until(lambda: self.life(name)["time"] > after, f"a new life of {name}")
+        """Wait until a new incarnation of the group trains with all others. Return the seconds to its first commit."""
+        self.until(lambda: self.life(name)["time"] > after, f"a restart of {name}")
         return self.await_all(self.events_of_start(name, after)) - after
 
     def events_of_start(self, name: str, after: float) -> float:
@@ -118,7 +118,7 @@ class ClusterRun:
         (self.directory / "next").rename(self.directory / "stop")
 
     def finish(self) -> dict[str, Any]:
-        """Let it come to its end. The verdict must be good, and no process may be left."""
+        """Let the run finish. The verdict must be good, and no process may be left."""
         self.order_end()
         self.until((self.folder / "summary.json").exists, "the summary")
         summary = json.loads((self.folder / "summary.json").read_text())
@@ -153,7 +153,7 @@ def read_events(path: Path, kind: str, after: float = 0.0, fields: Mapping[str, 
 
 
 def kill(pids: Sequence[int], number: int = signal.SIGKILL) -> float:
-    """Returns the time before."""
+    """Send the signal, and return the time just before that."""
     before = time.time()
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
@@ -163,7 +163,7 @@ def kill(pids: Sequence[int], number: int = signal.SIGKILL) -> float:
 
 @pytest.fixture
 def make_run(tmp_path: Path) -> Iterator[Callable[..., ClusterRun]]:
-    """Makes runs, shows what they have said, and ends all that is left of them."""
+    """Create runs. Afterwards, print their output and kill their remaining processes."""
     runs: list[ClusterRun] = []
 
     def make(*arguments: object, **named: object) -> ClusterRun:

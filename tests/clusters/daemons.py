@@ -23,7 +23,7 @@ def _start(folder: Path, name: str, *command: str) -> subprocess.Popen[bytes]:
 
 
 def eventually(call: Any, timeout_s: float = 90) -> Any:
-    """Its first result that is true, from a server that may not answer yet."""
+    """Return the first true result of ``call``, retrying while the server does not answer."""
     end_s = time.monotonic() + timeout_s
     while True:
         try:
@@ -32,12 +32,12 @@ def eventually(call: Any, timeout_s: float = 90) -> Any:
         except ApiError:
             if time.monotonic() > end_s:
                 raise
-        assert time.monotonic() <= end_s, "it did not happen"
+        assert time.monotonic() <= end_s, "timed out"
         time.sleep(0.05)
 
 
 class Etcd:
-    """So many members, with etcd's default timeouts."""
+    """A cluster of ``size`` members, with etcd's default timeouts."""
 
     def __init__(self, folder: Path, size: int) -> None:
         self._folder, self.addresses = folder, [f"127.0.0.1:{PORTS.pick()}" for _ in range(size)]
@@ -63,17 +63,17 @@ class Etcd:
         )
 
     def leader(self) -> int:
-        """When all members agree on it."""
+        """Return the leader's index once all members agree on it."""
 
         def ask() -> list[int]:
-            said = [
+            statuses = [
                 call_json("POST", f"http://{one}/v3/maintenance/status", {}, timeout_s=1)[1]
                 for one in self.addresses
             ]
-            agree = len({one.get("leader") for one in said}) == 1
+            agree = len({one.get("leader") for one in statuses}) == 1
             return [
                 index
-                for index, one in enumerate(said)
+                for index, one in enumerate(statuses)
                 if agree and one.get("leader") == one["header"]["member_id"]
             ]
 
@@ -117,7 +117,7 @@ class ApiServer:
     def call(
         self, method: str, path: str, body: object = None, allowed: tuple[int, ...] = (), **headers: str
     ) -> Any:
-        """As its administrator."""
+        """Call the API as the administrator."""
         url, headers = (
             f"https://127.0.0.1:{self._port}{path}",
             {"Authorization": "Bearer admin-token", **headers},
@@ -127,14 +127,14 @@ class ApiServer:
         )[1]
 
     def create(self, made: dict[str, Any]) -> Any:
-        """An unknown field is refused."""
+        """Create an object. Unknown fields are refused."""
         version, kind = made["apiVersion"], made["kind"].lower()
         place = "" if kind == "customresourcedefinition" else "/namespaces/default"
         path = f"/{'apis' if '/' in version else 'api'}/{version}{place}/{kind.replace('policy', 'policie')}s"
         return self.call("POST", f"{path}?fieldValidation=Strict", json.loads(json.dumps(made)))
 
     def pod_variables(self, account: str) -> dict[str, str]:
-        """What a pod with this service account finds."""
+        """Return the environment of a pod with this service account."""
         path, folder = f"/api/v1/namespaces/default/serviceaccounts/{account}/token", self._folder / account
         folder.mkdir(exist_ok=True)
         (folder / "token").write_text(self.call("POST", path, {"spec": {}})["status"]["token"])

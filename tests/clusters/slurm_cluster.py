@@ -53,7 +53,7 @@ def why_no_slurm() -> str:
 
 
 class SlurmCluster:
-    """Commands of users run on the controller's host. ``timeout_s`` is SLURM's own patience with a node."""
+    """Commands of users run on the controller's host. ``timeout_s`` is SLURM's ``SlurmdTimeout``."""
 
     def __init__(self, folder: Path, timeout_s: int = 300) -> None:
         self.folder, self.network = folder, Network([CONTROLLER, *NODES])
@@ -112,7 +112,7 @@ class SlurmCluster:
         )
 
     def kill_node(self, node: str) -> float:
-        """All its processes die at once. Returns the time."""
+        """Kill all processes of the node at once, and return the time."""
         return kill(self.processes_on(node))
 
     def close(self) -> None:

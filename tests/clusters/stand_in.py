@@ -1,4 +1,4 @@
-"""The small worker, which trains until the step in the file ``stop``. With ``saved`` it goes on where the last run was stopped."""
+"""A small trainer that runs until the step in the file ``stop``, and resumes from the file ``saved`` if it exists."""
 
 import os
 import time

@@ -124,5 +124,5 @@ def test_forms_of_an_address(tmp_path: Path) -> None:
     for wrong in ("a:1,", "a:1,b", ""):
         with pytest.raises(ValueError, match="is no address"):
             candidates(wrong)
-    with pytest.raises(ValueError, match="ends in no name"):
+    with pytest.raises(ValueError, match="does not end in a name"):
         open_registers("etcd://a:1")

@@ -33,7 +33,7 @@ def parent_of(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
-def test_the_launcher_dies_or_is_cut_off_and_the_groups_train_on(make_run: MakeRun) -> None:
+def test_the_launcher_dies_or_is_cut_off_and_the_groups_keep_training(make_run: MakeRun) -> None:
     run = make_run(2, f'backend = "agents"\nadopt = true\nbind = "127.0.0.1:{(port := PortPicker().pick())}"')
     run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
     agent = [
@@ -156,7 +156,7 @@ def test_hosts_by_ssh(make_run: MakeRun, tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.skipif(importlib.util.find_spec("monarch") is None, reason="needs the extra monarch")
-def test_monarch_a_killed_process_a_killed_mesh_and_a_host_that_is_left_out(make_run: MakeRun) -> None:
+def test_monarch_a_killed_process_a_killed_mesh_and_an_excluded_host(make_run: MakeRun) -> None:
     run = make_run(2, 'backend = "monarch"\nspare_hosts = 1\nmax_host_failures = 1')
     run.launch()
     run.await_all()

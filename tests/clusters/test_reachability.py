@@ -1,4 +1,4 @@
-"""When a silent host is given up, and what the launcher makes of its agents' reports."""
+"""When a silent host counts as lost, and how the launcher handles its agents' reports."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def lost(silent: str, members: str, silence_s: float = 6, ending: str = "", step
         ({"silent": "4", "members": "ab", "silence_s": 301}, "4"),
     ],
 )
-def test_a_silent_host_is_given_up_only_when_the_run_goes_on_without_it(
+def test_a_silent_host_is_lost_only_when_the_run_continues_without_it(
     case: dict[str, Any], expected: str
 ) -> None:
     assert lost(**case) == expected
@@ -99,7 +99,7 @@ def test_an_agent_on_another_machine_proves_nothing_about_its_predecessor_s_rank
     assert life.is_gone and bool(hosts.reported) == certain
 
 
-def test_a_host_that_was_away_is_told_again_what_it_has_missed() -> None:
+def test_a_reconnected_host_is_sent_the_orders_that_it_missed() -> None:
     hosts, life = started()
     hosts.lives.signal(life, "SIGKILL")
     hosts.orders.clear()
@@ -110,14 +110,14 @@ def test_a_host_that_was_away_is_told_again_what_it_has_missed() -> None:
     assert hosts.tell(Life("a", "unknown", ()), "2") == [("2", "discard")]
 
 
-def test_a_life_that_ends_before_its_first_host_has_answered_is_not_started_on_the_others() -> None:
+def test_an_incarnation_that_ends_before_its_first_host_has_answered_is_not_started_on_the_others() -> None:
     hosts = Hosts()
     hosts.lives.start("a", ("1", "2"))
     hosts.lives.signal(life := hosts.lives.present["a"], "SIGKILL")
     assert hosts.tell(life, "1", over=True, gone=True) == [] and life.is_gone and life.is_over
 
 
-def test_a_life_whose_ranks_are_taken_over_has_ended_only_when_they_have_unwound() -> None:
+def test_an_incarnation_whose_ranks_are_taken_over_has_ended_only_when_they_have_unwound() -> None:
     hosts, old = started()
     hosts.lives.replace_rank("a", 0)
     hosts.tell(old, "12", over=True, gone=True)

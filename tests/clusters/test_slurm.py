@@ -132,7 +132,7 @@ def test_the_batch_node_dies_and_the_requeued_launcher_adopts_groups_of_two_node
 
 
 @pytest.mark.long
-def test_the_end_of_the_allocation_leaves_a_checkpoint_and_the_next_job_goes_on(
+def test_the_end_of_the_allocation_leaves_a_checkpoint_and_the_next_job_resumes(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
     run = make_run(2, ENVIRONMENT)
@@ -167,5 +167,5 @@ def test_chaos_within_an_allocation(slurm: SlurmCluster, make_run: MakeRun) -> N
 
 
 def test_without_an_allocation_it_is_refused(make_run: MakeRun) -> None:
-    said = make_run(2).tool("run", "run.toml", "--launch.backend", "slurm", status=2)
-    assert "there is no allocation" in said
+    message = make_run(2).tool("run", "run.toml", "--launch.backend", "slurm", status=2)
+    assert "there is no allocation" in message

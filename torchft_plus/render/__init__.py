@@ -1,4 +1,4 @@
-"""What a scheduler needs to start a run file: a batch script, manifests, a task. Pure."""
+"""Renders a run file as a SLURM batch script, Kubernetes manifests or a SkyPilot task. Pure."""
 
 LAUNCHER_PORT = 29520
-"""Where agents find the launcher if a scheduler starts them."""
+"""The port on which the launcher listens for agents that a scheduler starts."""

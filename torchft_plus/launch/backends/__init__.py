@@ -1,1 +1,1 @@
-"""The ways to start an agent on each host of a cluster (docs/clusters/README.md)."""
+"""Backends that start an agent on each host of a cluster (docs/clusters/README.md)."""

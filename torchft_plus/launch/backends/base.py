@@ -1,4 +1,4 @@
-"""What a backend is: it starts agents, and says what it knows of hosts. It never starts a rank."""
+"""The backend interface. A backend starts agents and reports lost hosts. It never starts a rank."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ _END_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class AgentCommand:
-    """All that is needed to start an agent."""
+    """Everything that is needed to start an agent."""
 
     run: RunFile
     folder: Path
     address: str
-    """Of this launcher."""
+    """The address of this launcher."""
     address_in_file: str
-    """Of whichever launcher the run has, for hosts that share the run folder."""
+    """A "file:PATH" address that follows the current launcher, for hosts that share the run folder."""
     environment: Mapping[str, str]
 
     def words(self, host: str, *, shared_folder: bool) -> list[str]:
-        """The command line for ``host``, which has the launcher's interpreter and the run file at the same paths."""
+        """Return the agent's command line. ``host`` must have the interpreter and the run file at the same paths."""
         return [
             *(sys.executable, "-m", "torchft_plus", "agent", str(self.run.path.absolute())),
             *("--host", host, "--folder", escape(str(self.folder))),
@@ -40,36 +40,36 @@ class AgentCommand:
         ]
 
     def log_of(self, host: str) -> Path:
-        """Where the output of whatever starts the agent goes."""
+        """Return the log file of the command that starts the agent."""
         return self.folder / "logs" / f"agent-{host}.log"
 
 
 class Backend:
-    """Hosts whose agents somebody else starts, by ``torchft-plus agent``. Other backends override what they can do.
+    """The base backend, for agents that are started externally with ``torchft-plus agent``.
 
     Args:
-        hosts: their names.
+        hosts: The names of the hosts.
     """
 
     neighbour = "192.0.2.1"
-    """A host of the cluster. The launcher's own address is the one on the route to it; this one has the default route."""
+    """The launcher advertises its address on the route to this host. This value selects the default route."""
 
     def __init__(self, hosts: Sequence[str]) -> None:
         self.hosts = tuple(hosts)
 
     def start_agent(self, host: str, command: AgentCommand) -> bool:
-        """The host has no agent that is heard. Start one without waiting, unless one is under way; returns whether it did."""
+        """Start an agent on ``host`` without blocking, unless one is already starting. Return whether one was started."""
         return False
 
     def poll(self) -> list[Loss]:
-        """The agents that have ended since the last call, or may have. Never blocks."""
+        """Return the agents that have exited, or may have, since the last call. Never blocks."""
         return []
 
     def replace(self, host: str) -> None:
-        """The restart policy has left the host out."""
+        """Replace ``host`` if the backend can. Called when the restart policy moves a group off it."""
 
     def close(self, keep_agents: bool) -> None:
-        """The agents that could be reached have been told to leave, unless they are kept for the next launcher."""
+        """Release the hosts, or with ``keep_agents`` leave their agents running for the next launcher."""
 
 
 class CommandBackend(Backend, ABC):
@@ -81,23 +81,23 @@ class CommandBackend(Backend, ABC):
 
     @abstractmethod
     def command(self, host: str, agent: AgentCommand) -> tuple[list[str], Mapping[str, str], bytes]:
-        """The command, its environment, and its standard input."""
+        """Return the command, its environment and its standard input."""
 
     @abstractmethod
     def proves_death(self, status: int) -> bool:
-        """True if this exit status of the command can only mean that the agent itself has ended."""
+        """Return whether this exit status of the command proves that the agent itself has exited."""
 
     def start_agent(self, host: str, command: AgentCommand) -> bool:
         if host in self._running:
             return False
-        words, environment, given = self.command(host, command)
+        words, environment, stdin = self.command(host, command)
         log = command.log_of(host)
         log.parent.mkdir(exist_ok=True)
         with contextlib.ExitStack() as files:
             output = subprocess.DEVNULL
-            with contextlib.suppress(OSError):  # A full disk is no reason to do without the host.
+            with contextlib.suppress(OSError):  # Start the agent even if the disk is full.
                 output = files.enter_context(log.open("ab"))
-            # In a session of its own it outlives the launcher, and so do the agent and its ranks.
+            # A separate session lets the command, the agent and its ranks outlive the launcher.
             process = subprocess.Popen(
                 words,
                 env=dict(environment),
@@ -108,7 +108,7 @@ class CommandBackend(Backend, ABC):
             )
         assert process.stdin is not None
         with contextlib.suppress(OSError), process.stdin:
-            process.stdin.write(given)
+            process.stdin.write(stdin)
         self._running[host] = process, log
         return True
 
@@ -118,7 +118,7 @@ class CommandBackend(Backend, ABC):
             if (status := process.poll()) is not None:
                 del self._running[host]
                 program = os.path.basename(str(process.args[0]))  # pyright: ignore[reportIndexIssue]
-                reason = f"{program} ended with status {status}{_last_line(log)}"
+                reason = f"{program} exited with status {status}{_last_line(log)}"
                 losses.append(Loss(host, reason, self.proves_death(status)))
         return losses
 

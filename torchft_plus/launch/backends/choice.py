@@ -1,4 +1,4 @@
-"""From ``launch.backend`` to the hosts of a run."""
+"""Creates the fleet of hosts that ``launch.backend`` selects."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from torchft_plus.launch.remote_fleet import RemoteFleet
 
 
 def numbered_hosts(run: RunFile) -> list[str]:
-    """The names of hosts that have none of their own: "host-G-N" is host N of group G. Spares come in whole groups."""
+    """Return generated host names: "host-G-N" is host N of group G. Spares are rounded up to whole groups."""
     size = run.launch.cluster.hosts_per_replica
     return [
         f"host-{group}-{number}"
@@ -36,7 +36,7 @@ def make_fleet(
     events: EventLog,
     earlier_hosts: Sequence[str],
 ) -> Fleet:
-    """See ``LocalFleet`` and ``RemoteFleet``. Raises ConfigError."""
+    """Create a ``LocalFleet`` or a ``RemoteFleet``. Raises ConfigError."""
     if run.launch.is_local:
         return LocalFleet(run, folder, environment, events)
     return RemoteFleet(run, folder, environment, security, _backend(run, environment), earlier_hosts)

@@ -1,4 +1,4 @@
-"""Kubernetes: JobSet keeps a pod with an agent for each host, and the launcher only watches them (docs/clusters/kubernetes.md)."""
+"""The Kubernetes backend. Jobs keep one agent pod per host running, and the launcher watches them (docs/clusters/kubernetes.md)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class KubernetesBackend(Backend):
         name: of the run, which its pods have as a label.
 
     Raises:
-        ConfigError: this is no pod.
+        ConfigError: The launcher is not running in a pod.
     """
 
     def __init__(self, hosts: Sequence[str], name: str) -> None:
@@ -41,7 +41,7 @@ class KubernetesBackend(Backend):
             self._api = KubernetesApi()
         except ApiError as error:
             raise ConfigError(
-                f'launch.backend is "kubernetes", but {error}: apply what `torchft-plus kubernetes FILE` prints.'
+                f'launch.backend is "kubernetes", but {error}: apply the manifests from `torchft-plus kubernetes FILE`.'
             ) from error
         self._pods_path = f"/api/v1/namespaces/{self._api.namespace}/pods"
         self._selector = f"{RUN_LABEL}={name},app.kubernetes.io/component=host"

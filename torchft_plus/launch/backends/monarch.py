@@ -1,4 +1,4 @@
-"""Monarch places the agents on its hosts and supervises their processes (docs/clusters/README.md). Extra ``monarch``."""
+"""The Monarch backend, which places and supervises the agents (docs/clusters/README.md). Needs the ``monarch`` extra."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ _END_S = 10.0
 
 
 class MonarchBackend(Backend):
-    """Each host has a supervisor actor in this process, over a process mesh on that host whose actor runs the agent.
+    """Runs one supervisor actor per host in this process. Each owns a process mesh on its host, which runs the agent.
 
     Args:
-        hosts: see ``numbered_hosts``.
-        function: "package.module:name" of what returns the ``HostMesh``; empty to put all hosts on this machine.
+        hosts: The host names, from ``numbered_hosts``.
+        function: A function that returns the ``HostMesh``, as "package.module:name". If empty, all hosts run on this
+            machine.
 
     Raises:
-        ConfigError: Monarch is not installed, or the mesh cannot be had or is too small.
+        ConfigError: Monarch is not installed, or the mesh is unavailable or too small.
     """
 
     def __init__(self, hosts: Sequence[str], function: str) -> None:
@@ -54,7 +55,7 @@ class MonarchBackend(Backend):
         if host in self._threads and self._threads[host].is_alive():
             return False
         self._threads[host] = threading.Thread(
-            target=self._keep, args=(host, command), name=host, daemon=True
+            target=self._run_agent, args=(host, command), name=host, daemon=True
         )
         self._threads[host].start()
         return True
@@ -63,19 +64,19 @@ class MonarchBackend(Backend):
         return [self._losses.get() for _ in range(self._losses.qsize())]
 
     def close(self, keep_agents: bool) -> None:
-        """Monarch's processes end with their client, so no agent can be kept."""
+        """Wait for the agents to exit. None can be kept, because Monarch's processes end with their client."""
         for thread in self._threads.values():
             thread.join(_END_S / len(self._threads))
 
-    def _keep(self, host: str, command: AgentCommand) -> None:
-        ours = {
+    def _run_agent(self, host: str, command: AgentCommand) -> None:
+        variables = {
             name: value for name, value in command.environment.items() if name.startswith("TORCHFT_PLUS_")
         }
         words, log = command.words(host, shared_folder=False), str(command.log_of(host))
         try:
-            certain, reason = self._supervisors[host].keep.call_one(words, ours, os.getcwd(), log).get()
+            certain, reason = self._supervisors[host].keep.call_one(words, variables, os.getcwd(), log).get()
         except Exception as error:  # noqa: BLE001 - Whatever Monarch raises, this host has no agent.
-            certain, reason = False, f"its supervisor failed: {' '.join(str(error).split())[:200]}"
+            certain, reason = False, f"its Monarch supervisor failed: {' '.join(str(error).split())[:200]}"
         self._losses.put(Loss(host, reason, certain))
 
 
@@ -84,10 +85,10 @@ def _split(function: str, count: int) -> list[Any]:
         mesh = pkgutil.resolve_name(function)().flatten("hosts")
     except (ImportError, AttributeError, ValueError) as error:
         raise ConfigError(
-            f"launch.monarch_hosts is {function!r}, which gives no HostMesh: {error}."
+            f"launch.monarch_hosts is {function!r}, which does not return a HostMesh: {error}."
         ) from error
     if mesh.size() < count:
         raise ConfigError(
-            f"launch.monarch_hosts gives {mesh.size()} hosts, and the run needs {count}: ask for more."
+            f"launch.monarch_hosts returns {mesh.size()} hosts, but the run needs {count}: allocate more hosts."
         )
     return [mesh.slice(hosts=index) for index in range(count)]

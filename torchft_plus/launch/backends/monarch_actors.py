@@ -21,11 +21,11 @@ _STOP_S = 5.0
 
 
 class AgentRunner(Actor):
-    """Runs the agent as a child. An actor has no main thread for signals, and Monarch tells no exit statuses."""
+    """Runs the agent as a child. An actor has no main thread for signals, and Monarch reports no exit statuses."""
 
     @endpoint
     async def run(self, words: list[str], variables: dict[str, str], directory: str, log: str) -> int:
-        """Returns the agent's exit status. The agent, and so its ranks, die with this process."""
+        """Run the agent and return its exit status. The agent and its ranks are killed if this process dies."""
         Path(log).parent.mkdir(parents=True, exist_ok=True)
         with Path(log).open("ab") as output:
             agent = await asyncio.create_subprocess_exec(
@@ -39,7 +39,7 @@ class AgentRunner(Actor):
 
 
 class HostSupervisor(Actor):
-    """Owns the process mesh of one host, so that its failure goes no further. What follows is the restart policy's to say."""
+    """Owns the process mesh of one host and contains its failures. The restart policy decides how to recover."""
 
     def __init__(self, hosts: Any) -> None:
         self._hosts = hosts
@@ -50,7 +50,7 @@ class HostSupervisor(Actor):
     async def keep(
         self, words: list[str], variables: dict[str, str], directory: str, log: str
     ) -> tuple[bool, str]:
-        """Run an agent on a new mesh until either ends. Returns whether the agent is certainly dead, and why it has ended."""
+        """Run an agent on a new mesh until either ends. Return whether the agent is certainly dead, and the reason."""
         self._generation += 1
         failure = self._failure = asyncio.get_running_loop().create_future()
         processes = (self._hosts or this_host()).spawn_procs(per_host={"agent": 1})
@@ -62,10 +62,10 @@ class HostSupervisor(Actor):
         running = asyncio.ensure_future(call())
         await asyncio.wait([running, failure], return_when=asyncio.FIRST_COMPLETED)
         if running.done() and running.exception() is None:
-            outcome = proves_end(running.result()), f"its agent ended with status {running.result()}"
+            outcome = proves_end(running.result()), f"its agent exited with status {running.result()}"
         else:
-            said = failure.result() if failure.done() else str(running.exception())
-            outcome = False, f"its process mesh failed ({' '.join(said.split())[:200]})"
+            message = failure.result() if failure.done() else str(running.exception())
+            outcome = False, f"its process mesh failed ({' '.join(message.split())[:200]})"
         running.cancel()
         with contextlib.suppress(Exception):  # A mesh that has failed may fail to stop.
             async with asyncio.timeout(_STOP_S):
@@ -73,11 +73,11 @@ class HostSupervisor(Actor):
         return outcome
 
     async def __supervise__(self, failure: Any) -> bool:
-        """Monarch calls it several times for one death, also late, when the next mesh runs. It must never block."""
-        told = re.search(r"runner_(\d+)", str(failure))
+        """Record a mesh failure without blocking. Monarch reports one failure several times, even after a respawn."""
+        runner = re.search(r"runner_(\d+)", str(failure))
         if (
-            told
-            and int(told[1]) == self._generation
+            runner
+            and int(runner[1]) == self._generation
             and self._failure is not None
             and not self._failure.done()
         ):
@@ -86,5 +86,5 @@ class HostSupervisor(Actor):
 
 
 def supervise(host: str, hosts: Any) -> Any:
-    """A ``HostSupervisor`` in this process, for the ``HostMesh`` of one host; with None, for this machine."""
+    """Spawn a ``HostSupervisor`` in this process for a one-host ``HostMesh``, or for this machine if ``hosts`` is None."""
     return this_proc().spawn(f"supervisor_{host.replace('-', '_')}", HostSupervisor, hosts)

@@ -1,7 +1,7 @@
-"""SLURM: one long step on each node of an allocation runs its agent (docs/clusters/slurm.md).
+"""The SLURM backend, which runs each node's agent as one long job step (docs/clusters/slurm.md).
 
-Ranks are no steps. SLURM cannot start one while its controller is away, and what ``srun`` returns does not tell a crash from a
-failed node, for which it says 0.
+Ranks are not job steps, because SLURM cannot start a step while its controller is down, and ``srun`` exits with status 0
+when a node fails.
 """
 
 from __future__ import annotations
@@ -13,41 +13,41 @@ from collections.abc import Mapping
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import AgentCommand, CommandBackend
 
-_ASK_S = 60.0
+_QUERY_TIMEOUT_S = 60.0
 
 
 class SlurmBackend(CommandBackend):
-    """The nodes of an allocation. Those that the groups do not need are spares.
+    """Uses the nodes of an allocation as hosts. Nodes that the groups do not need are spares.
 
     Args:
-        job: the id of the allocation; empty for the one that ``environment`` is of.
-        environment: of the launcher.
+        job: The allocation's job ID. If empty, ``SLURM_JOB_ID`` is used.
+        environment: The launcher's environment.
 
     Raises:
-        ConfigError: there is no such allocation, or SLURM does not answer.
+        ConfigError: The allocation does not exist, or SLURM does not answer.
     """
 
     def __init__(self, job: str, environment: Mapping[str, str]) -> None:
         self._job = job or environment.get("SLURM_JOB_ID", "")
         if not self._job.isdecimal():
             raise ConfigError(
-                'launch.backend is "slurm", but there is no allocation: run this within salloc --no-kill, set'
-                " launch.slurm_job, or submit what `torchft-plus slurm FILE` prints."
+                'launch.backend is "slurm", but there is no allocation: run this inside salloc --no-kill, set'
+                " launch.slurm_job, or submit the script from `torchft-plus slurm FILE`."
             )
-        # srun would take the shape of the launcher's own job from these.
+        # Otherwise srun would inherit the resource requests of the launcher's own job.
         self._environment = {
             name: value
             for name, value in environment.items()
             if name == "SLURM_CONF" or not name.startswith(("SLURM_", "SRUN_"))
         }
-        nodes = self._ask("squeue", "--noheader", "--states=RUNNING", "--format=%N", "--jobs", self._job)
+        nodes = self._query("squeue", "--noheader", "--states=RUNNING", "--format=%N", "--jobs", self._job)
         if not nodes:
             raise ConfigError(
-                f"the SLURM job {self._job} is not running: name one that is in launch.slurm_job."
+                f"the SLURM job {self._job} is not running: set launch.slurm_job to the ID of a running job."
             )
-        super().__init__(self._ask("scontrol", "show", "hostnames", nodes).split())
+        super().__init__(self._query("scontrol", "show", "hostnames", nodes).split())
         address = re.search(
-            r"NodeAddr=(\S+)", self._ask("scontrol", "--oneliner", "show", "node", self.hosts[0])
+            r"NodeAddr=(\S+)", self._query("scontrol", "--oneliner", "show", "node", self.hosts[0])
         )
         self.neighbour = address[1] if address else self.hosts[0]
 
@@ -63,19 +63,19 @@ class SlurmBackend(CommandBackend):
         return [*words, *agent.words(host, shared_folder=True)], self._environment, b""
 
     def proves_death(self, status: int) -> bool:
-        """A node that SLURM has given up may still train. The next agent on it proves the end of the last."""
+        """Return False: a node that SLURM marked down may still train. Only its next agent proves that the last one exited."""
         return False
 
-    def _ask(self, *words: str) -> str:
+    def _query(self, *words: str) -> str:
         try:
             done = subprocess.run(
-                words, env=self._environment, capture_output=True, text=True, timeout=_ASK_S
+                words, env=self._environment, capture_output=True, text=True, timeout=_QUERY_TIMEOUT_S
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise ConfigError(
-                f'launch.backend is "slurm", but {words[0]} cannot be used: {error}.'
+                f'launch.backend is "slurm", but {words[0]} could not be run: {error}.'
             ) from error
         if done.returncode:
-            said = " ".join(done.stderr.split())
-            raise ConfigError(f"{words[0]} cannot tell the nodes of the SLURM job {self._job}: {said}.")
+            message = " ".join(done.stderr.split())
+            raise ConfigError(f"{words[0]} could not list the nodes of SLURM job {self._job}: {message}.")
         return done.stdout.strip()

@@ -1,4 +1,4 @@
-"""Plain hosts, each reached by ssh (docs/clusters/README.md)."""
+"""The ssh backend, which starts each host's agent over ssh (docs/clusters/README.md)."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from torchft_plus.launch.host.main import proves_end
 
 
 class SshBackend(CommandBackend):
-    """Hosts that have the launcher's interpreter, working directory and run file at the same paths.
+    """Uses hosts that have the interpreter, the working directory and the run file at the same paths as the launcher.
 
     Args:
-        hosts: as ssh takes them.
-        ssh: the program and its options; by default ``ssh``.
+        hosts: The ssh destinations, such as "user@node1".
+        ssh: The ssh program and its options. Defaults to ``ssh``.
 
     Raises:
-        ConfigError: there is no such program.
+        ConfigError: The program is not installed.
     """
 
     def __init__(self, hosts: Sequence[str], ssh: Sequence[str]) -> None:
@@ -30,21 +30,21 @@ class SshBackend(CommandBackend):
         self.neighbour = self.hosts[0].rpartition("@")[2]
         if shutil.which(self._ssh[0]) is None:
             raise ConfigError(
-                f"{self._ssh[0]} cannot be run: install it, or name another in launch.ssh_command."
+                f"{self._ssh[0]} cannot be run: install it, or set launch.ssh_command to another program."
             )
 
     def command(self, host: str, agent: AgentCommand) -> tuple[list[str], Mapping[str, str], bytes]:
         options = ["BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=5"]
         words = [*agent.words(host, shared_folder=False), "--variables-from-stdin"]
         remote = f"cd {shlex.quote(os.getcwd())} && exec {shlex.join(words)}"
-        # On a command line every user of both hosts could read the token.
-        ours = {
+        # These go over standard input, because other users could read the token on a command line.
+        variables = {
             name: value
             for name, value in agent.environment.items()
             if name.startswith("TORCHFT_PLUS_") and name != "TORCHFT_PLUS_BIND"
         }
         command = [*self._ssh, *(f"-o{option}" for option in options), "-T", host, remote]
-        return command, agent.environment, json.dumps(ours).encode()
+        return command, agent.environment, json.dumps(variables).encode()
 
     def proves_death(self, status: int) -> bool:
-        return status >= 0 and proves_end(status)  # A negative one is that of ssh itself.
+        return status >= 0 and proves_end(status)  # A negative status means that ssh itself was killed.
