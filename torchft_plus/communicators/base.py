@@ -43,6 +43,8 @@ class CommunicatorSpec:
     """Called with an error message when the device has become unusable."""
     report_failure: Callable[[str], object] = lambda reason: None
     """Called when the communicator has failed but cannot end its operations yet, so that the peers can abort theirs first."""
+    contributors: int = 0
+    """How many members hold the training state. 0 if unknown."""
 
 
 class Operation(Protocol):
@@ -64,6 +66,9 @@ class Operation(Protocol):
 
 class Communicator(ABC):
     """The communicator of one quorum on this rank. A subclass posts its collectives through ``_order``."""
+
+    shares_queues = False
+    """True if its kernels may share a hardware queue with the trainer's, so that gradients are best reduced after the backward."""
 
     def __init__(self, spec: CommunicatorSpec) -> None:
         self.spec = spec
