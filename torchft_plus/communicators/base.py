@@ -7,6 +7,7 @@ library takes one more backend module. This module imports no backend.
 from __future__ import annotations
 
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -74,6 +75,8 @@ class Communicator(ABC):
         self.spec = spec
         self.error: CommunicatorError | None = None
         """The first failure, or None. A failed communicator never recovers."""
+        self.renewed_s = 0.0
+        """When ``renew_deadline`` was last called, on the monotonic clock."""
         self._lock = threading.RLock()
         self._order = PostingOrder()
 
@@ -124,6 +127,10 @@ class Communicator(ABC):
     def progress(self) -> int:
         """Return a counter that grows while data is moving. Thread-safe and non-blocking."""
         return 0
+
+    def renew_deadline(self) -> None:
+        """Restart the timeout of the pending operations, because the quorum is making progress. Thread-safe."""
+        self.renewed_s = time.monotonic()
 
     def abort(self, reason: str) -> None:
         """Fail every pending operation. Thread-safe, non-blocking and idempotent.

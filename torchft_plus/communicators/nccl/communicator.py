@@ -45,7 +45,7 @@ class _Task:
     calls: Sequence[Call]
     events: list[int]
     """An event that follows the inputs and, once the task is posted, one that follows its kernel."""
-    deadline_s: float
+    queued_s: float
     started: bool = False
     """True once the inputs are ready on the device."""
 
@@ -76,6 +76,7 @@ class NcclCommunicator(Communicator):
         self._posting: _Task | None = None
         self._running: deque[_Task] = deque()
         self._connected: set[tuple[object, ...]] = set()
+        self._completed = 0
         for role in (self._launch, self._wait, self._watch):
             name = f"nccl {role.__name__[1:]} {spec.quorum_id}"
             threading.Thread(target=self._run, args=(role,), name=name, daemon=True).start()
@@ -96,6 +97,10 @@ class NcclCommunicator(Communicator):
     def process_group(self) -> NcclGroup:
         return NcclGroup(self.spec, self._settings.device, self._calls, self._start)
 
+    def progress(self) -> int:
+        """Return how many operations have succeeded. NCCL does not report progress within an operation."""
+        return self._completed
+
     def claim(self) -> bool:
         """Return True to the first caller, which must free the handle. An unclaimed failed communicator frees itself."""
         with self._changed:
@@ -111,7 +116,7 @@ class NcclCommunicator(Communicator):
             return ended(self.error)
 
         def enqueue() -> PostedOperation:
-            task = _Task(PostedOperation(), calls, [event], time.monotonic() + self.spec.timeout_ms / 1000)
+            task = _Task(PostedOperation(), calls, [event], time.monotonic())
             with self._changed:
                 if self.error is None:
                     self._queued.append(task)
@@ -218,6 +223,9 @@ class NcclCommunicator(Communicator):
                 self.handle.confirm(lambda: self.error)
             except NcclError as error:
                 self.abort(str(error))
+            if self.error is None:
+                self._completed += 1
+                self.renew_deadline()
             with self._changed:
                 self._running.popleft()
                 if not self._running:
@@ -245,7 +253,7 @@ class NcclCommunicator(Communicator):
             self.handle.poll()
         except NcclError as error:
             self.abort(str(error))
-        if time.monotonic() > oldest.deadline_s:
+        if time.monotonic() > max(oldest.queued_s, self.renewed_s) + self.spec.timeout_ms / 1000:
             self._break(CommunicatorTimeout(f"an operation did not end within {self.spec.timeout_ms} ms"))
 
     def _stop_kernels(self) -> None:
