@@ -1,6 +1,7 @@
 """``torchrun ... -m torchft_plus.titan --job.config_file run.toml [--section.key value]...``
 
-With torchtitan 0.3 also ``--module llama3 --config llama3_debugmodel``, with a run file or without: docs/torchtitan.md.
+Since torchtitan 0.3, ``--module MODULE --config FUNCTION`` names a recipe, with or without a run file. See
+docs/torchtitan.md.
 """
 
 from __future__ import annotations

@@ -7,10 +7,12 @@ from dataclasses import replace
 from typing import Any, Protocol, cast
 
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.titan import versions
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.unused_keys import drop_unused
+from torchft_plus.titan.v04 import contract
 
-ADAPTERS = {(0, 2): "torchft_plus.titan.v02.trainer", (0, 3): "torchft_plus.titan.v03.trainer"}
+ADAPTERS = {(0, minor): f"torchft_plus.titan.v0{minor}.trainer" for minor in (2, 3, 4)}
 
 
 class Adapter(Protocol):
@@ -34,11 +36,20 @@ def load_adapter(torchtitan: tuple[int, int]) -> Adapter:
 
     Args:
         torchtitan: The (major, minor) version, as ``versions.check`` returns it.
+
+    Raises:
+        ConfigError: The installed torchtitan is newer than any tested one, and lacks something that the adapter uses.
     """
+    _prepare(torchtitan)
+    return cast(Adapter, importlib.import_module(ADAPTERS[torchtitan]))
+
+
+def _prepare(torchtitan: tuple[int, int]) -> None:
     from torchft_plus.titan import cpu  # imports torch; configuration errors should be reported first
 
+    if untested := versions.untested_torchtitan():
+        contract.verify(untested, prepare=lambda: cpu.prepare(torchtitan))
     cpu.prepare(torchtitan)
-    return cast(Adapter, importlib.import_module(ADAPTERS[torchtitan]))
 
 
 def complete(config: TitanConfig, torchtitan: tuple[int, int]) -> TitanConfig:
@@ -47,17 +58,15 @@ def complete(config: TitanConfig, torchtitan: tuple[int, int]) -> TitanConfig:
     A config function is called, which imports torchtitan. Otherwise the keys that have no effect are dropped.
 
     Raises:
-        ConfigError: the function or its result is refused.
+        ConfigError: The function cannot be called, or its result is invalid.
     """
     if not config.function:
         tables, warnings = drop_unused(config.tables, torchtitan, config.fault_tolerance.enable)
         return replace(config, tables=tables, warnings=(*config.warnings, *warnings))
     if torchtitan < (0, 3):
         raise ConfigError(
-            f"{config.function} is a config function, and those came with torchtitan 0.3: install that, or describe the"
-            " run by tables."
+            f"{config.function} is a config function, which needs torchtitan 0.3 or newer: upgrade torchtitan, or"
+            " describe the run with tables."
         )
-    load_adapter(torchtitan)
-    from torchft_plus.titan.v03.function import call  # torchtitan can be imported only now.
-
-    return call(config)
+    _prepare(torchtitan)
+    return importlib.import_module(ADAPTERS[torchtitan].replace(".trainer", ".function")).call(config)

@@ -73,7 +73,7 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
     degrees = {name: table.get(f"{name}_degree", 1) for name in _DEGREES}
     if (
         degrees["pipeline_parallel"] > 1
-        and version >= (0, 3)
+        and version == (0, 3)
         and versions.numbers(installed("torch")) < (2, 14, 0)
     ):
         raise ConfigError(
@@ -83,8 +83,8 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
     constant = config.fault_tolerance.enable and config.fault_tolerance.batching.is_constant
     if constant and degrees["pipeline_parallel"] > 1 and version < (0, 3):
         raise ConfigError(
-            'fault_tolerance.batch = "constant" needs gradients that are divided by their tokens, which the pipeline of'
-            " torchtitan 0.2 does not do: use torchtitan 0.3, or an elastic batch."
+            'fault_tolerance.batch = "constant" needs gradients that are normalized by token count, and the pipeline of'
+            " torchtitan 0.2 does not normalize them: use a newer torchtitan, or an elastic batch."
         )
     shard, others = table.get("data_parallel_shard_degree", -1), max(1, math.prod(degrees.values()))
     if shard < 0:
@@ -101,7 +101,7 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
     if ranks is not None and table.get("expert_parallel_degree", 1) > 1 and sharing % max(1, experts):
         raise ConfigError(
             f"parallelism.expert_parallel_degree spreads the experts over {experts} ranks: that must divide the {sharing}"
-            " ranks of a group that share one copy of a layer, for experts are not spread over groups."
+            " ranks of a group that share one copy of a layer, because experts are not spread over groups."
         )
     training: dict[str, Any] = config.tables.get("training", {})
     own = training.get("global_batch_size", -1)
@@ -109,8 +109,16 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
     if own > 0 and own % unit:
         groups = config.group_size if config.fault_tolerance.enable and not constant else 1
         raise ConfigError(
-            f"training.global_batch_size is {own * groups}: make it a multiple of {unit * groups}, which is"
-            f" local_batch_size x data-parallel ranks of a group{'' if constant else ' x groups'}."
+            f"{config.global_batch_key} is {own * groups}: make it a multiple of {unit * groups}, which is"
+            f" {'the tokens of a rank in one pass' if config.batch_in_tokens else 'local_batch_size'}"
+            f" x data-parallel ranks of a group{'' if constant else ' x groups'}."
+        )
+    validation: dict[str, Any] = config.tables.get("validation", {})
+    has_full_pass = validation.get("enable") and validation.get("steps", -1) == -1
+    if has_full_pass and version >= (0, 4) and shard * degrees["data_parallel_replicate"] > 1:
+        raise ConfigError(
+            f"{'validator' if config.function else 'validation'}.steps is -1 (the whole dataset), which torchtitan 0.4"
+            " cannot validate with several data-parallel ranks in a group: set a positive number of steps."
         )
 
 
@@ -127,6 +135,6 @@ def _check_files(config: TitanConfig) -> None:
             if config.function:
                 key = key.removeprefix("model.").replace("training.", "dataloader.")
             raise ConfigError(
-                f"{key} is {path!r}, which does not exist: correct it, or make a small tokenizer and text by"
+                f"{key} is {path!r}, which does not exist: correct it, or generate a small tokenizer and dataset with"
                 " `python -m torchft_plus.titan.assets --out outputs/assets`."
             )

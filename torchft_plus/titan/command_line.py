@@ -52,7 +52,9 @@ def split(arguments: Sequence[str]) -> CommandLine:
             theirs += words
     file, module, function = map(sources.get, _SOURCES)
     if bool(module) != bool(function):
-        raise ConfigError("--module and --config go together: --module llama3 --config llama3_debugmodel.")
+        raise ConfigError(
+            "--module and --config go together: write --module my_package.recipes --config my_recipe."
+        )
     if not file and not module:
         raise ConfigError(
             "--job.config_file is missing: give the TOML file that describes the run, or --module and --config."

@@ -1,6 +1,6 @@
 """The validated configuration of one training process, from the run file, the command line and the environment.
 
-This module imports neither torch nor torchtitan. ``v02.config`` and ``v03.config`` convert the result to
+This module imports neither torch nor torchtitan. The ``config`` module of each adapter converts the result to
 torchtitan's config.
 """
 
@@ -35,9 +35,11 @@ class TitanConfig:
     function: str = ""
     """The config function, as "module:function". If set, ``tables`` is empty until ``adapters.complete``."""
     function_values: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """The run file's overrides of the function's result, using the key names of torchtitan 0.3."""
+    """The run file's overrides of the function's result, using the field names of torchtitan's config."""
     made: Any = None
     """The function's result, adjusted for this group."""
+    batch_in_tokens: bool = False
+    """The batch sizes in ``tables`` count tokens instead of sequences, as in a recipe of torchtitan 0.4."""
     replica_index: int = 0
     """Which share of the data this group reads, 0 to ``group_size - 1``."""
     lighthouse: str = ""
@@ -52,6 +54,11 @@ class TitanConfig:
     def replica_name(self) -> str:
         """The stable name of this group."""
         return self.fault_tolerance.replica_name
+
+    @property
+    def global_batch_key(self) -> str:
+        """The name under which the user sets the global batch size."""
+        return "training.num_tokens_per_train_step" if self.batch_in_tokens else "training.global_batch_size"
 
     @property
     def group_size(self) -> int:
@@ -89,13 +96,13 @@ def read(
     config = TitanConfig(
         fault_tolerance=table,
         replica_index=_index(table),
-        lighthouse=re.sub(r"^https?://|/$", "", given or written),
+        lighthouse=_bare_address(given or written),
     )
     if table.enable:
         config = replace(
             config,
             security=Security() if elsewhere else run.security.resolve(environment),
-            notes=_overruled(replace(run.fault_tolerance, lighthouse=written), config),
+            notes=_overridden(replace(run.fault_tolerance, lighthouse=written), config),
         )
     if (function := line.function or run.training.get("run")) is not None:
         if not isinstance(function, str) or not re.fullmatch(r"\w+(\.\w+)*:\w+", function):
@@ -137,15 +144,19 @@ def _check_finite(tables: Tables) -> None:
                 raise ConfigError(f"{name}.{key} is {value}, but it must be a finite number.")
 
 
-def _overruled(written: FaultTolerance, config: TitanConfig) -> tuple[str, ...]:
+def _bare_address(address: str) -> str:
+    return re.sub(r"^https?://|/$", "", address)
+
+
+def _overridden(written: FaultTolerance, config: TitanConfig) -> tuple[str, ...]:
     notes: list[str] = []
-    if written.lighthouse and config.lighthouse not in written.lighthouse:
+    if written.lighthouse and config.lighthouse != _bare_address(written.lighthouse):
         notes.append(
-            f"TORCHFT_LIGHTHOUSE={config.lighthouse} goes before fault_tolerance.lighthouse = {written.lighthouse!r}"
+            f"TORCHFT_LIGHTHOUSE={config.lighthouse} overrides fault_tolerance.lighthouse = {written.lighthouse!r}"
         )
     if written.replica_id and written.replica_name != config.replica_name:
         notes.append(
-            f"REPLICA_ID={config.replica_name} goes before fault_tolerance.replica_id = {written.replica_id!r}"
+            f"REPLICA_ID={config.replica_name} overrides fault_tolerance.replica_id = {written.replica_id!r}"
         )
     return tuple(notes)
 
@@ -156,16 +167,19 @@ def share_batch(config: TitanConfig) -> TitanConfig:
     size = training.get("global_batch_size", -1)
     if size <= 0 or config.fault_tolerance.batching.is_constant:
         return config
+    key = config.global_batch_key
     if size % groups:
         raise ConfigError(
-            f"training.global_batch_size is {size}: it counts over all {groups} groups, so make it a multiple of that."
+            f"{key} is {size}: it counts over all {groups} groups, so make it a multiple of {groups}."
         )
-    note = (
-        f"training.global_batch_size = {size} counts over all {groups} groups, {size // groups} each;"
-        f" torchft_plus used to count it for each group: write {size * groups} to train as before"
+    note = f"{key} = {size} counts over all {groups} groups, {size // groups} each"
+    config = replace(
+        config, tables={**config.tables, "training": {**training, "global_batch_size": size // groups}}
     )
-    tables = {**config.tables, "training": {**training, "global_batch_size": size // groups}}
-    return replace(config, tables=tables, warnings=(*config.warnings, note))
+    if config.batch_in_tokens:
+        return replace(config, notes=(*config.notes, note))
+    note += f"; torchft_plus used to count it for each group: write {size * groups} to train as before"
+    return replace(config, warnings=(*config.warnings, note))
 
 
 def own_folder(tables: Tables, replica_name: str) -> Tables:
@@ -233,7 +247,7 @@ def _check_enabled(config: TitanConfig) -> None:
     _check_semi_sync(config)
     if config.tables.get("comm", {}).get("mode", "default") != "default":
         raise ConfigError(
-            "comm.mode must be left out with fault_tolerance.enable = true: it simulates the ranks."
+            "comm.mode simulates the ranks, which fault tolerance cannot use: remove it, or disable fault tolerance."
         )
 
 
@@ -251,12 +265,12 @@ def _check_semi_sync(config: TitanConfig) -> None:
     if steps % window:
         raise ConfigError(
             f"training.steps is {steps}: with fault_tolerance.semi_sync_method it must be a multiple of the {window} steps"
-            f" between two syncs, for a run ends with a sync: make it {steps // window * window or window}"
+            f" between two syncs, because a run ends with a sync: make it {steps // window * window or window}"
             f" or {(steps // window + 1) * window}."
         )
     pipeline = config.tables.get("parallelism", {}).get("pipeline_parallel_degree", 1)
     if pipeline > 1 and table.fragments > 1:
         raise ConfigError(
             f"fault_tolerance.num_fragments is {table.fragments}, but with parallelism.pipeline_parallel_degree ="
-            f" {pipeline} a rank may hold nothing of a fragment: synchronise the model as one fragment."
+            f" {pipeline} a rank may hold no parameter of a fragment: set num_fragments = 1."
         )

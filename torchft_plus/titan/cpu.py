@@ -26,7 +26,7 @@ TRITON_MODULES = {
     (0, 2): "torchtitan.models.moe.kernels",
     (0, 3): "torchtitan.distributed.minimal_async_ep.kernels",
 }
-"""For each torchtitan version, the only module that imports triton at import time."""
+"""For each torchtitan version before 0.4, the only module that imports triton at import time."""
 
 
 def prepare(torchtitan: tuple[int, int]) -> list[str]:
@@ -39,20 +39,23 @@ def prepare(torchtitan: tuple[int, int]) -> list[str]:
         A short description of each patch that was applied.
     """
     applied: list[str] = []
-    if importlib.util.find_spec("triton") is None:
+    if importlib.util.find_spec("triton") is None and torchtitan in TRITON_MODULES:
         name = TRITON_MODULES[torchtitan]
         if name not in sys.modules:
             # Do not stub triton itself: torch._inductor would find the stub and expect the whole package.
             sys.modules[name] = _Missing(name, "triton")
-        applied.append(f"{name} is a stand-in, because triton is not installed")
+        applied.append(f"{name} is a stub, because triton is not installed")
     if not hasattr(dist, "set_timeout"):
         # torchtitan 0.3.0 lowers its timeouts with a function that is public since torch 2.14.
         private = cast(Callable[..., None], dist.distributed_c10d._set_pg_timeout)  # pyright: ignore[reportPrivateUsage, reportDeprecated]
         setattr(dist, "set_timeout", private)  # noqa: B010 (the attribute is unknown to type checkers)
-        applied.append("torch.distributed.set_timeout is made of its private forerunner")
+        applied.append("torch.distributed.set_timeout is an alias of its private predecessor")
     if not torch.accelerator.is_available():
         _import_utilities_for_cpu()
         _sum_without_premultiplication()
+        if torchtitan >= (0, 4):
+            _multiply_into_another_dtype()
+            _exchange_unequal_lists()
         if torchtitan == (0, 2):
             _route_tokens_on_cpu()
             _profile_without_a_gpu()
@@ -64,7 +67,7 @@ class _Missing(ModuleType):
     """A stub module whose functions raise an error that names the missing package."""
 
     def __init__(self, name: str, needs: str) -> None:
-        super().__init__(name, f"Stand-in: {needs} is not installed.")
+        super().__init__(name, f"Stub: {needs} is not installed.")
         self._needs = needs
 
     def __getattr__(self, name: str) -> Any:
@@ -91,21 +94,21 @@ class _CpuDevice(ModuleType):
         return 0
 
     def device_count(self) -> int:
-        """1: every rank of this machine uses the one CPU device."""
+        """Return 1, since all ranks on this machine use the same CPU device."""
         return 1
 
     def get_device_name(self, device: Any = None) -> str:
-        """Shown in the log."""
+        """Return the name that torchtitan logs."""
         return "CPU"
 
     def get_device_properties(self, device: Any = None) -> Any:
-        """``total_memory`` in bytes."""
+        """Return the name and the total memory in bytes."""
         return SimpleNamespace(
             name="CPU", total_memory=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
         )
 
     def memory_stats(self, device: Any = None) -> dict[str, int]:
-        """Nothing is measured: zeros."""
+        """Return zeros, since memory is not measured."""
         return {
             "active_bytes.all.peak": 0,
             "reserved_bytes.all.peak": 0,
@@ -114,10 +117,10 @@ class _CpuDevice(ModuleType):
         }
 
     def reset_peak_memory_stats(self, device: Any = None) -> None:
-        """Nothing is measured."""
+        """Do nothing, since memory is not measured."""
 
     def empty_cache(self) -> None:
-        """Nothing is cached."""
+        """Do nothing, since there is no caching allocator."""
 
 
 def _import_utilities_for_cpu() -> None:
@@ -142,6 +145,38 @@ def _sum_without_premultiplication() -> None:
 
     set_gradient_divide_factor.__wrapped__ = original  # type: ignore[attr-defined]
     FSDPModule.set_gradient_divide_factor = set_gradient_divide_factor
+
+
+@functools.cache
+def _multiply_into_another_dtype() -> torch.library.Library:
+    """Add CPU kernels for float32 products of bfloat16 matrices, which torchtitan 0.4 uses and torch has only for GPUs."""
+
+    def addmm(bias: Any, left: Any, right: Any, dtype: torch.dtype, **named: Any) -> torch.Tensor:
+        return torch.addmm(bias.to(dtype), left.to(dtype), right.to(dtype), **named)
+
+    library = torch.library.Library("aten", "IMPL")
+    library.impl("mm.dtype", lambda left, right, dtype: left.to(dtype) @ right.to(dtype), "CPU")
+    library.impl("addmm.dtype", addmm, "CPU")
+    library.impl("addmm.dtype_out", addmm, "CPU")
+    return library  # The cache keeps the library alive, and with it the kernels.
+
+
+@functools.cache
+def _exchange_unequal_lists() -> None:
+    """Implement ``all_to_all`` with one flat tensor. torchtitan 0.4's experts send unequal sizes, which gloo rejects."""
+    stock = dist.all_to_all
+
+    def all_to_all(outputs: list[Any], inputs: list[Any], group: Any = None, async_op: bool = False) -> Any:
+        if async_op:
+            return stock(outputs, inputs, group, async_op)
+        received, sent = ([one.numel() for one in side] for side in (outputs, inputs))
+        flat = inputs[0].new_empty(sum(received))
+        dist.all_to_all_single(flat, torch.cat([one.reshape(-1) for one in inputs]), received, sent, group)
+        for output, part in zip(outputs, flat.split(received), strict=True):
+            output.copy_(part.view(output.shape))
+        return None
+
+    dist.all_to_all = all_to_all
 
 
 @functools.cache

@@ -21,7 +21,9 @@ with contextlib.suppress(ConfigError):
         importlib.import_module(_name)
     _config = read(sys.argv[1:], {"TORCHFT_LIGHTHOUSE": "localhost:1", "REPLICA_ID": "0"})
     _module = _config.function.partition(":")[0]
+    _model = _module or _config.tables.get("model", {}).get("name", "llama3")
     with contextlib.suppress(ImportError):
-        _model = _module or _config.tables.get("model", {}).get("name", "llama3")
         # A user's own module is left to the rank: it may read its environment or touch a GPU when it is imported.
-        importlib.import_module(f"torchtitan.models.{_model}")
+        importlib.import_module(
+            _model if _model.startswith("torchtitan_recipes.") else f"torchtitan.models.{_model}"
+        )

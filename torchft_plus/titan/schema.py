@@ -197,7 +197,7 @@ def check_tables(document: Mapping[str, Any], *, open_ended: bool) -> Tables:
     model: Any = document.get("model")
     if isinstance(model, dict) and str(document["model"].get("name")).lower() == "flux":
         raise ConfigError(
-            "model.name is 'flux', which has a trainer of its own: only language models are supported."
+            "model.name is 'flux', which has its own trainer: only language models are supported."
         )
     tables: Tables = {}
     for name, table in document.items():
@@ -243,14 +243,14 @@ def override(document: Mapping[str, Any], overrides: Sequence[Override]) -> tupl
     """Set command line overrides that name a key of ``SECTIONS``.
 
     Args:
-        document: tables as tomllib gives them; not changed.
-        overrides: as ``parse_overrides`` gives them. A bare ``section.no_key`` sets a boolean to false.
+        document: The tables, as parsed by tomllib. They are not modified.
+        overrides: The result of ``parse_overrides``. A bare ``section.no_key`` sets a boolean to false.
 
     Returns:
         The new document, and the arguments that are left for torchtitan's own command line.
 
     Raises:
-        ConfigError: a value is missing.
+        ConfigError: A value is missing.
     """
     result: dict[str, Any] = {k: _copy(v) for k, v in document.items()}
     rest: list[str] = []

@@ -6,18 +6,42 @@ from typing import Any, cast
 
 from torchft_plus.titan.schema import Tables
 
-_UNUSED_IN_0_3: dict[tuple[str, str], tuple[Any, str]] = {
-    ("job", "custom_config_module"): ("", "torchtitan 0.3 has no config modules"),
-    ("checkpoint", "enable_ft_dataloader_checkpoints"): (None, "torchtitan 0.3 has no such setting"),
-    ("memory_estimation", "disable_fake_mode"): (False, "torchtitan 0.3 has no memory estimation"),
+_Unused = dict[tuple[str, str], tuple[Any, str]]
+"""By table and key: the value that describes what torchtitan does anyway, and why any other value has no effect."""
+_UNUSED_SINCE_0_3: _Unused = {
+    ("job", "custom_config_module"): ("", "{} has no config modules"),
+    ("checkpoint", "enable_ft_dataloader_checkpoints"): (None, "{} has no such setting"),
+    ("memory_estimation", "disable_fake_mode"): (False, "{} has no memory estimation"),
     ("activation_checkpoint", "selective_ac_option"): (
         "op",
-        'the selective mode of torchtitan 0.3 always works by operator, like "op", and never by layer',
+        'the selective mode of {} always selects operations, like "op", and never layers',
     ),
-    ("activation_checkpoint", "early_stop"): (False, "torchtitan 0.3 never stops a recomputation early"),
-    ("model", "print_after_conversion"): (False, "torchtitan 0.3 has no such setting"),
+    ("activation_checkpoint", "early_stop"): (False, "{} never stops a recomputation early"),
+    ("model", "print_after_conversion"): (False, "{} has no such setting"),
 }
-"""By table and key: the value that describes what torchtitan 0.3 does anyway, and why any other has no effect."""
+_LOADER_DEFAULTS = {
+    "num_workers": 0,
+    "persistent_workers": False,
+    "pin_memory": False,
+    "prefetch_factor": None,
+}
+_UNUSED_SINCE_0_4: _Unused = {
+    ("activation_checkpoint", "per_op_sac_force_recompute_mm_shapes_by_fqns"): (
+        ["moe.router.gate"],
+        "the selective mode of {} recomputes a fixed set of operations",
+    ),
+    ("activation_checkpoint", "preserve_rng_state"): (
+        False,
+        "{} never restores the RNG state for a recomputation",
+    ),
+    ("activation_checkpoint", "debug"): (False, "{} has no such setting"),
+    ("compile", "backend"): ("inductor", "{} always compiles with inductor"),
+    **{
+        (table, key): (default, "{} loads data with Grain, in threads")
+        for table in ("training.dataloader", "validation.dataloader")
+        for key, default in _LOADER_DEFAULTS.items()
+    },
+}
 _PRECOMPUTE = "precompute_float8_dynamic_scale_for_fsdp"
 
 
@@ -34,15 +58,14 @@ def drop_unused(tables: Tables, version: tuple[int, int], fault_tolerant: bool) 
     linear = _table(tables.get("quantize", {}).get("linear"))
     if fault_tolerant and _table(linear.get("float8")).get(_PRECOMPUTE):
         tables["quantize"]["linear"] = linear | {"float8": linear["float8"] | {_PRECOMPUTE: False}}
-        reason = (
-            "a group that comes back would not have the precomputed scales: they are computed in the forward"
-        )
+        reason = "a restarted group would lack the precomputed scales, so the forward pass computes them"
         found.append((f"quantize.linear.float8.{_PRECOMPUTE}", reason))
     if version >= (0, 3):
         tables.get("job", {}).pop("description", None)  # It is a comment, which 0.2 only logs.
-        for (name, key), (as_it_is, reason) in _UNUSED_IN_0_3.items():
-            if tables.get(name, {}).pop(key, as_it_is) != as_it_is:
-                found.append((f"{name}.{key}", reason))
+        unused = _UNUSED_SINCE_0_3 | (_UNUSED_SINCE_0_4 if version >= (0, 4) else {})
+        for (name, key), (default, reason) in unused.items():
+            if tables.get(name, {}).pop(key, default) != default:
+                found.append((f"{name}.{key}", reason.format("torchtitan {}.{}".format(*version))))
     return tables, [f"{key} has no effect, because {reason}" for key, reason in found]
 
 

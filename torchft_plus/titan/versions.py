@@ -7,10 +7,10 @@ import re
 
 from torchft_plus.config.strict_table import ConfigError
 
-LEAST_TORCHTITAN, BELOW_TORCHTITAN = (0, 2, 2), (0, 4, 0)
-LEAST_TORCH = (2, 13, 0)
-NEWEST_TESTED_TORCH = (2, 14)
-"""docs/torchtitan.md lists what was tested on this version."""
+LEAST_TORCHTITAN, NEWEST_TESTED_TORCHTITAN = (0, 2, 2), (0, 4, 0)
+"""A newer torchtitan runs with the newest adapter if it passes the check in ``v04.contract``."""
+TORCH_RANGES = {(0, 2): ((2, 13), (2, 14)), (0, 3): ((2, 13), (2, 14)), (0, 4): ((2, 15), (2, 16))}
+"""For each torchtitan: the oldest torch that works with it, and the newest that it was tested with."""
 BELOW_TOKENIZERS = (1, 0, 0)
 """torchtitan accepts any version, but tokenizers 1.0 has neither ``Tokenizer.encode`` nor trainers."""
 
@@ -38,40 +38,66 @@ def check(torchtitan: str | None, torch: str | None, tokenizers: str | None = No
         tokenizers: The same for tokenizers, which is a dependency of torchtitan.
 
     Returns:
-        The (major, minor) version of torchtitan.
+        The (major, minor) version of the adapter to use: that of torchtitan, or the newest adapter's.
 
     Raises:
-        ConfigError: A package is missing, too old or too new.
+        ConfigError: A package is missing, or the versions cannot work together.
     """
     if torchtitan is None:
         raise ConfigError('torchtitan is not installed: pip install "torchft-plus[titan]".')
     if torch is None:
         raise ConfigError("torch is not installed: see pytorch.org for the wheel of your platform.")
-    if not LEAST_TORCHTITAN <= numbers(torchtitan) < BELOW_TORCHTITAN:
+    if numbers(torchtitan) < LEAST_TORCHTITAN:
         raise ConfigError(
-            f"torchtitan {torchtitan} is not supported, its trainer differs from those of 0.2.2 to 0.3.x: "
-            'pip install "torchtitan>=0.2.2,<0.4".'
+            f'torchtitan {torchtitan} is not supported, 0.2.2 is the oldest: pip install "torchft-plus[titan]".'
         )
-    if numbers(torch) < LEAST_TORCH:
-        raise ConfigError(f'torch {torch} is too old for this plugin: pip install "torch>=2.13".')
+    adapter = _adapter(torchtitan)
+    least, tested = TORCH_RANGES[adapter]
+    if numbers(torch)[:2] < least:
+        keep_torch = (
+            ', or keep torch and pip install "torchtitan==0.3.*"' if numbers(torch) >= (2, 13) else ""
+        )
+        raise ConfigError(
+            f"torch {torch} is too old for torchtitan {torchtitan}, which needs {_text(least)} or newer:"
+            f' pip install "torch=={_text(tested)}.*"{keep_torch}.'
+        )
     if tokenizers is not None and numbers(tokenizers) >= BELOW_TOKENIZERS:
         raise ConfigError(
             f'tokenizers {tokenizers} is too new for torchtitan {torchtitan}: pip install "tokenizers<1".'
         )
-    major, minor, _ = numbers(torchtitan)
-    return major, minor
+    return adapter
+
+
+def untested_torchtitan() -> str | None:
+    """Return the installed version of torchtitan if it is newer than any that this plugin was tested with."""
+    torchtitan = installed("torchtitan")
+    return torchtitan if torchtitan and numbers(torchtitan) > NEWEST_TESTED_TORCHTITAN else None
 
 
 def warnings() -> list[str]:
-    """Return a warning if the installed torch is newer than any that this plugin was tested with."""
-    torch = installed("torch")
-    if torch is None or numbers(torch)[:2] <= NEWEST_TESTED_TORCH:
+    """Return a warning for torchtitan and for torch if the installed minor version is newer than any tested one."""
+    torchtitan, torch = installed("torchtitan"), installed("torch")
+    if torchtitan is None or torch is None or numbers(torchtitan) < LEAST_TORCHTITAN:
         return []
-    major, minor = NEWEST_TESTED_TORCH
+    adapter = _adapter(torchtitan)
+    found = (
+        ("torchtitan", torchtitan, adapter, "this plugin"),
+        ("torch", torch, TORCH_RANGES[adapter][1], f"torchtitan {_text(adapter)}"),
+    )
     return [
-        f"torch {torch} is newer than {major}.{minor}, the newest that this plugin was tested with: if something fails,"
-        f' pip install "torch=={major}.{minor}.*"'
+        f"{package} {version} is newer than {_text(tested)}, the newest that was tested with {other}: if something"
+        f' fails, pip install "{package}=={_text(tested)}.*"'
+        for package, version, tested, other in found
+        if numbers(version)[:2] > tested
     ]
+
+
+def _adapter(torchtitan: str) -> tuple[int, int]:
+    return min(numbers(torchtitan), NEWEST_TESTED_TORCHTITAN)[:2]
+
+
+def _text(version: tuple[int, int]) -> str:
+    return "{}.{}".format(*version)
 
 
 def installed(package: str) -> str | None:

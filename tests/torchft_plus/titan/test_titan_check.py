@@ -102,7 +102,7 @@ def test_the_global_batch_is_shared_and_nothing_is_overruled_silently(tmp_path: 
     )
     config = read(["--job.config_file", str(file)], {"TORCHFT_LIGHTHOUSE": "b:1"})
     assert config.tables["training"]["global_batch_size"] == 16
-    assert "TORCHFT_LIGHTHOUSE=b:1 goes before" in config.notes[0] and "write 256" in config.warnings[0]
+    assert "TORCHFT_LIGHTHOUSE=b:1 overrides" in config.notes[0] and "write 256" in config.warnings[0]
 
 
 def test_a_pipeline_of_torchtitan_0_3_is_refused_on_torch_2_13(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -150,7 +150,8 @@ def test_contradictions_are_named(tmp_path: Path, text: str, environment: dict[s
     [
         (None, "2.13.0", "torchtitan is not installed"),
         ("0.2.1", "2.13.0", "torchtitan 0.2.1 is not supported"),
-        ("0.4.0", "2.13.0", "torchtitan 0.4.0 is not supported"),
+        ("0.4.0", "2.14.1", r'needs 2\.15 or newer: pip install "torch==2\.16\.\*", or .*"torchtitan==0\.3'),
+        ("0.5.0", "2.13.0", "torch 2.13.0 is too old for torchtitan 0.5.0"),
         ("0.0.0+unknown", "2.13.0", "torchtitan 0.0.0"),
         ("0.3.0", "2.12.1+cpu", "torch 2.12.1"),
         ("0.3.0", None, "torch is not installed"),

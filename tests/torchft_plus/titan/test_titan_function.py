@@ -97,5 +97,5 @@ def test_what_needs_a_newer_torch_is_refused(monkeypatch: pytest.MonkeyPatch) ->
 def test_half_a_name_and_an_older_torchtitan_are_refused() -> None:
     with pytest.raises(ConfigError, match="go together"):
         read(["--module", "llama3"], {})
-    with pytest.raises(ConfigError, match=r"came with torchtitan 0\.3"):
+    with pytest.raises(ConfigError, match=r"needs torchtitan 0\.3"):
         complete(read(LLAMA.split(), {}), (0, 2))

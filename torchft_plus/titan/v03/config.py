@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
+import functools
 import importlib
 import importlib.util
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, cast, get_type_hints
+from typing import Any, cast
 
 import torch
 import tyro
@@ -28,67 +28,16 @@ from torchtitan.tools.profiler import Profiler
 from torchtitan.trainer import Trainer
 
 from torchft_plus.config.strict_table import ConfigError, override_value, respell
+from torchft_plus.titan import conversion
 from torchft_plus.titan.config import TitanConfig
-from torchft_plus.titan.schema import SECTIONS, Tables
+from torchft_plus.titan.conversion import Table
+from torchft_plus.titan.fields import field_kind
+from torchft_plus.titan.schema import Tables
 from torchft_plus.titan.versions import numbers
 
 Values = Mapping[str, Any]
 
-AS_IN_0_2: dict[tuple[str, str], Any] = {
-    ("parallelism", "disable_loss_parallel"): False,
-    ("parallelism", "pipeline_parallel_expert_parallel_overlap"): True,
-    ("parallelism", "context_parallel_rotate_method"): "allgather",
-    ("parallelism", "expert_tensor_parallel_degree"): 1,
-    ("parallelism", "expert_parallel_comm_backend"): "standard",
-    ("optimizer", "early_step_in_backward"): False,
-    ("memory_estimation", "enable"): False,
-    ("experimental", "custom_import"): "",
-    ("experimental", "custom_args_module"): "",
-    ("model", "converters"): [],
-}
-"""Keys that have no equivalent in 0.3. Only their 0.2.2 default is accepted."""
-
-
-class Table:
-    """The values of one table. Any that remain at ``finish`` have no equivalent in torchtitan 0.3."""
-
-    def __init__(self, tables: Tables, name: str) -> None:
-        self._name = name
-        self._values = dict(tables.get(name, {}))
-        for key in list(self._values):
-            if (name, key) in AS_IN_0_2 and self._values[key] == AS_IN_0_2[name, key]:
-                del self._values[key]
-
-    def take(self, key: str, default: Any = None) -> Any:
-        """Remove and return the value of ``key``."""
-        return self._values.pop(key, default)
-
-    def rename(self, **names: str) -> Table:
-        """Move values to other keys: ``new=old``."""
-        for new, old in names.items():
-            if old in self._values:
-                self._values[new] = self._values.pop(old)
-        return self
-
-    def build(self, cls: Callable[..., Any], **more: Any) -> Any:
-        """Build the torchtitan dataclass ``cls`` from all remaining values, and empty the table."""
-        known = {f.name for f in dataclasses.fields(cast(Any, cls))}
-        self.finish(known)
-        values, self._values = {**more, **self._values}, {}
-        return cls(**values)
-
-    def finish(self, known: set[str] | None = None) -> None:
-        """Reject remaining keys that are not in ``known``.
-
-        Raises:
-            ConfigError: Such a key remains. The message names the first one.
-        """
-        for key in self._values:
-            if known is None or key not in known:
-                raise ConfigError(
-                    f"{self._name}.{key} has no counterpart in torchtitan 0.3: remove it,"
-                    " or use torchtitan 0.2.2."
-                )
+_table = functools.partial(Table, version="0.3")
 
 
 def trainer_config(config: TitanConfig) -> Trainer.Config:
@@ -130,10 +79,8 @@ def apply_command_line(made: Any, arguments: Sequence[str]) -> Any:
         SystemExit: torchtitan's parser rejected an argument. It prints its own message and exits with status 2.
     """
     ConfigManager()  # registers torchtitan's rules for lists with custom_registry
-    try:
+    with conversion.torchtitan_validation():
         made = tyro.cli(type(made), args=_respelled(made, arguments), default=made, registry=custom_registry)
-    except (ValueError, AssertionError) as error:
-        raise ConfigError(f"torchtitan refuses the run: {' '.join(str(error).split())}") from error
     if _lacks_spmd_types(made):
         raise ConfigError(
             f'parallelism.spmd_backend is "spmd_types", which FSDP2 of torch {torch.__version__} does not know: leave it'
@@ -148,17 +95,6 @@ def apply_command_line(made: Any, arguments: Sequence[str]) -> Any:
         # "spmd_types" exchanges lists of tensors of unequal size, which gloo does not support.
         layout.spmd_backend = "partial_dtensor"
     return made
-
-
-def field_kind(target: Any, key: str) -> Any:
-    """Return the type of a field of one of torchtitan's configs, or of its value if there is no usable annotation."""
-    kind = next((one.type for one in dataclasses.fields(target) if one.name == key), "")
-    if not isinstance(kind, str):
-        return kind
-    with contextlib.suppress(NameError, KeyError, TypeError, AttributeError):
-        return get_type_hints(cast(Any, type(target)))[key]
-    value = getattr(target, key, None)
-    return Any if value is None else cast(Any, type(value))
 
 
 def _respelled(made: Any, arguments: Sequence[str]) -> list[str]:
@@ -186,38 +122,29 @@ def _lacks_spmd_types(made: Any) -> bool:
 
 
 def _map(tables: Tables) -> Trainer.Config:
-    if converters := tables.get("model", {}).get("converters"):
-        raise ConfigError(
-            f"model.converters is {converters}, but torchtitan 0.3 quantizes by other recipes and only in a config"
-            ' function: remove it, name a function such as run = "llama3:llama3_405b", or use torchtitan 0.2.2.'
-        )
-    for name in ("quantize", "memory_estimation", "experimental"):
-        Table(tables, name).finish()
-    unknown = set(tables) - set(SECTIONS)
-    if unknown:
-        raise ConfigError(f"[{min(unknown)}] is not a table that torchtitan 0.3 can be given.")
-    job, model, training = (Table(tables, name) for name in ("job", "model", "training"))
+    conversion.refuse_dropped_tables(tables, "0.3")
+    job, model, training = (_table(tables, name) for name in ("job", "model", "training"))
     spec = _model_spec(model.take("name", "llama3"), model.take("flavor", "debugmodel"))
     assets = model.rename(hf_assets_path="tokenizer_path").take("hf_assets_path", "./tests/assets/tokenizer")
     model.finish()
-    debug = Table(tables, "debug")
+    debug = _table(tables, "debug")
     result = Trainer.Config(
         model_spec=spec,
         hf_assets_path=assets,
         dump_folder=job.take("dump_folder", "./outputs"),
-        profiler=Table(tables, "profiling").build(Profiler.Config),
-        metrics=Table(tables, "metrics").build(MetricsProcessor.Config),
+        profiler=_table(tables, "profiling").build(Profiler.Config),
+        metrics=_table(tables, "metrics").build(MetricsProcessor.Config),
         dataloader=_dataloader(training, tables.get("training.dataloader", {})),
-        optimizer=_optimizer(Table(tables, "optimizer")),
-        lr_scheduler=Table(tables, "lr_scheduler").build(LRSchedulersContainer.Config),
+        optimizer=_optimizer(_table(tables, "optimizer")),
+        lr_scheduler=_table(tables, "lr_scheduler").build(LRSchedulersContainer.Config),
         # 0.2.2 has no CUDA graphs, and gradient hooks do not run in a replay.
         training=training.build(TrainingConfig, disable_cuda_graphs=True),
-        parallelism=_parallelism(Table(tables, "parallelism")),
-        checkpoint=Table(tables, "checkpoint").build(CheckpointManager.Config),
-        activation_checkpoint=_activation_checkpoint(Table(tables, "activation_checkpoint")),
-        compile=_compile(Table(tables, "compile"), tables),
-        comm=Table(tables, "comm").build(CommConfig),
-        validator=_validator(Table(tables, "validation"), tables),
+        parallelism=_parallelism(_table(tables, "parallelism")),
+        checkpoint=_table(tables, "checkpoint").build(CheckpointManager.Config),
+        activation_checkpoint=_activation_checkpoint(_table(tables, "activation_checkpoint")),
+        compile=_compile(_table(tables, "compile"), tables),
+        comm=_table(tables, "comm").build(CommConfig),
+        validator=_validator(_table(tables, "validation"), tables),
         debug=debug.build(
             DebugConfig,
             print_config=job.take("print_config", False),
@@ -245,19 +172,7 @@ def _model_spec(name: str, flavor: str) -> Any:
             f"{': use torchtitan 0.2.2' if name == 'llama4' else ''}."
         ) from error
     flavors = next((v for k, v in vars(module).items() if k.endswith("_configs") and isinstance(v, dict)), {})
-    options: dict[str, str] = {}
-    for suffix, backend in (
-        ("_flex_attn", "flex"),
-        ("_flex", "flex"),
-        ("_varlen_attn", "varlen"),
-        ("_varlen", "varlen"),
-    ):
-        if flavor not in flavors and flavor.lower().endswith(suffix):
-            flavor, options = flavor[: -len(suffix)], {"attn_backend": backend}
-    if flavors and (flavor := respell(flavor, cast(Any, Literal)[*flavors])) not in flavors:
-        raise ConfigError(
-            f"model.flavor is {flavor!r}, expected one of {', '.join(map(str, flavors))} for {name}."
-        )
+    flavor, options = conversion.split_flavor(flavor, flavors, name)
     return registry(flavor, **options)
 
 
@@ -312,14 +227,7 @@ def _activation_checkpoint(table: Table) -> Any:
 
 
 def _validator(table: Table, tables: Tables) -> Any:
-    training = tables.get("training", {})
-    for key, default in (("local_batch_size", 8), ("seq_len", 2048)):
-        value = table.take(key)
-        if value is not None and value != training.get(key, default):
-            raise ConfigError(
-                f"validation.{key} is {value}, but torchtitan 0.3 validates with training.{key}"
-                f" ({training.get(key, default)}): make them equal."
-            )
+    conversion.take_validation_shape(table, tables, "0.3")
     loader = HuggingFaceTextDataLoader.Config(
         dataset=table.take("dataset", "c4_validation"),
         dataset_path=table.take("dataset_path"),

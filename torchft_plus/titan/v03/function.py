@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
-import difflib
 import importlib
-import types
-from collections.abc import Mapping
-from typing import Any, Literal, Union, get_args, get_origin
+from typing import Any
 
 from torchtitan.config.manager import ConfigManager
 from torchtitan.trainer import Trainer
 
-from torchft_plus.config.strict_table import ConfigError, respell
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig, for_group
+from torchft_plus.titan.fields import with_values
 from torchft_plus.titan.schema import Tables
 from torchft_plus.titan.setup_errors import setting_up
-from torchft_plus.titan.v03.config import apply_command_line, field_kind, fit_to_machine
+from torchft_plus.titan.v03.config import apply_command_line, fit_to_machine
 
 _SAME_NAMES = ("training", "parallelism", "checkpoint", "comm", "debug")
 """The tables that this plugin reads whose keys have the same names in 0.3 as in 0.2.2."""
@@ -37,14 +35,14 @@ def call(config: TitanConfig) -> TitanConfig:
     notes = fit_to_machine(made)
     if not config.fault_tolerance.enable:
         notes.append(
-            "fault_tolerance.enable is not set, so this is torchtitan's trainer, without fault tolerance"
+            "fault_tolerance.enable is not set, so torchtitan's trainer runs without fault tolerance"
         )
     elif not made.training.disable_cuda_graphs:
         made.training.disable_cuda_graphs = True
         notes.append(
             "training.disable_cuda_graphs is set, because gradient hooks do not run in a graph's replay"
         )
-    _set(made, config.function_values, "")
+    made = with_values(made, config.function_values, validate=False)  # The next line validates.
     made = apply_command_line(made, config.native)
     before = _tables(made)
     config = for_group(dataclasses.replace(config, tables=before, made=made, notes=(*config.notes, *notes)))
@@ -74,8 +72,8 @@ def _load(function: str) -> Any:
         raise ConfigError(f"{function} must return a Trainer.Config that has a model_spec.")
     if hasattr(made, "fault_tolerance"):
         raise ConfigError(
-            f"{function} configures torchtitan's own fault-tolerant trainer: name a function for the plain one, or see"
-            " docs/from-torchft.md."
+            f"{function} configures torchtitan's own fault-tolerant trainer: name a function for the plain trainer,"
+            " or see docs/from-torchft.md."
         )
     if made.model_spec.name == "flux":
         raise ConfigError(f"{function} trains flux: only language models are supported.")
@@ -91,56 +89,6 @@ def _reason(module: str, error: Exception) -> Exception:
             if isinstance(error, ImportError) and not f"{name}.".startswith(f"{cause.name}."):
                 return cause
     return error
-
-
-def _set(target: Any, values: Mapping[str, Any], prefix: str) -> None:
-    """Set a table of the run file in a dataclass, a dict, or a list, whose keys are "0", "1" and so on."""
-    present: dict[str, Any]
-    kinds: dict[str, Any] = {}
-    if dataclasses.is_dataclass(target):
-        kinds = {one.name: field_kind(target, one.name) for one in dataclasses.fields(target)}
-        present = {key: getattr(target, key, None) for key in kinds}
-    elif isinstance(target, list | dict):
-        present = dict(target) if isinstance(target, dict) else {str(i): one for i, one in enumerate(target)}
-    else:
-        raise ConfigError(
-            f"{prefix[:-1]} is {target!r} in the config function's result, so it cannot be a table."
-        )
-    for key, value in values.items():
-        if key not in present:
-            near = difflib.get_close_matches(key, present, n=1) or present
-            raise ConfigError(
-                f"{prefix}{key} is not known: beside a config function the names are those of torchtitan 0.3,"
-                f" such as {', '.join(prefix + one for one in near)}."
-            )
-        if isinstance(value, dict):
-            _set(present[key], value, f"{prefix}{key}.")
-            continue
-        kind = kinds.get(key, Any if present[key] is None else type(present[key]))
-        value = respell(value, kind)
-        if dataclasses.is_dataclass(present[key]) or not _fits(value, kind):
-            wanted = kind.__name__ if isinstance(kind, type) else str(kind).replace("typing.", "")
-            wanted = "a table" if dataclasses.is_dataclass(present[key]) else wanted
-            raise ConfigError(f"{prefix}{key} is {value!r}, expected {wanted}.")
-        value = float(value) if kind is float else tuple(value) if isinstance(present[key], tuple) else value
-        if isinstance(target, list):
-            target[int(key)] = value
-        elif isinstance(target, dict):
-            target[key] = value
-        else:
-            setattr(target, key, value)
-
-
-def _fits(value: object, kind: Any) -> bool:
-    """Annotations that have no counterpart in TOML are left to torchtitan."""
-    origin = get_origin(kind) or kind
-    if origin is Literal:
-        return value in get_args(kind)
-    if origin in (Union, types.UnionType):
-        return any(_fits(value, one) for one in get_args(kind))
-    if origin in (bool, int, float, str, list, tuple, dict, types.NoneType):
-        return type(value) is origin or (type(value), origin) in ((int, float), (list, tuple))
-    return True
 
 
 def _tables(made: Any) -> Tables:

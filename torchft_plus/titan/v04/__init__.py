@@ -1,0 +1,1 @@
+"""The adapter for torchtitan 0.4.x."""

@@ -1,0 +1,69 @@
+"""Attention for torchtitan 0.4 on CPUs, where varlen attention has no kernel and flex attention has no backward."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any
+
+import torch
+from torchtitan.models.common.attention import (
+    FlexInnerAttention,
+    SlidingWindowFlexInnerAttention,
+    VarlenInnerAttention,
+)
+
+
+def use_plain_attention(model: Any) -> None:
+    """Make the model config ``model`` trainable on a CPU, with the same document masks, windows and sinks.
+
+    Other subclasses of flex attention (sparse attention, all-gather context parallelism) still need a GPU.
+    """
+    VarlenInnerAttention.forward = _forward
+    for _, found, parent, key in list(model.traverse(FlexInnerAttention.Config)):
+        if type(found) in (FlexInnerAttention.Config, SlidingWindowFlexInnerAttention.Config):
+            window = (getattr(found, "window_size", 0) - 1, 0)
+            varlen = VarlenInnerAttention.Config(sharding_config=found.sharding_config, window_size=window)
+            setattr(parent, key, varlen)
+
+
+def _forward(
+    self: Any,
+    q_THK: torch.Tensor,
+    k_THK: torch.Tensor,
+    v_THV: torch.Tensor,
+    *,
+    attention_metadata: Any,
+    scale: float | None = None,
+    out_transform: Callable[[torch.Tensor, torch.Tensor], torch.Tensor] | None = None,
+    **_: Any,
+) -> torch.Tensor:
+    """Replace ``VarlenInnerAttention.forward``. torchtitan's sharding rules refer to the argument names."""
+    bounds = sorted({0, *attention_metadata.cu_seq_q.tolist(), len(q_THK)})
+    lengths = [end - start for start, end in pairwise(bounds)]
+    heads = q_THK.shape[1]
+    q, k, v = (
+        one.float().repeat_interleave(heads // one.shape[1], dim=1).transpose(0, 1).split(lengths, dim=1)
+        for one in (q_THK, k_THK, v_THV)
+    )
+    scale = q_THK.shape[-1] ** -0.5 if scale is None else scale
+    outputs: list[torch.Tensor] = []
+    normalizers: list[torch.Tensor] = []
+    for query, key, value in zip(q, k, v, strict=True):
+        mask = _window_mask(query.shape[1], *self.window_size)
+        # With a batch dimension torch picks a kernel that does not store the scores.
+        attended = torch.nn.functional.scaled_dot_product_attention(
+            query[None], key[None], value[None], attn_mask=mask, scale=scale
+        )
+        outputs.append(attended[0])
+        if out_transform is not None:
+            normalizers.append((query @ key.mT * scale).masked_fill(~mask, -torch.inf).logsumexp(-1))
+    output = torch.cat(outputs, dim=1).transpose(0, 1).contiguous().to(q_THK.dtype)
+    return output if out_transform is None else out_transform(output, torch.cat(normalizers, dim=1).T)
+
+
+def _window_mask(length: int, left: int, right: int) -> torch.Tensor:
+    """Return which keys each query of one document sees. A negative bound means no limit."""
+    mask = torch.ones(length, length, dtype=torch.bool)
+    mask = mask.triu(-left) if left >= 0 else mask
+    return mask.tril(right) if right >= 0 else mask

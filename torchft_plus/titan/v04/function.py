@@ -1,0 +1,194 @@
+"""Support for torchtitan 0.4's recipes: functions that return a ``Trainer.Config``, possibly for a custom trainer."""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+import importlib.util
+import inspect
+import pprint
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from torchtitan.trainer import Trainer
+
+from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.titan.config import TitanConfig, for_group
+from torchft_plus.titan.conversion import torchtitan_validation
+from torchft_plus.titan.fields import typed_value
+from torchft_plus.titan.schema import Tables
+from torchft_plus.titan.setup_errors import setting_up
+from torchft_plus.titan.v04 import old_names
+from torchft_plus.titan.v04.config import fit_to_machine, with_dotted_values
+from torchft_plus.titan.v04.flags import parse_flags
+
+_STOCK_RECIPES = ("torchtitan_recipes.models", "torchtitan_recipes.tests.models")
+_BUILT_INTO_MODEL = ("enable_sequence_parallel", "expert_parallel_degree")
+"""The fields of ``parallelism`` that torchtitan reads when it creates a model's config."""
+
+
+def call(config: TitanConfig) -> TitanConfig:
+    """Call the recipe ``config.function``, apply the run file's values and then the command line's, and validate.
+
+    Returns:
+        ``config`` with ``made`` and ``tables`` filled in.
+
+    Raises:
+        ConfigError: The recipe cannot be called, or a key, a value or a combination is invalid.
+        SystemExit: The config was printed because of ``--print-config``.
+    """
+    flags = parse_flags(config.native)
+    prints, step = flags.pop("print_config", None), flags.pop("resume_step", None)
+    values = old_names.renamed(dict(_dotted(config.function_values))) | old_names.renamed(flags)
+    recipe, warnings = _find(config.function)
+    with torchtitan_validation():
+        made = _build(config.function, recipe, values)
+        notes = fit_to_machine(made) + _fit_to_fault_tolerance(made, config.fault_tolerance.enable)
+        sequences = old_names.apply(made, values)
+        made = with_dotted_values(made, values)
+        if step is not None:
+            if made.checkpointer is None:
+                raise ConfigError("--resume-step needs a checkpointer: add one to the recipe.")
+            made = with_dotted_values(made, {"checkpointer.load_step": step})
+    if warnings:
+        warnings[0] += (
+            f": it trains on {made.training.num_tokens_per_microbatch_per_dp_rank} tokens per micro-batch, with a"
+            f" context length of {made.training.max_context_length}"
+        )
+    if prints:
+        pprint.pprint(made)
+        raise SystemExit(0)
+    config = dataclasses.replace(
+        config, made=made, notes=(*config.notes, *notes), warnings=(*config.warnings, *warnings)
+    )
+    return _for_group(config, in_sequences=sequences)
+
+
+def _dotted(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield from _dotted(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value
+
+
+def _find(function: str) -> tuple[Callable[..., Any], list[str]]:
+    """Import the recipe. Also return a warning if ``function`` is a short name of 0.3, such as "llama3:llama3_8b"."""
+    module, name = function.split(":")
+    with setting_up():
+        try:
+            is_short = "." not in module and importlib.util.find_spec(module) is None
+            stock = [f"{package}.{module}" for package in _STOCK_RECIPES if is_short]
+            modules = [one for one in stock if importlib.util.find_spec(one)] or [module]
+            for one in modules:
+                if callable(recipe := getattr(importlib.import_module(one), name, None)):
+                    warning = (
+                        f"{function} is {one}:{name} in torchtitan 0.4, and its values may differ from 0.3's"
+                    )
+                    return recipe, [] if one == module else [warning]
+        except ImportError as error:
+            raise ConfigError(f"{function} cannot be called: {error}") from error
+    raise ConfigError(f"{function} cannot be called: function {name!r} not found in {' or '.join(modules)}.")
+
+
+def _build(function: str, recipe: Callable[..., Any], values: dict[str, Any]) -> Any:
+    """Call the recipe with the context length and the parallelism in ``values``, since its model depends on them."""
+
+    def called(**arguments: Any) -> Any:
+        with setting_up():
+            made = recipe(**arguments)
+        if not isinstance(made, Trainer.Config):
+            raise ConfigError(f"{function} must return a Trainer.Config, not {type(made).__name__}.")
+        return made
+
+    try:
+        parameters = inspect.signature(recipe).parameters
+    except ValueError:  # Some built-in functions have no signature.
+        parameters = {}
+    arguments: dict[str, Any] = {}
+    if (key := "training.max_context_length") in values:
+        values[key] = typed_value(values[key], int, key)
+        arguments = {"seq_len": values[key]} if "seq_len" in parameters else {}
+    made = called(**arguments)
+    _refuse_other_trainers(function, made)
+    if values.get(key, made.training.max_context_length) != made.training.max_context_length:
+        raise _fixed(function, key, "seq_len")
+    given = {name: value for name, value in values.items() if name.startswith("parallelism.")}
+    if not given:
+        return made
+    parallelism = with_dotted_values({"parallelism": made.parallelism}, given)["parallelism"]
+    if "parallelism" in parameters:
+        made = called(**arguments, parallelism=parallelism)
+    for name in _BUILT_INTO_MODEL:
+        if getattr(parallelism, name) != getattr(made.parallelism, name):
+            raise _fixed(function, f"parallelism.{name}", "parallelism")
+    return made
+
+
+def _fixed(function: str, key: str, parameter: str) -> ConfigError:
+    return ConfigError(
+        f"{key} cannot be overridden, because {function} builds it into the model's config: change it in the"
+        f" recipe, or give the recipe a parameter named {parameter}."
+    )
+
+
+def _refuse_other_trainers(function: str, made: Any) -> None:
+    if hasattr(made, "fault_tolerance"):
+        raise ConfigError(
+            f"{function} configures torchtitan's own fault-tolerant trainer: name a recipe for the plain trainer,"
+            " or see docs/from-torchft.md."
+        )
+    if type(made.model).__module__.startswith("torchtitan.models.flux"):
+        raise ConfigError(f"{function} trains flux: only language models are supported.")
+
+
+def _fit_to_fault_tolerance(made: Any, enabled: bool) -> list[str]:
+    if not enabled:
+        return ["fault_tolerance.enable is not set, so torchtitan's trainer runs without fault tolerance"]
+    if made.training.disable_cuda_graphs:
+        return []
+    made.training.disable_cuda_graphs = True
+    made.training.cuda_graph_per_microbatch_group = made.optim.enable_cuda_graph = False
+    return ["training.disable_cuda_graphs is set, because gradient hooks do not run in a graph's replay"]
+
+
+def _for_group(config: TitanConfig, *, in_sequences: bool) -> TitanConfig:
+    """Validate ``config.made``, and set this group's folders and share of the batch in it."""
+    made, training = config.made, config.made.training
+    if config.fault_tolerance.enable and made.comm.backend != "default":
+        raise ConfigError(
+            f"comm.backend is {made.comm.backend!r}, which simulates the ranks: remove it, or disable fault tolerance."
+        )
+    tables = _tables(made)
+    # A batch that was given in sequences is divided, and reported, in sequences.
+    unit = training.max_context_length if in_sequences and training.num_tokens_per_train_step > 0 else 1
+    tables["training"]["global_batch_size"] = training.num_tokens_per_train_step // unit
+    config = for_group(dataclasses.replace(config, tables=tables, batch_in_tokens=unit == 1))
+    training.num_tokens_per_train_step = config.tables["training"]["global_batch_size"] * unit
+    made.dump_folder = config.tables["job"]["dump_folder"]
+    if made.checkpointer is not None:
+        made.checkpointer.folder = config.tables["checkpoint"]["folder"]
+    return dataclasses.replace(config, tables=_tables(made), batch_in_tokens=True)
+
+
+def _tables(made: Any) -> Tables:
+    """Return the values that run file validation reads, under their 0.2.2 names, with batch sizes in tokens."""
+    training, parallelism = made.training, made.parallelism
+    micro_batches = parallelism.num_pp_microbatches if parallelism.pipeline_parallel_degree > 1 else 1
+    path = old_names.local_dataset_path(made.dataloader)
+    return {
+        "job": {"dump_folder": made.dump_folder},
+        "model": {"hf_assets_path": made.hf_assets_path},
+        "training": {
+            "steps": training.steps,
+            "dataset": "c4_test" if path else "",
+            "dataset_path": path,
+            "local_batch_size": training.num_tokens_per_microbatch_per_dp_rank * micro_batches,
+            "global_batch_size": training.num_tokens_per_train_step,
+        },
+        "parallelism": {one.name: getattr(parallelism, one.name) for one in dataclasses.fields(parallelism)},
+        "checkpoint": {"enable": True, "folder": made.checkpointer.folder} if made.checkpointer else {},
+        "validation": {"enable": True, "steps": getattr(made.validator, "steps", 1)}
+        if made.validator
+        else {},
+    }
