@@ -14,6 +14,9 @@ from typing import Any
 class ApiError(OSError):
     """The server did not answer, or returned an error."""
 
+    status = 0
+    """The HTTP status, or 0 if there was no answer."""
+
 
 def call_json(
     method: str,
@@ -56,5 +59,7 @@ def call_json(
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise ApiError(f"{url} did not answer: {getattr(error, 'reason', error)}") from error
     if status not in allowed:
-        raise ApiError(f"{method} {url} was refused with {status}: {' '.join(text.split())[:300]}")
+        refusal = ApiError(f"{method} {url} was refused with {status}: {' '.join(text.split())[:300]}")
+        refusal.status = status
+        raise refusal
     return status, None

@@ -7,6 +7,7 @@ import hashlib
 import os
 import re
 import ssl
+import uuid
 from typing import Any, Protocol
 
 from lighthouse.common.addresses import join_address, parse_address
@@ -16,7 +17,22 @@ from lighthouse.common.web_api import ApiError, call_json
 SCHEMES = ("etcd://", "etcds://", "kubernetes://")
 _ETCD_CALL_S = 0.5
 """Short, because an etcd member without a leader blocks calls even when other members already have one."""
+_ETCD_LOGIN_S = 5.0
+_ETCD_LEASE_S = 2
+"""The shortest lease that etcd grants with its default election timeout."""
+EXPIRES = " leased"
+"""The suffix of a claim that the store itself removes when it is no longer renewed."""
+_ETCD_HINTS = {
+    "user name is empty": "set ETCDCTL_USER to user:password",
+    "authentication failed": "correct the user or password in ETCDCTL_USER",
+    "permission denied": "give the user's role read and write access to the prefix /torchft-plus/",
+    "CommonName": "set ETCDCTL_CERT to a certificate without a common name, and ETCDCTL_USER to user:password",
+}
 _ANNOTATION = "torchft-plus/value"
+
+
+class AccessDenied(ApiError):
+    """The store rejected this Lighthouse's credentials."""
 
 
 class Registers(Protocol):
@@ -28,6 +44,13 @@ class Registers(Protocol):
 
     def put(self, key: str, value: str, version: str) -> bool:
         """Write the value if the key's version is still ``version``. Return whether it was written."""
+        ...
+
+    def claim(self, key: str, name: str, current: tuple[str, str]) -> bool:
+        """Claim ``key`` for ``name``, or renew the claim, if ``current`` is still its value and version.
+
+        The value starts with ``name`` and a space. It either ends in ``EXPIRES`` or changes with every renewal.
+        """
         ...
 
 
@@ -46,6 +69,8 @@ def open_registers(store: str) -> Registers:
 class Etcd:
     """Stores keys under ``/torchft-plus/NAME/``, through the JSON gateway of etcd 3.4 or newer.
 
+    If ``ETCDCTL_USER`` is set, to "user:password" or with ``ETCDCTL_PASSWORD``, it authenticates as that user.
+
     Args:
         members: The "host:port" of each etcd member. After a failed call, the next member is used.
         name: The name that this Lighthouse shares with its standbys.
@@ -53,8 +78,10 @@ class Etcd:
     """
 
     def __init__(self, members: list[str], name: str, tls: bool) -> None:
-        self._urls = [f"http{'s' * tls}://{join_address(*parse_address(one))}/v3/kv/" for one in members]
+        self._urls = [f"http{'s' * tls}://{join_address(*parse_address(one))}/v3/" for one in members]
         self._prefix, self._member = f"/torchft-plus/{name}/", 0
+        self._lease = self._token = ""
+        self._credentials = _etcd_credentials()
         self._context: ssl.SSLContext | None = None
         if tls:
             try:
@@ -67,27 +94,60 @@ class Etcd:
                 ) from error
 
     def get(self, key: str) -> tuple[str, str]:
-        for found in self._call("range", {"key": _encode(self._prefix + key)}).get("kvs", ()):
+        for found in self._call("kv/range", {"key": _encode(self._prefix + key)}).get("kvs", ()):
             return base64.b64decode(found.get("value", "")).decode(), found["mod_revision"]
         return "", ""
 
-    def put(self, key: str, value: str, version: str) -> bool:
+    def put(self, key: str, value: str, version: str, lease: str = "0") -> bool:
         name = _encode(self._prefix + key)
         transaction = {
             "compare": [{"key": name, "target": "MOD", "result": "EQUAL", "mod_revision": version or "0"}],
-            "success": [{"request_put": {"key": name, "value": _encode(value)}}],
+            "success": [{"request_put": {"key": name, "value": _encode(value), "lease": lease}}],
         }
-        return bool(self._call("txn", transaction).get("succeeded"))
+        return bool(self._call("kv/txn", transaction).get("succeeded"))
 
-    def _call(self, what: str, body: object) -> Any:
+    def claim(self, key: str, name: str, current: tuple[str, str]) -> bool:
+        """Attach the key to a lease. Writing it at each renewal would fill etcd, which keeps every revision by default."""
+        if current[0] == name + EXPIRES:
+            renewal = self._call("lease/keepalive", {"ID": self._lease})
+            if "result" not in renewal:  # This is a stream, which reports errors in its body.
+                raise ApiError(f"etcd did not renew the lease: {renewal.get('error')}")
+            if int(renewal["result"].get("TTL", 0)) > 0:
+                return True
+        self._lease = self._call("lease/grant", {"TTL": _ETCD_LEASE_S})["ID"]
+        return self.put(key, name + EXPIRES, current[1], self._lease)
+
+    def _call(self, path: str, body: object) -> Any:
         member = self._member
+        url = self._urls[member]
         try:
+            headers = self._login(url)
             return call_json(
-                "POST", self._urls[member] + what, body, timeout_s=_ETCD_CALL_S, context=self._context
+                "POST", url + path, body, timeout_s=_ETCD_CALL_S, context=self._context, headers=headers
             )[1]
-        except ApiError:
+        except ApiError as error:
             self._member = (member + 1) % len(self._urls)
+            if error.status:  # The token may have expired, or authentication may have just been enabled.
+                self._token = ""
+            if hint := next((hint for text, hint in _ETCD_HINTS.items() if text in str(error)), ""):
+                raise AccessDenied(f"{error}; {hint}") from error
             raise
+
+    def _login(self, url: str) -> dict[str, str]:
+        """Return the headers for a call, and get a token first if one is needed."""
+        if self._credentials and not self._token:
+            try:
+                self._token = call_json(
+                    "POST",
+                    url + "auth/authenticate",
+                    self._credentials,
+                    timeout_s=_ETCD_LOGIN_S,
+                    context=self._context,
+                )[1]["token"]
+            except ApiError as error:
+                if "authentication is not enabled" not in str(error):
+                    raise
+        return {"Authorization": self._token} if self._token else {}
 
 
 class Leases:
@@ -118,8 +178,22 @@ class Leases:
         metadata["resourceVersion"] = version
         return self._api.call("PUT", f"{self._path}/{name}", lease, allowed=(409,))[0] != 409
 
+    def claim(self, key: str, name: str, current: tuple[str, str]) -> bool:
+        # Kubernetes gives an unchanged object no new version.
+        return self.put(key, f"{name} {uuid.uuid4().hex[:8]}", current[1])
+
     def _name_of(self, key: str) -> str:
         return f"{self._name}-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
+
+
+def _etcd_credentials() -> dict[str, str] | None:
+    if not (name := os.environ.get("ETCDCTL_USER")):
+        return None
+    if not (password := os.environ.get("ETCDCTL_PASSWORD")):
+        name, _, password = name.partition(":")
+    if not password:
+        raise ValueError("ETCDCTL_USER has no password: set it to user:password, or set ETCDCTL_PASSWORD")
+    return {"name": name, "password": password}
 
 
 def _encode(text: str) -> str:

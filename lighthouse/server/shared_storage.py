@@ -6,7 +6,6 @@ Safety does not depend on the election: each write is conditional on the stored 
 from __future__ import annotations
 
 import base64
-import contextlib
 import json
 import logging
 import socket
@@ -22,7 +21,7 @@ from lighthouse.common.messages import Process
 from lighthouse.common.web_api import ApiError
 from lighthouse.core.interface import Record
 from lighthouse.pb import lighthouse_pb2 as pb
-from lighthouse.server.registers import Registers
+from lighthouse.server.registers import EXPIRES, AccessDenied, Registers
 from lighthouse.server.storage import StorageError
 
 logger = logging.getLogger(__name__)
@@ -30,11 +29,15 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 RENEW_S = 0.25
 TERM_S = 1.5
-"""A standby takes over after it has watched the store for this long without a renewal."""
+"""A standby takes over after it has watched the store for this long without a renewal, unless the claim expires itself."""
 RETRY_S = 30.0
 """A Lighthouse exits if the store has not answered for this long."""
 RECORD_FORMAT = 1
 _HOLDER = "holder"
+
+
+def _name_in(holder: tuple[str, str]) -> str:
+    return holder[0].partition(" ")[0]
 
 
 class SharedStorage:
@@ -50,9 +53,14 @@ class SharedStorage:
         self._me = f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
         self._closing = threading.Event()
         self._renewer: threading.Thread | None = None
+        self._quiet_until_s = 0.0
 
     def await_turn(self) -> None:
-        """Block until no other Lighthouse is active, without a deadline. Raises StorageError if the store never answers."""
+        """Block until no other Lighthouse is active, without a deadline.
+
+        Raises:
+            StorageError: The store rejects the credentials, or does not answer the first read.
+        """
         seen, since_s, is_logged = (
             self._retrying(lambda: self._registers.get(_HOLDER)),
             time.monotonic(),
@@ -62,14 +70,17 @@ class SharedStorage:
             try:
                 if (holder := self._registers.get(_HOLDER)) != seen:
                     seen, since_s = holder, time.monotonic()
-                is_free = not seen[0] or time.monotonic() - since_s >= TERM_S
-                if is_free and self._registers.put(_HOLDER, self._claim(), seen[1]):
+                is_stale = not seen[0].endswith(EXPIRES) and time.monotonic() - since_s >= TERM_S
+                # The last case is an earlier attempt whose reply was lost.
+                is_free = not seen[0] or is_stale or _name_in(seen) == self._me
+                if is_free and self._registers.claim(_HOLDER, self._me, seen):
                     return
-            except ApiError:
+            except ApiError as error:
+                self._warn("cannot take part in the election", error)
                 since_s = time.monotonic()  # The holder could not renew meanwhile either.
             if seen[0] and not is_logged:
                 is_logged = True
-                logger.info("standing by for the Lighthouse %s", seen[0].partition(" ")[0])
+                logger.info("standing by for the Lighthouse %s", _name_in(seen))
             time.sleep(RENEW_S / 2)
 
     def hold(self, on_lost: Callable[[str], object]) -> None:
@@ -109,19 +120,28 @@ class SharedStorage:
         if self._renewer is not None:
             self._renewer.join(2 * TERM_S)
 
-    def _claim(self) -> str:
-        return f"{self._me} {uuid.uuid4().hex[:8]}"  # Kubernetes gives an equal object no new version.
-
     def _renew(self, on_lost: Callable[[str], object]) -> None:
         is_last = False
         while not is_last:
             is_last = self._closing.wait(RENEW_S)
-            with contextlib.suppress(ApiError):
-                holder, version = self._registers.get(_HOLDER)
-                if (name := holder.partition(" ")[0]) not in ("", self._me):
+            try:
+                holder = self._registers.get(_HOLDER)
+                if (name := _name_in(holder)) not in ("", self._me):
                     on_lost(name)
                     return
-                self._registers.put(_HOLDER, "" if is_last else self._claim(), version)
+                if is_last:
+                    self._registers.put(_HOLDER, "", holder[1])
+                else:
+                    self._registers.claim(_HOLDER, self._me, holder)
+            except ApiError as error:
+                self._warn("cannot renew its claim", error)
+
+    def _warn(self, problem: str, error: ApiError) -> None:
+        if time.monotonic() >= self._quiet_until_s:
+            self._quiet_until_s = time.monotonic() + RETRY_S
+            logger.warning(
+                "this Lighthouse %s in the store %s, and keeps trying: %s", problem, self._name, error
+            )
 
     def _retrying(self, call: Callable[[], T]) -> T:
         deadline_s = time.monotonic() + RETRY_S
@@ -129,7 +149,10 @@ class SharedStorage:
             try:
                 return call()
             except ApiError as error:
-                if time.monotonic() >= deadline_s:
+                # Wrong credentials are final at the start. Later an operator may be in the middle of changing them.
+                if time.monotonic() >= deadline_s or (
+                    isinstance(error, AccessDenied) and self._renewer is None
+                ):
                     raise StorageError(f"the store {self._name} cannot be used: {error}") from error
             time.sleep(0.05)
 

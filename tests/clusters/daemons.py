@@ -1,4 +1,4 @@
-"""Real etcd and a real kube-apiserver, each for one test."""
+"""Real etcd, kube-apiserver and kube-controller-manager, each for one test."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ def eventually(call: Any, timeout_s: float = 90) -> Any:
 class Etcd:
     """A cluster of ``size`` members, with etcd's default timeouts."""
 
-    def __init__(self, folder: Path, size: int) -> None:
+    def __init__(self, folder: Path, size: int, *flags: str) -> None:
+        self._flags = flags
         self._folder, self.addresses = folder, [f"127.0.0.1:{PORTS.pick()}" for _ in range(size)]
         self._peers = [f"http://127.0.0.1:{PORTS.pick()}" for _ in range(size)]
         self.members: dict[int, subprocess.Popen[bytes]] = {}
@@ -60,6 +61,7 @@ class Etcd:
             ),
             *(f"--listen-client-urls={url}", f"--advertise-client-urls={url}"),
             *(f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"),
+            *self._flags,
         )
 
     def leader(self) -> int:
@@ -94,6 +96,7 @@ class ApiServer:
         certificate.private_key_pem.write_to_path(folder / "key.pem")
         certificate.cert_chain_pems[0].write_to_path(folder / "cert.pem")
         (folder / "tokens").write_text('admin-token,admin,1,"system:masters"\n')
+        self._controllers: list[subprocess.Popen[bytes]] = []
         self._context = ssl.create_default_context()
         self._authority.configure_trust(self._context)
         self._process = _start(
@@ -126,10 +129,45 @@ class ApiServer:
             method, url, body, timeout_s=30, context=self._context, headers=headers, allowed=allowed
         )[1]
 
+    def kubeconfig(self) -> Path:
+        self._authority.cert_pem.write_to_path(self._folder / "ca.pem")
+        cluster = {
+            "server": f"https://127.0.0.1:{self._port}",
+            "certificate-authority": f"{self._folder}/ca.pem",
+        }
+        config = {
+            "clusters": [{"name": "tests", "cluster": cluster}],
+            "users": [{"name": "admin", "user": {"token": "admin-token"}}],
+            "contexts": [{"name": "tests", "context": {"cluster": "tests", "user": "admin"}}],
+            "current-context": "tests",
+        }
+        (path := self._folder / "kubeconfig").write_text(json.dumps(config))
+        return path
+
+    def start_controllers(self) -> None:
+        """Start the controllers of Jobs, nodes and garbage. A node counts as dead after 10 s without a heartbeat."""
+        flags = (
+            "--leader-elect=false",
+            "--secure-port=0",
+            "--node-monitor-grace-period=10s",
+            "--node-monitor-period=1s",
+        )
+        names = "job,nodelifecycle,taint-eviction-controller,garbagecollector,podgc"
+        command = (
+            "kube-controller-manager",
+            f"--kubeconfig={self.kubeconfig()}",
+            f"--controllers={names}",
+            *flags,
+        )
+        self._controllers.append(_start(self._folder, "kube-controller-manager", *command))
+
+    def patch(self, path: str, body: object) -> Any:
+        return self.call("PATCH", path, body, (404,), **{"Content-Type": "application/merge-patch+json"})
+
     def create(self, made: dict[str, Any]) -> Any:
         """Create an object. Unknown fields are refused."""
         version, kind = made["apiVersion"], made["kind"].lower()
-        place = "" if kind == "customresourcedefinition" else "/namespaces/default"
+        place = "" if kind in ("customresourcedefinition", "node") else "/namespaces/default"
         path = f"/{'apis' if '/' in version else 'api'}/{version}{place}/{kind.replace('policy', 'policie')}s"
         return self.call("POST", f"{path}?fieldValidation=Strict", json.loads(json.dumps(made)))
 
@@ -144,5 +182,6 @@ class ApiServer:
         return place | {"TORCHFT_PLUS_SERVICE_ACCOUNT": str(folder)}
 
     def close(self) -> None:
-        self._process.kill()
-        self._process.wait()
+        for process in (*self._controllers, self._process):
+            process.kill()
+            process.wait()
