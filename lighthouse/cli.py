@@ -66,6 +66,8 @@ def dispatch(words: list[str]) -> int:
 
 def guarded(command: Callable[[], int]) -> int:
     """Run ``command``. What it raises about its input or a server becomes one line and an exit status."""
+    if os.getpid() == 1:  # In a container. The kernel drops signals for which PID 1 has no handler.
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     try:
         return command()
     except SystemExit as end:  # argparse: --help

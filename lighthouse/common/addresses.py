@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
+import ipaddress
 import os
 import re
 import socket
+import struct
 from pathlib import Path
 
 MAX_ADDRESS_CHARS = 512
 IN_FILE = "file:"
+BIND_VARIABLE = "TORCHFT_PLUS_BIND"
+_SIOCGIFADDR = 0x8915  # Linux
 NAME_RULE = "1 to 128 letters, digits or _.:@- that do not begin with a dot"
 
 
@@ -84,3 +90,36 @@ def route_to(host: str, port: int) -> str:
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect(target)
         return str(probe.getsockname()[0])
+
+
+def is_interface(name: str) -> bool:
+    """Return whether this machine has a network interface of this name."""
+    return any(name == one for _, one in socket.if_nameindex())
+
+
+def numeric(host: str) -> str:
+    """Return the numeric address of ``host``, which is an address, an interface such as "eth0", or a host name.
+
+    Raises:
+        ValueError: The name is unknown, or the interface has no IPv4 address.
+    """
+    if host == "localhost":
+        return "127.0.0.1"
+    with contextlib.suppress(ValueError):
+        return str(ipaddress.ip_address(host.strip("[]")))
+    fix = f"set {BIND_VARIABLE} to an interface or a numeric address of this machine"
+    if not is_interface(host):
+        try:
+            return str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
+        except OSError as error:
+            raise ValueError(
+                f"{host!r} is not an interface and cannot be looked up ({error}): {fix}"
+            ) from error
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            answer = fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, struct.pack("256s", host.encode()))
+        except OSError as error:
+            raise ValueError(
+                f"the interface {host!r} has no IPv4 address ({error.strerror}): {fix}"
+            ) from error
+    return socket.inet_ntoa(answer[20:24])

@@ -12,6 +12,7 @@ from lighthouse.common.addresses import join_address
 from lighthouse.common.web_api import ApiError, call_json
 
 ACCOUNT_VARIABLE = "TORCHFT_PLUS_SERVICE_ACCOUNT"
+_MERGE_PATCH = {"Content-Type": "application/merge-patch+json"}
 _ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 
@@ -49,6 +50,6 @@ class KubernetesApi:
             body,
             timeout_s=self._timeout_s,
             context=self._context,
-            headers={"Authorization": f"Bearer {token}"},
+            headers={"Authorization": f"Bearer {token}"} | (_MERGE_PATCH if method == "PATCH" else {}),
             allowed=allowed,
         )

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
+import signal
+import socket
 import subprocess
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from cluster_run import PROGRAM, ClusterRun, kill, read_events
-from daemons import PORTS, Etcd
+from daemons import PORTS, Etcd, eventually
 
 from lighthouse.common.addresses import candidates, publish
-from lighthouse.common.web_api import ApiError
+from lighthouse.common.web_api import ApiError, call_json
 from lighthouse.core.interface import Record
 from lighthouse.server.registers import open_registers
 from lighthouse.server.shared_storage import SharedStorage
+from lighthouse.server.storage import StorageError
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 needs_etcd = pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd not found: install etcd-server")
@@ -70,7 +75,9 @@ def test_etcd_s_leader_or_the_lighthouse_is_killed(
             print(
                 f"{fault} killed: longest gap {gap_s:.3f} s, the next change is served after {served_s:.2f} s"
             )
-            assert served_s < 5 + SLACK_S
+            assert (
+                served_s < 6.5 + SLACK_S
+            )  # An election in etcd adds a second to the lease, which starts again.
             if fault != "lighthouse":
                 etcd.members[leader].wait()
                 etcd.start(leader)
@@ -85,8 +92,9 @@ def test_etcd_s_leader_or_the_lighthouse_is_killed(
 
 @needs_etcd
 def test_a_write_depends_on_the_epoch_also_when_its_answer_is_lost(tmp_path: Path) -> None:
-    with contextlib.closing(Etcd(tmp_path, 1)) as etcd:
-        registers = open_registers(f"etcd://127.0.0.1:9,{etcd.addresses[0]}/test")
+    with contextlib.closing(Etcd(tmp_path, 1)) as etcd, socket.socket() as dead:
+        dead.bind(("127.0.0.1", 0))
+        registers = open_registers(f"etcd://127.0.0.1:{dead.getsockname()[1]},{etcd.addresses[0]}/test")
         old, new = SharedStorage(registers, "old"), SharedStorage(registers, "new")
         assert old.store("job", None, Record(1, None)) and not new.store("job", None, Record(1, None))
         put, lost = registers.put, []
@@ -98,6 +106,90 @@ def test_a_write_depends_on_the_epoch_also_when_its_answer_is_lost(tmp_path: Pat
         registers.put = put_and_lose_the_answer
         assert new.store("job", 1, Record(2, None, ended=True)) and lost == [True]
         assert not old.store("job", 1, Record(1, None)) and old.load("job") == Record(2, None, ended=True)
+
+
+def ask(etcd: Etcd, path: str, **body: object) -> dict:
+    return call_json("POST", f"http://{etcd.addresses[0]}/v3/{path}", body, timeout_s=30)[1]
+
+
+@needs_etcd
+def test_renewals_add_no_revisions_and_a_full_etcd_is_reported(tmp_path: Path, caplog) -> None:
+    with contextlib.closing(Etcd(tmp_path, 1)) as etcd:
+        etcd.leader()
+        url = f"etcd://{etcd.addresses[0]}/test"
+        registers, renewals, lost = open_registers(url), [], []
+        assert registers.put("holder", "host/dead 1234abcd", "")  # As bf1a26e leaves it, without a lease.
+        active, claim = SharedStorage(registers, url), registers.claim
+        active.await_turn()
+        revision = ask(etcd, "maintenance/status")["header"]["revision"]
+        registers.claim = lambda *arguments: renewals.append(claim(*arguments))
+        active.hold(lost.append)
+        eventually(lambda: len(renewals) > 12)  # This outlasts the lease.
+        # A lease that expires on a stalled machine costs two revisions.
+        assert int(ask(etcd, "maintenance/status")["header"]["revision"]) - int(revision) < 6
+
+        alarm = {"memberID": ask(etcd, "maintenance/status")["header"]["member_id"], "alarm": "NOSPACE"}
+        ask(etcd, "maintenance/alarm", action="ACTIVATE", **alarm)
+        registers.claim = lambda *_: True  # The active Lighthouse freezes.
+        standby = SharedStorage(open_registers(url), url)
+        threading.Thread(target=lambda: (standby.await_turn(), standby.hold(print)), daemon=True).start()
+        eventually(lambda: "database space exceeded" in caplog.text)
+        ask(etcd, "maintenance/alarm", action="DEACTIVATE", **alarm)
+        eventually(lambda: lost)
+        standby.close()
+
+
+@needs_etcd
+def test_etcd_with_authentication(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with contextlib.closing(Etcd(tmp_path, 1, "--bcrypt-cost=4")) as etcd:
+        etcd.leader()
+        url = f"etcd://{etcd.addresses[0]}/test"
+
+        def opened(user: str) -> SharedStorage:
+            monkeypatch.setenv("ETCDCTL_USER", user)
+            return SharedStorage(open_registers(url), url)
+
+        store = opened("me:a:b")
+        assert store.store("job", None, Record(1, None)), "before it is enabled"
+        ask(etcd, "auth/role/add", name="runs")
+        prefix = {"permType": "READWRITE", "key": "L3RvcmNoZnQtcGx1cy8=", "range_end": "L3RvcmNoZnQtcGx1czA="}
+        ask(etcd, "auth/role/grant", name="runs", perm=prefix)
+        for name, role in (("root", "root"), ("me", "runs"), ("guest", "")):
+            ask(etcd, "auth/user/add", name=name, password="a:b")
+            if role:
+                ask(etcd, "auth/user/grant", user=name, role=role)
+        ask(etcd, "auth/enable")
+        for user, hint in (
+            ("", "set ETCDCTL_USER"),
+            ("me:wrong", "correct the user"),
+            ("guest:a:b", "prefix"),
+        ):
+            with pytest.raises(StorageError, match=hint):
+                opened(user).await_turn()
+        with pytest.raises(ValueError, match="has no password"):
+            opened("me")
+        store.await_turn()
+        store.hold(print)
+        assert store.store("job", 1, Record(2, None))
+        store._registers._token = "expired.1"
+        assert store.load("job") == Record(2, None)
+        store.close()
+        monkeypatch.setenv("ETCDCTL_PASSWORD", "a:b")
+        opened("me").await_turn()
+
+
+@needs_etcd
+@pytest.mark.skipif(os.geteuid() != 0, reason="a PID namespace needs root")
+def test_a_standby_that_is_pid_1_exits_on_sigterm(make_run: MakeRun, tmp_path: Path) -> None:
+    with contextlib.closing(Etcd(tmp_path, 1)) as etcd:
+        run, url = make_run(0), f"etcd://{etcd.addresses[0]}/test"
+        etcd.leader()
+        assert open_registers(url).put("holder", "another leased", "")
+        command = [*PROGRAM, "lighthouse", "--bind", f"127.0.0.1:{PORTS.pick()}", "--store", url]
+        standby = run.start("standby", ["unshare", "--pid", "--fork", *command])
+        run.until(lambda: "standing by" in (tmp_path / "standby.out").read_text(), "the standby")
+        kill([pid for pid in run.left() if pid != standby.pid], signal.SIGTERM)
+        assert standby.wait(60) == 128 + signal.SIGTERM
 
 
 @pytest.mark.long
