@@ -24,18 +24,26 @@ def run_file(**table: object) -> RunFile:
     [
         ({"audit_every": 5}, 'audit_every needs batch = "constant"'),
         ({"batch": "constant", "active_groups": 3}, "only 2 groups"),
-        ({"batch": "constant", "on_death": "topup"}, "on_death"),
+        ({"batch": "constant", "on_death": "topup"}, 'on_death .* "recompute", "skip"'),
         ({"batch": "constant", "audit_tolerance": float("nan")}, "audit_tolerance"),
         (
             {"batch": "constant", "semi_sync_method": "diloco"},
-            "batch is for steps whose gradients are averaged",
+            "batch applies only when gradients are averaged",
         ),
-        ({"budget": "tokens", "semi_sync_method": "diloco"}, "budget is for steps"),
+        ({"budget": "tokens", "semi_sync_method": "diloco"}, "budget applies only when"),
     ],
 )
 def test_what_is_refused(table: dict[str, object], sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         run_file(**table)
+
+
+@pytest.mark.parametrize(("documented", "old"), [("recompute", "top_up"), ("Skip", "short")])
+def test_both_spellings_of_on_death_mean_the_same(documented: str, old: str) -> None:
+    tables = [
+        run_file(batch="constant", on_death=word).fault_tolerance.batching for word in (documented, old)
+    ]
+    assert [table.on_death for table in tables] == [old, old]
 
 
 def test_with_a_budget_of_tokens_the_launcher_does_not_know_the_last_step() -> None:

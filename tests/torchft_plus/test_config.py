@@ -17,8 +17,9 @@ from torchft_plus.config import (
     RunFile,
     load_table,
 )
-from torchft_plus.config.strict_table import keys_of
+from torchft_plus.config.strict_table import documented_keys, keys_of
 from torchft_plus.config.windows import WindowOptions
+from torchft_plus.sentinel.slices import MAX_SLICES
 
 DILOCO = "semi_sync_method = 'diloco'\nsync_steps = 20\n"
 GOOD = """
@@ -228,6 +229,24 @@ def test_bad_overrides(tmp_path: Path, arguments: list[str], name: str) -> None:
     assert name in refusal(tmp_path, GOOD, *arguments)
 
 
+@pytest.mark.parametrize("in_file", ["sync_min_groups", "sync_least_groups"])
+@pytest.mark.parametrize("flag", ["sync_min_groups", "sync_least_groups"])
+def test_either_spelling_of_a_key_overrides_either(tmp_path: Path, in_file: str, flag: str) -> None:
+    text = f"[fault_tolerance]\nenable = true\n{DILOCO}sync_seconds = 5\n{in_file} = 2\n"
+    assert load(tmp_path, text).fault_tolerance.windows.sync_least_groups == 2
+    assert load(tmp_path, text, f"--fault_tolerance.{flag}=3").fault_tolerance.windows.sync_least_groups == 3
+
+
+def test_both_spellings_of_a_key_in_one_table_are_refused(tmp_path: Path) -> None:
+    message = refusal(tmp_path, "[fault_tolerance]\nsync_min_groups = 2\nsync_least_groups = 3")
+    assert "sync_min_groups" in message and "sync_least_groups" in message
+
+
+def test_digest_every_has_the_limit_that_peers_enforce(tmp_path: Path) -> None:
+    assert load(tmp_path, GOOD, f"--fault_tolerance.digest_every={MAX_SLICES}").fault_tolerance.digest_every
+    assert "digest_every" in refusal(tmp_path, GOOD, f"--fault_tolerance.digest_every={MAX_SLICES + 1}")
+
+
 VALUES = st.one_of(st.booleans(), st.integers(), st.floats(allow_nan=False), st.text(), st.lists(st.text()))
 
 
@@ -265,10 +284,7 @@ def test_every_key_is_documented_and_nothing_else(cls: type[Any], section: str) 
     text = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
     part = text.split(f"\n## {section}\n")[1].split("\n## ")[0]
     documented = re.findall(r"^\| `(\w+)` \|(?: `([^`]*)` \|)?", part, re.MULTILINE)
-    assert {key for key, _ in documented} == {
-        key for key, spec in keys_of(cls).items() if not spec.metadata.get("deprecated")
-    }
-    defaults = {f.name: f.default for f in keys_of(cls).values()}
+    assert {key for key, _ in documented} == set(documented_keys(cls))
     for key, default in documented:
         if default and default not in ("timeout_ms", "launch.replicas", "min_replica_size"):
-            assert tomllib.loads(f"value = {default}")["value"] == defaults[key], key
+            assert load_table(cls, tomllib.loads(f"{key} = {default}"), "table") == cls(), key

@@ -26,8 +26,8 @@ OF_ALL = [
     ("--launch.host_start_s 0", "launch.host_start_s is 0"),
     ("--launch.bind nowhere", "launch.bind is 'nowhere'"),
     ("--launch.adopt true", "launch.adopt needs launch.folder"),
-    ('--launch.hosts \'["a", "b"]\'', 'launch.hosts only makes sense with launch.backend = "ssh"'),
-    ("--launch.monarch_hosts a:b", "launch.monarch_hosts only makes sense"),
+    ('--launch.hosts \'["a", "b"]\'', 'launch.hosts applies only with launch.backend = "ssh"'),
+    ("--launch.monarch_hosts a:b", "launch.monarch_hosts applies only"),
     ("--fault_tolerance.lighthouse a:1,b", "fault_tolerance.lighthouse is 'b'"),
 ]
 OF_RENDERERS = [
@@ -39,9 +39,9 @@ OF_ONE = [
     ("check --launch.backend lsf", "launch.backend is"),
     ("check --launch.ranks_per_replica 2 --launch.hosts_per_replica 2", "hosts_per_replica needs hosts"),
     ("check --launch.adopt true --launch.folder f", "launch.adopt needs hosts"),
-    ("check --launch.backend monarch --launch.adopt true --launch.folder f", "cannot be had on Monarch"),
+    ("check --launch.backend monarch --launch.adopt true --launch.folder f", "not supported on Monarch"),
     ("check --launch.backend monarch --launch.monarch_hosts mesh", "launch.monarch_hosts is 'mesh'"),
-    ("check --launch.backend agents --launch.slurm_job 7", "launch.slurm_job only makes sense"),
+    ("check --launch.backend agents --launch.slurm_job 7", "launch.slurm_job applies only"),
     (f"{SSH} '[\"a\"]'", "launch.hosts has 1 hosts"),
     (f'{SSH} \'["a", "b"]\' --launch.spare_hosts 1', "spare_hosts is 3"),
     (f'{SSH} \'["a", "a"]\'', "names a host twice"),

@@ -1,4 +1,4 @@
-"""Completion for bash, zsh and fish. The shell asks the program itself, so that it knows what the parsers do."""
+"""Completion for bash, zsh and fish. The shell calls the program, so the choices always match its parsers."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import argparse
 
 from lighthouse.common.command_line import GOOD, Parser
 from lighthouse.tools import Command
-from torchft_plus.compat.keys import ADVICE
 from torchft_plus.config.run_file import TABLES
-from torchft_plus.config.strict_table import keys_of
+from torchft_plus.config.strict_table import documented_keys
 
 ASK = "--complete"
 _BASH = f"""\
@@ -22,11 +21,10 @@ _SCRIPTS = {
 
 
 def choices(parser: Parser, begun: str) -> list[str]:
-    """What a word of a command may be. Files are left to the shell."""
+    """Return the candidates for a partly typed argument. File names are left to the shell."""
     if not begun.startswith("-"):
         return list(_SCRIPTS) if parser.prog.endswith(" completion") else []
-    names = [f"{table}.{key}" for table, kind in TABLES.items() for key in keys_of(kind)]
-    keys = [f"--{name}" for name in names if name not in ADVICE]
+    keys = [f"--{table}.{key}" for table, kind in TABLES.items() for key in documented_keys(kind)]
     return parser.flags + ([] if parser.get_default("overrides") is None else keys)
 
 
@@ -35,7 +33,7 @@ def _parser() -> Parser:
         "completion",
         'Print the script that completes commands and flags: eval "$(torchft-plus completion bash)"',
     )
-    parser.add_argument("shell", choices=_SCRIPTS)
+    parser.add_argument("shell", choices=_SCRIPTS, help="your shell")
     return parser
 
 
@@ -44,4 +42,4 @@ def _completion(options: argparse.Namespace) -> int:
     return GOOD
 
 
-COMMANDS = {"completion": Command("print the completion for a shell", _parser, _completion)}
+COMMANDS = {"completion": Command("print a shell completion script", _parser, _completion)}

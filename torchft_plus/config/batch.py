@@ -1,25 +1,25 @@
-"""The keys of ``[fault_tolerance]`` that say what becomes of the global batch when groups come and go."""
+"""The keys of ``[fault_tolerance]`` that control the global batch when groups leave and join."""
 
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 
 from dataclasses import dataclass, fields
 from typing import Literal
 
-from torchft_plus.config.strict_table import ConfigError, number
+from torchft_plus.config.strict_table import ConfigError, aliased, number
 
 
 @dataclass(frozen=True, kw_only=True)
 class ShardOptions:
     """Settings of a constant batch. docs/constant-batch.md explains each."""
 
-    on_death: Literal["top_up", "short"] = "top_up"
+    on_death: Literal["top_up", "short"] = aliased("top_up", values={"recompute": "top_up", "skip": "short"})
     max_micro_batches: int = number(0, 0)
     active_groups: int = number(0, 0)
     audit_every: int = number(0, 0)
     audit_tolerance: float = number(0.0, 0)
 
     def unread_shards(self, shards: int, groups: int) -> str | None:
-        """A warning if ``max_micro_batches`` keeps shards from being read even while all ``groups`` are there."""
+        """Return a warning if ``max_micro_batches`` leaves shards unread even when all ``groups`` are training."""
         most = (self.active_groups or groups) * self.max_micro_batches
         if not 0 < most < shards:
             return None
@@ -28,7 +28,7 @@ class ShardOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class BatchOptions(ShardOptions):
-    """With the keys that only the TorchTitan plugin has."""
+    """``ShardOptions``, plus the keys that only the TorchTitan plugin reads."""
 
     batch: Literal["elastic", "constant"] = "elastic"
     lr_scale: Literal["none", "sqrt", "linear"] = "none"
@@ -36,24 +36,24 @@ class BatchOptions(ShardOptions):
 
     @property
     def is_constant(self) -> bool:
-        """True if the groups that are there compute the micro-batches of those that are not."""
+        """True if the remaining groups compute the micro-batches of missing groups."""
         return self.batch == "constant"
 
     def changed(self, table: type[ShardOptions]) -> list[str]:
-        """The keys of ``table`` that do not have their default."""
+        """Return the keys of ``table`` that differ from their defaults."""
         return [field.name for field in fields(table) if getattr(self, field.name) != field.default]
 
     def lr_factor(self, share: float) -> float:
-        """For the learning rate of a step that has this share of the whole batch."""
+        """Return the learning-rate factor for a step that has ``share`` of the full batch."""
         return share ** {"none": 0, "sqrt": 0.5, "linear": 1}[self.lr_scale]
 
 
 def check_batch(options: BatchOptions, windowed: bool, groups: int) -> None:
-    """Raise ConfigError if the keys contradict each other, windows, or the number of ``groups`` (0: unknown)."""
+    """Raise ConfigError if the keys conflict with each other, with semi-sync training, or with ``groups`` (0: unknown)."""
     if windowed and (keys := options.changed(BatchOptions)):
         raise ConfigError(
-            f"fault_tolerance.{keys[0]} is for steps whose gradients are averaged, and semi_sync_method sends none:"
-            " remove one of the two."
+            f"fault_tolerance.{keys[0]} applies only when gradients are averaged in every step, which"
+            " semi_sync_method turns off: remove one of the two."
         )
     if not options.is_constant and (keys := options.changed(ShardOptions)):
         raise ConfigError(f'fault_tolerance.{keys[0]} needs batch = "constant": set that, or remove it.')

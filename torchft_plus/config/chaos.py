@@ -12,17 +12,17 @@ from lighthouse.history.faults import FAULTS
 from torchft_plus.config.strict_table import ConfigError, number
 
 SIGNALS = {"kill": "SIGKILL", "stop": "SIGSTOP", "terminate": "SIGTERM", "resume": "SIGCONT"}
-"""The faults that are a signal. Only these can strike the Lighthouse."""
+"""The faults that are delivered as a signal. Only these can target the Lighthouse."""
 DEFAULT_FOR_S = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Chaos:
-    """One entry: a fault that the launcher makes, once or again and again.
+    """One entry: a fault that the launcher injects once or periodically.
 
-    Exactly one of ``at_step``, ``at_event`` and ``every_s`` says when. Exactly one key of ``FAULTS`` says what, and its value
-    says whom: "replica_1" (all its ranks), "replica_1.0" (one rank), "lighthouse", or a group that ``seed`` draws among all
-    ("random") or among those that fit a pattern ("replica_[0-3]").
+    Exactly one of ``at_step``, ``at_event`` and ``every_s`` is the trigger. Exactly one key of ``FAULTS`` is the fault, and its
+    value is the target: "replica_1" (all its ranks), "replica_1.0" (one rank), "lighthouse", or a group that ``seed`` draws from
+    all groups ("random") or from those that match a pattern ("replica_[0-3]").
     """
 
     at_step: int | None = number(None, 1)
@@ -45,31 +45,31 @@ class Chaos:
     nan: str | None = None
     flip: str | None = None
     resume_after_s: float | None = number(None, 0, above=True)
-    """SIGCONT so long after ``stop``; without it the target stays frozen."""
+    """Send SIGCONT this many seconds after ``stop``. By default the target stays frozen."""
     for_s: float | None = number(None, 0, above=True)
-    """How long a fault lasts that passes by itself."""
+    """Duration of a temporary fault, in seconds."""
     times: int | None = number(None, 1)
-    """With ``every_s``: how often at most."""
+    """Maximum number of injections with ``every_s``."""
     seed: int = 0
 
     @property
     def action(self) -> str:
-        """What is done to the target."""
+        """The kind of fault, a key of ``FAULTS``."""
         return next(name for name in FAULTS if getattr(self, name) is not None)
 
     @property
     def target(self) -> str:
-        """Whom it is done to."""
+        """The group, rank or process that gets the fault."""
         return getattr(self, self.action)
 
 
 def is_drawn(group: str) -> bool:
-    """True if ``group``, the part of a target before its rank, stands for one of several."""
+    """Return whether ``group``, the part of a target before its rank, is "random" or a pattern."""
     return group == "random" or any(sign in group for sign in "*?[")
 
 
 def selected(group: str, replica_ids: Sequence[str]) -> list[str]:
-    """Those of ``replica_ids`` that ``group`` may stand for."""
+    """Return the ``replica_ids`` that ``group`` matches."""
     return [name for name in replica_ids if group == "random" or fnmatchcase(name, group)]
 
 
@@ -89,7 +89,7 @@ def event_kinds(entry: Chaos) -> list[str]:
 
 
 def check_chaos(entry: Chaos, where: str, steps: int | None) -> None:
-    """Raise ConfigError unless the entry says one time and one fault. ``steps`` is the length of the run, if known."""
+    """Raise ConfigError unless the entry has one trigger and one fault. ``steps`` is the length of the run, if known."""
     moments = [key for key in ("at_step", "at_event", "every_s") if getattr(entry, key) is not None]
     if len(moments) != 1:
         raise ConfigError(
@@ -100,13 +100,13 @@ def check_chaos(entry: Chaos, where: str, steps: int | None) -> None:
         raise ConfigError(f"{where} needs exactly one of {', '.join(FAULTS)}; it has {_listed(actions)}.")
     effect = FAULTS[entry.action].effect
     if entry.resume_after_s is not None and effect != "freezes":
-        raise ConfigError(f"{where}.resume_after_s only makes sense with stop: remove it.")
+        raise ConfigError(f"{where}.resume_after_s applies only to stop: remove it.")
     if entry.for_s is not None and effect != "passes":
         raise ConfigError(
-            f"{where}.for_s makes no sense with {entry.action}, which does not pass: remove it."
+            f"{where}.for_s applies only to temporary faults, and {entry.action} has no duration: remove it."
         )
     if entry.times is not None and entry.every_s is None:
-        raise ConfigError(f"{where}.times only makes sense with every_s: remove it.")
+        raise ConfigError(f"{where}.times applies only together with every_s: remove it.")
     if entry.at_step is not None and steps is not None and entry.at_step >= steps:
         raise ConfigError(
             f"{where}.at_step is {entry.at_step}, but the run ends at training.steps = {steps}: lower it."
@@ -116,12 +116,12 @@ def check_chaos(entry: Chaos, where: str, steps: int | None) -> None:
 def check_target(
     entry: Chaos, name: str, replica_ids: Sequence[str], ranks: int, own_lighthouse: bool
 ) -> None:
-    """Raise ConfigError unless the run has the target of the entry, whose key is called ``name``."""
+    """Raise ConfigError unless the entry's target exists in the run. ``name`` is the key, for the message."""
     group, _, rank = entry.target.partition(".")
     if entry.target == "lighthouse":
         if not own_lighthouse:
             raise ConfigError(
-                f'{name} is "lighthouse", but the launcher does not start it here: remove the entry.'
+                f'{name} is "lighthouse", but the launcher does not start the Lighthouse of this run: remove the entry.'
             )
         if entry.action not in SIGNALS:
             raise ConfigError(

@@ -1,4 +1,4 @@
-"""The keys of ``[launch]`` that say where groups run. docs/clusters/README.md explains them."""
+"""The keys of ``[launch]`` that control where groups run. docs/clusters/README.md explains them."""
 
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 
@@ -14,23 +14,23 @@ _KEYS_OF_BACKENDS = {"hosts": "ssh", "ssh_command": "ssh", "slurm_job": "slurm",
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterOptions:
-    """Which hosts there are, and how their agents are started and find the launcher."""
+    """The hosts of a run, how their agents are started, and how the agents reach the launcher."""
 
     backend: Literal["local", "slurm", "ssh", "kubernetes", "monarch", "agents"] = "local"
     hosts_per_replica: int = number(1, 1)
-    """The ranks of a group are shared out evenly over so many hosts."""
+    """Number of hosts over which the ranks of a group are spread evenly."""
     bind: str = "0.0.0.0:0"
     """Where the launcher listens for agents."""
     address: str = ""
-    """The name or address of the launcher's host that agents dial; by default the one on the route to the first host."""
+    """The launcher's host name or address, for the agents. Defaults to its address on the route to the first host."""
     adopt: bool = False
-    """If ``folder`` holds a run whose launcher has died, take over its groups as they are."""
+    """If ``folder`` holds a run whose launcher has died, take over its running groups."""
     host_start_s: float = number(300.0, 0, above=True)
-    """A host whose agent has not come within this time is replaced by a spare."""
+    """A host whose agent has not connected within this many seconds is replaced by a spare."""
     hosts: tuple[str, ...] = ()
     ssh_command: tuple[str, ...] = ()
     slurm_job: str = ""
-    """The allocation of the hosts; by default the one in which the launcher runs."""
+    """The job id of the hosts' allocation. Defaults to the job in which the launcher runs."""
     monarch_hosts: str = ""
     """A function, as "package.module:name", that returns a Monarch ``HostMesh``; by default all run on this host."""
 
@@ -47,30 +47,26 @@ def check_cluster(options: ClusterOptions, ranks_per_replica: int, hosts_wanted:
         raise ConfigError(f'launch.{key} needs hosts, and launch.backend is "local": name another backend.')
     if options.adopt and options.backend == "monarch":
         raise ConfigError(
-            "launch.adopt cannot be had on Monarch, whose processes end with their client: remove it."
+            "launch.adopt is not supported on Monarch, whose processes exit with their client: remove it."
         )
     if options.adopt and not folder:
-        raise ConfigError(
-            "launch.adopt needs launch.folder, where the next launcher finds the run: name one."
-        )
+        raise ConfigError("launch.adopt needs launch.folder, where the next launcher finds the run: set it.")
     if not is_address(options.bind, least_port=0):
         raise ConfigError(f"launch.bind is {options.bind!r}, expected host:port with a port from 0 to 65535.")
     for key, backend in _KEYS_OF_BACKENDS.items():
         if getattr(options, key) and options.backend != backend:
-            raise ConfigError(f'launch.{key} only makes sense with launch.backend = "{backend}": remove it.')
+            raise ConfigError(f'launch.{key} applies only to launch.backend = "{backend}": remove it.')
     for host in options.hosts:
         if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.:@-]{0,127}", host):
-            raise ConfigError(
-                f"launch.hosts has {host!r}, expected a name as ssh takes it, such as user@node1."
-            )
+            raise ConfigError(f"launch.hosts has {host!r}, expected an ssh destination such as user@node1.")
     if len(set(options.hosts)) < len(options.hosts):
         raise ConfigError(
-            "launch.hosts names a host twice, but a host takes one group: remove one of the two."
+            "launch.hosts names a host twice, but each host runs only one group: remove the duplicate."
         )
     if options.backend == "ssh" and len(options.hosts) < hosts_wanted:
         raise ConfigError(
             f"launch.hosts has {len(options.hosts)} hosts, but replicas x hosts_per_replica + spare_hosts is"
-            f" {hosts_wanted}: name more."
+            f" {hosts_wanted}: add more hosts."
         )
     if options.monarch_hosts and not re.fullmatch(r"[\w.]+:\w+", options.monarch_hosts):
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""The one table of a Manager's settings. docs/contributing.md says how to add one."""
+"""The settings of a Manager. docs/contributing.md explains how to add one."""
 
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 
@@ -11,6 +11,7 @@ from torchft_plus.compat.keys import OldOptions
 from torchft_plus.config.strict_table import load_table, number, override_value
 
 DEFAULT_NONFINITE_STEPS = 10
+MAX_DIGEST_EVERY = 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,29 +20,28 @@ class Options(OldOptions):
 
     job_id: str = "default"
     timeout_ms: int = DEFAULT_TIMEOUT_MS
-    """The one knob: the longest time in which a healthy step makes no progress (lighthouse/common/timeouts.py)."""
+    """The longest time in which a healthy step makes no progress. Other deadlines follow from it (``Timeouts``)."""
     outage_limit_ms: int = Timeouts.__dataclass_fields__["outage_limit_ms"].default
-    digest_every: int | None = number(None, 0)
-    """Compare all of the state of the groups within so many commits; 0: never; None: as often as a thousandth of the time
-    allows."""
+    digest_every: int | None = number(None, 0, most=MAX_DIGEST_EVERY)
+    """Compare the groups' whole state once in this many commits. 0 disables it; None picks a rate that costs little time."""
     on_divergence: Literal["end", "warn"] = "end"
-    """If replicas differ and no majority says who is right: end the run, or go on."""
+    """Whether to end the run or only warn when replicas differ and there is no majority."""
     catch_up_max_mb: float | None = number(None, 0, above=True)
-    """Host memory for the gradients that a rank keeps while it downloads its state; None: its share of a quarter of all."""
+    """Host memory for the gradients that a rank buffers while it downloads state. None: its share of a quarter of the RAM."""
     state_interfaces: tuple[str, ...] = ()
-    """Network interfaces for the state, by local rank; none: the one nearest to the rank's GPU."""
+    """Network interfaces for state transfers, by local rank. Empty: the one nearest to the rank's GPU."""
     state_transport: Literal["http", "nixl"] = "http"
     busy_timeout_ms: int = number(DEFAULT_BUSY_TIMEOUT_MS, 1)
-    """A group that saves, validates or hangs for so long while it is waited for ends, to be started again."""
+    """A group that keeps the others waiting this long, by saving, validating or hanging, exits and is restarted."""
     max_nonfinite_steps: int = number(DEFAULT_NONFINITE_STEPS, 1)
-    """After so many steps in a row with infinite or NaN gradients a group ends; the run, if all groups have them."""
+    """A group exits after this many consecutive steps with infinite or NaN gradients. If all groups do, the run ends."""
 
     def options(self) -> dict[str, Any]:
-        """The fields of this table that are set, without those of a subclass."""
+        """Return the fields of this table that are set, without those of a subclass."""
         return _given({field.name: getattr(self, field.name) for field in fields(Options)})
 
     def variables(self) -> dict[str, str]:
-        """The environment from which ``resolve_options`` reads the same values."""
+        """Return the environment variables from which ``resolve_options`` reads the same values."""
         return {
             variable_of(key): str(value) if isinstance(value, str | int | float) else ",".join(value)
             for key, value in self.options().items()
@@ -49,7 +49,7 @@ class Options(OldOptions):
 
 
 def variable_of(key: str) -> str:
-    """The name of a setting's environment variable."""
+    """Return the name of a setting's environment variable."""
     return f"TORCHFT_PLUS_{key.upper()}"
 
 
@@ -67,7 +67,9 @@ def resolve_options(arguments: Mapping[str, Any], environment: Mapping[str, str]
             values[key] = items.replace(",", " ").split() if isinstance(items, str) else list(items)
         elif key not in values and environment.get(variable):
             values[key] = override_value(environment[variable], field.type, variable)
-            load_table(Options, {key: values[key]}, f"{variable}: Manager")  # A mistake names its variable.
+            load_table(
+                Options, {key: values[key]}, f"{variable}: Manager"
+            )  # So that an error names the variable.
     return load_table(Options, values, "Manager")
 
 

@@ -12,33 +12,33 @@ MAX_HOSTS = 100_000
 
 @dataclass(frozen=True, kw_only=True)
 class RestartOptions:
-    """How soon, how often and where a group is started again."""
+    """How soon, how often and where a group is restarted."""
 
     restart: Literal["group", "rank"] = "group"
     """With "rank" a rank that dies is replaced alone, and the others keep their processes."""
     standbys: int = number(0, 0)
-    """With 1, the next life of each group is built beforehand, and takes over when the present one dies."""
+    """With 1, each group's next incarnation is started in advance, and takes over when the current one dies."""
     standby_memory: Literal["full", "none"] | None = None
-    """Whether a standby builds and warms its model, or stops before it has one."""
+    """Whether a standby builds and warms up its model ("full"), or waits before it allocates one ("none")."""
     max_restarts: int = number(3, 0)
-    """Restarts of a group in a row without a new contributed step between them; after that it is given up."""
+    """Give a group up after this many consecutive restarts in which it contributed to no new step."""
     max_failed_audits: int = number(2, 1)
-    """A host whose group has been outvoted in so many audits is left out for good."""
+    """A host whose group has failed this many audits is excluded permanently."""
     restart_delay_ms: int = number(100, 0)
-    """The first restart comes at once. The second in a row waits so long, and each further one twice as long."""
+    """Delay of the second consecutive restart. The first is immediate, and each further delay doubles."""
     restart_delay_max_ms: int = number(30_000, 0)
     failure_window_s: float = number(3600.0, 0, above=True)
-    """The next three budgets count the failures of the last so many seconds."""
+    """The time window, in seconds, in which the next three limits count failures."""
     max_group_failures: int = number(20, 1)
-    """With more, the restarts of a group are delayed although it makes progress between them."""
+    """Above this number of failures, a group's restarts are delayed even if it makes progress between them."""
     max_host_failures: int = number(3, 1)
-    """A host with more is left out for a time, if a spare is free."""
+    """Above this number of failures, a host is excluded for a while, provided that a spare is free."""
     max_run_failures: int = number(0, 0)
-    """With more in all groups together the run ends; 0: no limit."""
+    """Above this number of failures in all groups together, the run ends. 0 means no limit."""
     spare_hosts: int = number(0, 0, most=MAX_HOSTS)
-    """Places for a group that are kept free. On one machine each is a further slice of the GPUs."""
+    """Number of hosts that are kept free as replacements. On one machine, each is another slice of the GPUs."""
     host_wait_s: float = number(1800.0, 0, above=True)
-    """A group whose host is lost waits so long for it, or for a spare, before it is given up."""
+    """Seconds that a group waits for its lost host, or for a spare, before it is given up."""
 
 
 def check_restarts(options: RestartOptions, replicas: int, ranks: int, has_hosts: bool) -> None:
@@ -57,7 +57,7 @@ def check_restarts(options: RestartOptions, replicas: int, ranks: int, has_hosts
             "launch.standbys needs launch.replicas of 2 or more, because a standby gets its state from another group."
         )
     if options.standby_memory and not options.standbys:
-        raise ConfigError("launch.standby_memory only makes sense with launch.standbys = 1: remove it.")
+        raise ConfigError("launch.standby_memory applies only with launch.standbys = 1: remove it.")
     if options.restart == "rank" and options.standbys:
         raise ConfigError(
             'launch.restart = "rank" keeps the ranks that launch.standbys would replace: remove one of the two.'

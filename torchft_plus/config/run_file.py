@@ -1,9 +1,8 @@
 """The run file: one TOML document that describes a whole run.
 
 Our tables are ``[fault_tolerance]``, ``[launch]``, ``[lighthouse]``, ``[security]`` and ``[[chaos]]``; every other table
-belongs to the trainer and passes through untouched. Ours are strict: an unknown key, a wrong type or a
-contradiction is one sentence (``ConfigError``), before anything is started. docs/configuration.md explains
-each key.
+belongs to the trainer and passes through unchanged. Ours are strict: an unknown key, a wrong type or a contradiction raises
+``ConfigError`` before anything is started. docs/configuration.md explains each key.
 """
 
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
@@ -55,31 +54,31 @@ OWN_TABLES = ("fault_tolerance", "launch", "lighthouse", "security", "chaos")
 
 @dataclass(frozen=True, kw_only=True)
 class FaultTolerance(Options, OldFaultTolerance):
-    """``[fault_tolerance]``: torchtitan's names where they exist, and ours."""
+    """The ``[fault_tolerance]`` table. It uses torchtitan's key names where they exist."""
 
     enable: bool = False
     process_group: BackendName = "gloo"
     replica_id: int | str = number(0, 0)
-    """Index of this group as in torchtitan, or its name. A launcher's ``REPLICA_ID`` goes before it."""
+    """Index of this group as in torchtitan, or its name. The variable ``REPLICA_ID`` overrides it."""
     group_size: int = number(0, 0)
     """Number of replica groups that share the data; 0: ``launch.replicas``, or 1 without a launcher."""
     min_replica_size: int = number(1, 1)
     windows: WindowOptions = field(default_factory=WindowOptions)
-    """In the file its keys stand beside the others."""
+    """Semi-synchronous training. Its keys are written directly in ``[fault_tolerance]``."""
     batching: BatchOptions = field(default_factory=BatchOptions)
-    """So do these."""
+    """The global batch. Its keys are written directly in ``[fault_tolerance]``."""
     lighthouse: str = ""
-    """Address ("host:port") of a Lighthouse that runs already; ``TORCHFT_LIGHTHOUSE`` goes before it."""
+    """Address ("host:port") of a Lighthouse that is already running. ``TORCHFT_LIGHTHOUSE`` overrides it."""
     weighting: Literal["equal", "tokens"] = "equal"
-    """How much a group's gradient counts: all the same, or by its number of tokens in the step."""
+    """Whether the groups' gradients are weighted equally, or by their number of tokens in the step."""
     reader_state_every: int = number(DEFAULT_READER_STATE_EVERY, 1)
-    """A data reader gives its state to the other groups after so many batches: no more are read again after a restart."""
+    """A data reader shares its state with the other groups every N batches, so a restart rereads at most N."""
     checkpoint_on_sigterm: bool = False
-    """A group that is told to leave writes a checkpoint first."""
+    """Whether a group that receives SIGTERM writes a checkpoint before it exits."""
 
     @property
     def timeouts(self) -> Timeouts:
-        """All deadlines that follow from the knob."""
+        """All deadlines, derived from ``timeout_ms`` and ``outage_limit_ms``."""
         return Timeouts(timeout_ms=self.timeout_ms, outage_limit_ms=self.outage_limit_ms)
 
     @property
@@ -89,7 +88,7 @@ class FaultTolerance(Options, OldFaultTolerance):
 
     @property
     def steps_per_commit(self) -> int:
-        """Training steps that one committed step of the protocol stands for: the inner steps between two syncs, or 1."""
+        """Training steps per committed step: the inner steps between two syncs, or 1."""
         return self.windows.steps_per_commit
 
 
@@ -105,21 +104,21 @@ class Launch(OldLaunch):
     """Instead of ``module``: program and arguments; "python" is the launcher's own interpreter."""
     env: dict[str, str] = field(default_factory=dict[str, str])
     folder: str = ""
-    """Where logs, events and summary go; by default a new folder under ``outputs/``."""
+    """The folder for logs, events and the summary. Defaults to a new folder under ``outputs/``."""
     log_limit_mb: float = number(2048.0, 1)
-    """All logs and event logs together take no more; the oldest lines go."""
+    """Size limit of all logs and event logs together. The oldest lines are dropped."""
     restarts: RestartOptions = field(default_factory=RestartOptions)
-    """In the file its keys stand beside the others."""
+    """The restart policy. Its keys are written directly in ``[launch]``."""
     cluster: ClusterOptions = field(default_factory=ClusterOptions)
-    """So do these."""
+    """The hosts. Their keys are written directly in ``[launch]``."""
     http_bind: str = ""
-    """Where the launcher itself serves the page and the metrics; by default nowhere."""
+    """The address at which the launcher serves its own dashboard and metrics. Off by default."""
     deadline_s: float = number(0.0, 0)
-    """The whole run may take so long; 0: no limit."""
+    """Time limit of the whole run, in seconds. 0 means no limit."""
     stop_grace_s: float = number(15.0, 0, above=True)
-    """From SIGTERM to SIGKILL when everything is ended."""
+    """Seconds between SIGTERM and SIGKILL when the run is stopped."""
     gpus_per_rank: int = number(0, 0)
-    """Show each replica its own GPUs only, so many a rank; 0: leave the environment as it is."""
+    """Make only this many GPUs per rank visible to each group. 0 leaves the environment unchanged."""
     zygote: bool = True
     """Fork ranks from a process that has done their imports, if they run in the launcher's own interpreter."""
     preload: tuple[str, ...] | None = None
@@ -137,7 +136,7 @@ class Launch(OldLaunch):
 
     @property
     def host_count(self) -> int:
-        """The hosts of all groups, and the spares. On one machine each is a slice of the GPUs."""
+        """Number of hosts, including spares. On one machine, each is a slice of the GPUs."""
         return self.replicas * self.cluster.hosts_per_replica + self.restarts.spare_hosts
 
     @property
@@ -153,22 +152,22 @@ class LighthouseTable:
     bind: str = ""
     """By default any port, on loopback for a local run and otherwise on all interfaces."""
     http_bind: Literal["off"] | str = ""
-    """Of its page and its metrics, or "off"; by default the port after that of ``bind``."""
+    """The address of its dashboard and metrics, or "off". Defaults to the port after that of ``bind``."""
     min_replicas: int = number(0, 0)
     """No quorum has fewer groups than this. With 0, ``fault_tolerance.min_replica_size`` is used."""
     join_timeout_ms: int = number(60_000, 1)
     restart_timeout_ms: int = number(60_000, 1)
-    """After the loss of all groups at once: how long to wait for all of them to come back."""
+    """How long to wait for all groups to return after all were lost at once."""
     store: Literal["memory"] | str = ""
     """SQLite file, or "memory"; by default ``lighthouse.sqlite`` in the run folder."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SecurityTable:
-    """``[security]``: who may talk to the run. Files only: a token in a run file would be read by too many."""
+    """The ``[security]`` table. It names files only, because a token in a run file would be too widely readable."""
 
     token_file: str = ""
-    """Holds the token that every process of the run has."""
+    """The file with the token that all processes of the run share."""
     tls_cert: str = ""
     tls_key: str = ""
     tls_ca: str = ""
@@ -177,7 +176,7 @@ class SecurityTable:
     """The DNS name that every certificate carries; by default "torchft-plus"."""
 
     def resolve(self, environment: Mapping[str, str]) -> Security:
-        """With the files read; variables of the environment go before the table. Raises ConfigError."""
+        """Read the files and return the credentials. Environment variables override the table. Raises ConfigError."""
         table: dict[str, str] = {f.name: getattr(self, f.name) for f in fields(self)}
         for key in ("token_file", "tls_cert", "tls_key", "tls_ca"):
             # A rank gets its token and certificates by variables, and may lack those that the paths name.
@@ -197,17 +196,17 @@ TABLES: dict[str, Any] = {
     "lighthouse": LighthouseTable,
     "security": SecurityTable,
 }
-"""Those of our tables that the command line can override."""
+"""The tables of ours that the command line can override."""
 
 
 def _misspelt(name: str) -> str:
-    """The table of ours of which ``name`` is a typo, if it is one."""
+    """Return the table of ours that ``name`` is a typo of, or an empty string."""
     near = difflib.get_close_matches(name, OWN_TABLES, n=1, cutoff=0.8)
     return near[0] if near and name not in OWN_TABLES else ""
 
 
 def apply_overrides(document: Mapping[str, Any], overrides: Sequence[Override]) -> dict[str, Any]:
-    """A copy of ``document`` in which overrides of our tables and of ``training.steps`` are set.
+    """Return a copy of ``document`` with the overrides of our tables and of ``training.steps`` applied.
 
     Raises:
         ConfigError: an override of ``[[chaos]]``, or a value that is missing.
@@ -228,13 +227,16 @@ def apply_overrides(document: Mapping[str, Any], overrides: Sequence[Override]) 
                 f"--{section}.{key} cannot be set, because {section} is not a table: write [{section}]."
             )
         if section in TABLES:
-            kinds = {name: f.type for name, f in keys_of(TABLES[section]).items()}
+            known = keys_of(TABLES[section])
+            kinds = {name: f.type for name, f in known.items()}
             head, _, tail = key.partition(".")
             table = cast(dict[str, Any], result.setdefault(section, {}))
             if tail and kinds.get(head) == dict[str, str]:
                 if isinstance(table.setdefault(head, {}), dict):  # Anything else is refused with the table.
                     table[head] = {**table[head], tail: text or ""}
             else:
+                for spelling in [name for name in known if known[name] is known.get(key)]:
+                    table.pop(spelling, None)  # The file may use an alias of this key.
                 table[key] = override_value(text, kinds.get(key, str), f"{section}.{key}")
         elif (section, key) == ("training", "steps"):
             cast(dict[str, Any], result.setdefault(section, {}))[key] = override_value(
@@ -256,11 +258,11 @@ class RunFile:
     has_launch: bool = False
     """The file has a [launch] table: the launcher can run it."""
     training: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """All other tables, as they stand in the file: they belong to the trainer."""
+    """All other tables, unchanged. They belong to the trainer."""
     trainer_arguments: tuple[str, ...] = ()
-    """The overrides, as the trainer gets them: it reads the same file with the same command line."""
+    """The overrides as arguments for the trainer, which reads the same file."""
     warnings: tuple[str, ...] = ()
-    """About deprecated keys and keys that have no effect. ``check`` and the trainer print them."""
+    """Warnings about deprecated keys and keys that have no effect. ``check`` and the trainer print them."""
 
     @property
     def steps(self) -> int | None:
@@ -271,19 +273,19 @@ class RunFile:
 
     @property
     def commits(self) -> int | None:
-        """Committed steps of the protocol at which the run ends: ``training.steps``, or the syncs in it."""
+        """Number of committed steps at which the run ends: ``training.steps``, or the number of syncs in those steps."""
         if self.steps is None or self.fault_tolerance.batching.budget == "tokens":
             return None
         return self.steps // self.fault_tolerance.steps_per_commit
 
     @property
     def uses_gpus(self) -> bool:
-        """True if the file says so. A script may use them all the same."""
+        """True if the file asks for GPUs. A script may use them regardless."""
         return bool(self.launch.gpus_per_rank or BACKENDS[self.fault_tolerance.process_group].needs_gpu)
 
     @property
     def gpus_per_host(self) -> int:
-        """What a scheduler is asked for. A backend that needs GPUs takes one for each rank, unless the file says more."""
+        """Number of GPUs to request per host. A GPU backend needs at least one per rank."""
         return self.launch.ranks_per_host * max(self.launch.gpus_per_rank, self.uses_gpus)
 
     @property
@@ -307,7 +309,7 @@ class RunFile:
 
     @classmethod
     def read(cls, path: Path, overrides: Sequence[Override], *, may_be_empty: bool = False) -> "RunFile":
-        """As ``load``, for a caller that has parsed the command line itself."""
+        """Like ``load``, with overrides that are already parsed."""
         document = apply_overrides(read_document(path), overrides)
         if not document and not may_be_empty:
             raise ConfigError(
@@ -325,9 +327,7 @@ class RunFile:
                 raise ConfigError(f"[{name}] is not a known table; did you mean [{near}]?")
             # Beside a config function, fields of torchtitan 0.3's config such as dump_folder stand outside of tables.
             if name not in OWN_TABLES and not isinstance(table, Mapping | list) and "run" not in document:
-                raise ConfigError(
-                    f"{name} stands outside of every table: put it under the [section] it belongs to."
-                )
+                raise ConfigError(f"{name} is outside every table: put it under the [section] it belongs to.")
         entries: Any = document.get("chaos", [])
         if not isinstance(entries, list):
             raise ConfigError("chaos is a single table, expected a list of tables: write [[chaos]].")
@@ -354,7 +354,7 @@ class RunFile:
         if run.has_launch:
             run = _check_launch(run, "lighthouse" in document)
         elif run.chaos:
-            raise ConfigError("[[chaos]] needs a [launch] table: faults are made by the launcher.")
+            raise ConfigError("[[chaos]] needs a [launch] table, because the launcher injects the faults.")
         unused = unused_keys(document, path.name, run.fault_tolerance, run.launch.is_local)
         return replace(run, warnings=(*deprecated_keys(document), *run.warnings, *unused))
 
@@ -400,8 +400,8 @@ def _check_fault_tolerance(table: FaultTolerance) -> None:
         raise ConfigError(f"fault_tolerance.{error}.") from error
     if table.windows.semi_sync_method and table.weighting != "equal":
         raise ConfigError(
-            'fault_tolerance.weighting = "tokens" weighs the gradients of a step, and semi_sync_method sends none:'
-            " remove one of the two."
+            'fault_tolerance.weighting = "tokens" applies only when gradients are averaged in every step, which'
+            " semi_sync_method turns off: remove one of the two."
         )
     check_windows(table.windows)
     check_batch(table.batching, table.windows.semi_sync_method is not None, table.group_size)
@@ -427,7 +427,7 @@ def _check_fault_tolerance(table: FaultTolerance) -> None:
 
 
 def check_lighthouse(name: str, address: str) -> None:
-    """Raise ConfigError unless the setting ``name`` is one address, several with commas between them, or "file:PATH"."""
+    """Raise ConfigError unless the setting ``name`` is one address, a comma-separated list, or "file:PATH"."""
     if not address.startswith(IN_FILE):
         for one in address.split(","):
             check_address(name, one)
@@ -442,7 +442,7 @@ def check_address(name: str, address: str, least_port: int = 1) -> None:
 
 
 def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
-    """Contradictions between [launch] and the rest; fills in what follows from [launch]."""
+    """Check [launch] against the other tables, and fill in the values that follow from it."""
     table, launch = run.fault_tolerance, run.launch
     binds = {"lighthouse.bind": run.lighthouse.bind, "launch.http_bind": launch.http_bind}
     for name, bind in (
@@ -466,7 +466,7 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         )
     if table.lighthouse and has_lighthouse_table and launch.cluster.backend != "kubernetes":
         raise ConfigError(
-            "fault_tolerance.lighthouse names a Lighthouse that runs already, but [lighthouse] describes one"
+            "fault_tolerance.lighthouse names a Lighthouse that is already running, but [lighthouse] describes one"
             " to start: remove one of the two."
         )
     if launch.host_count > MAX_HOSTS:

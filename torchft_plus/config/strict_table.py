@@ -17,21 +17,38 @@ Override = tuple[str, str, str | None]
 
 
 class ConfigError(ValueError):
-    """The run file or an override is wrong; the text is one sentence that names the key and the mend."""
+    """The run file or an override is invalid. The message names the key and the fix."""
 
 
 def number(default: Any, least: float, above: bool = False, most: float = math.inf) -> Any:
-    """A dataclass field with bounds, which ``load_table`` enforces. With ``above``, ``least`` itself is excluded."""
+    """Return a dataclass field with bounds, which ``load_table`` enforces. With ``above``, ``least`` itself is excluded."""
     return field(default=default, metadata={"least": least, "above": above, "most": most})
 
 
+def aliased(default: Any, *, key: str = "", values: Mapping[str, str] | None = None) -> Any:
+    """Return a dataclass field whose documented spelling differs from the one in the code. ``load_table`` accepts both.
+
+    Args:
+        default: the default value, or a field from ``number``.
+        key: the documented name of the key.
+        values: maps each documented value to the one that the field holds.
+    """
+    spec = cast(Field[Any], default if isinstance(default, Field) else field(default=default))
+    return field(default=spec.default, metadata={**spec.metadata, "key": key, "values": values or {}})
+
+
+def documented_key(spec: Field[Any]) -> str:
+    """Return the name of a key in the manual and in messages."""
+    return spec.metadata.get("key") or spec.name
+
+
 def load_table(cls: type[T], table: Mapping[str, Any], where: str) -> T:
-    """Make the dataclass ``cls`` from a TOML table.
+    """Create the dataclass ``cls`` from a TOML table.
 
     Args:
         cls: a dataclass whose fields are plain values, Literals, tuples or dicts of strings, or unions.
         table: the table as tomllib gives it.
-        where: name of the table, for the sentences.
+        where: name of the table, for error messages.
 
     Raises:
         ConfigError: unknown key (the nearest known one is named), wrong type, or a number out of range.
@@ -42,12 +59,15 @@ def load_table(cls: type[T], table: Mapping[str, Any], where: str) -> T:
     values: dict[str, Any] = {}
     for key, value in table.items():
         if key not in known:
-            current = [name for name, spec in known.items() if not spec.metadata.get("deprecated")]
-            raise ConfigError(f"{where}.{key} is not a known key{_nearest(key, current, where)}")
+            raise ConfigError(f"{where}.{key} is not a known key{_nearest(key, documented_keys(cls), where)}")
         spec = known[key]
-        converted = _convert(value, spec.type, f"{where}.{key}")
+        if spec.name in values:
+            raise ConfigError(
+                f"{where}.{spec.name} is another name for {where}.{documented_key(spec)}: remove one of the two."
+            )
+        converted = _convert(value, spec.type, f"{where}.{key}", spec.metadata.get("values", {}))
         _check_range(converted, spec.metadata, f"{where}.{key}")
-        values[key] = converted
+        values[spec.name] = converted
     for part in fields(cast(Any, cls)):
         if is_dataclass(part.type):
             own = {key: values.pop(key) for key in keys_of(part.type) if key in values}
@@ -56,8 +76,15 @@ def load_table(cls: type[T], table: Mapping[str, Any], where: str) -> T:
 
 
 def keys_of(cls: Any) -> dict[str, Field[Any]]:
-    """The keys of a table. A field that is a dataclass itself is no key: its fields are."""
-    return {key.name: key for f in fields(cls) for key in (fields(f.type) if is_dataclass(f.type) else [f])}
+    """Return a table's fields by key, with aliases. A nested dataclass contributes its fields instead of itself."""
+    specs = [spec for f in fields(cls) for spec in (fields(f.type) if is_dataclass(f.type) else [f])]
+    return {key: spec for spec in specs for key in (documented_key(spec), spec.name)}
+
+
+def documented_keys(cls: Any) -> list[str]:
+    """Return a table's keys without deprecated ones, each in its documented spelling."""
+    current = (spec for spec in keys_of(cls).values() if not spec.metadata.get("deprecated"))
+    return list(dict.fromkeys(map(documented_key, current)))
 
 
 def _nearest(key: str, known: Sequence[str], where: str) -> str:
@@ -106,13 +133,17 @@ def respell(value: Any, kind: Any) -> Any:
     return value
 
 
-def _convert(value: object, kind: Any, name: str) -> Any:
+def _convert(value: object, kind: Any, name: str, aliases: Mapping[str, str]) -> Any:
+    if isinstance(value, str) and value.lower() in aliases:
+        return aliases[value.lower()]
     kinds = [k for k in _alternatives(kind) if k is not types.NoneType]
     for candidate in kinds:
         accepted, converted = _accept(respell(value, kind), candidate)
         if accepted:
             return converted
     expected = [_expected(k) for k in kinds if not (str in kinds and get_origin(k) is Literal)]
+    if aliases:
+        expected = ["one of " + ", ".join(f'"{choice}"' for choice in aliases)]
     raise ConfigError(f"{name} is {_shown(value)}, expected {' or '.join(expected)}.")
 
 
@@ -159,7 +190,7 @@ def parse_overrides(arguments: Sequence[str]) -> list[Override]:
         (section, key, value) in order; value is None for a bare flag. Dashes in names become underscores.
 
     Raises:
-        ConfigError: something that is none of these.
+        ConfigError: an argument has none of these forms.
     """
     found: list[Override] = []
     rest = list(arguments)

@@ -21,7 +21,7 @@ SET_BY_LAUNCHER = {
     *("REPLICA_ID", "NUM_REPLICA_GROUPS", "TORCHFT_LIGHTHOUSE", "TORCHFT_PLUS_EVENTS"),
     "TORCHFT_PLUS_INCARNATION",
 }
-"""The variables that tell a rank its place."""
+"""The variables that identify a rank, its group and its run."""
 
 
 def unused_keys(document: Mapping[str, Any], file_name: str, options: Options, is_local: bool) -> list[str]:

@@ -1,4 +1,4 @@
-"""How an agent tells a rank to have a fault (``manager.faults``): by a pipe in the folder of their events."""
+"""How an agent makes a rank inject a fault (``manager.faults``): through a named pipe in the events folder."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ import os
 from pathlib import Path
 
 VARIABLE = "TORCHFT_PLUS_CHAOS"
-"""Set by the launcher if the run has faults that are no signals. Without it a rank listens to nobody."""
+"""Set by the launcher if the run injects faults other than signals. Without it, a rank opens no pipe."""
 
 
 def pipe_of(folder: Path, pid: int) -> Path:
-    """Where the rank with this process id listens."""
+    """Return the pipe on which the rank with this process id listens."""
     return folder / f"faults-{pid}"
 
 
 def send_fault(folder: Path, pid: int, action: str, for_s: float) -> None:
-    """Tell a rank, without waiting. One that has no Manager yet does not hear it."""
+    """Send a fault to a rank without blocking. A rank that has no Manager yet misses it."""
     with contextlib.suppress(OSError):
         descriptor = os.open(pipe_of(folder, pid), os.O_WRONLY | os.O_NONBLOCK)
         try:

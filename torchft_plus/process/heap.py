@@ -1,7 +1,7 @@
-"""Looks for objects in the whole interpreter, without touching those that a rank shares with its zygote.
+"""Searches the interpreter's heap without touching the objects that a rank shares with its zygote.
 
-To look at an object changes its reference count, and so copies its page. For all that torch has imported, that takes most of a
-second of each restart. Nothing here imports torch.
+Inspecting an object changes its reference count, which copies its memory page. For everything that torch imports, that would
+add most of a second to each restart. Nothing here imports torch.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import TypeVar, cast
 T = TypeVar("T")
 
 _frozen_classes: set[int] = set()
-"""The ids of all classes, and of their bases, of which ``freeze`` has put an object aside."""
+"""The ids of the classes, including base classes, that had instances when ``freeze`` ran."""
 _witnesses: list[list[object]] = []
-"""An object that was made just after ``freeze``. While the collector still sees it, nobody has put more aside."""
+"""An object created just after ``freeze``. As long as the collector sees it, nothing else has called ``gc.freeze``."""
 
 
 def freeze() -> None:
-    """``gc.freeze``, for a process that is about to fork: a collection in a child would write to every object."""
-    gc.unfreeze()  # What an import has frozen must be seen below.
+    """Call ``gc.freeze`` before a fork, because a collection in the child would write to every object."""
+    gc.unfreeze()  # Objects that an import has frozen must be counted below.
     gc.collect()
     _frozen_classes.update(id(base) for one in set(map(type, gc.get_objects())) for base in one.__mro__)
     gc.freeze()
@@ -27,7 +27,7 @@ def freeze() -> None:
 
 
 def instances_of(kind: type[T]) -> list[T]:
-    """All objects of the interpreter that are of this class, in no order, also those that ``gc.freeze`` has put aside."""
+    """Return all instances of ``kind`` in no particular order, including those that ``gc.freeze`` hides."""
     objects = gc.get_objects()
     is_complete = id(kind) not in _frozen_classes and not set(map(id, _witnesses)).isdisjoint(
         map(id, objects)
