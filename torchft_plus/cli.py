@@ -1,4 +1,4 @@
-"""The command ``torchft-plus``. Importing it costs no torch."""
+"""The ``torchft-plus`` command. Importing this module does not import torch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lighthouse.tools import Command
 
 _SECTIONS = {
     "Train": ("run", "check", "chaos", "examples"),
-    "Watch and act": ("top", "page", "report", "status", "drain", "gone", "stop"),
+    "Monitor and control": ("top", "page", "report", "status", "drain", "gone", "stop"),
     "Clusters": ("slurm", "kubernetes", "skypilot", "agent", "lighthouse"),
     "More": ("simulate", "completion"),
 }
@@ -33,7 +33,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _commands(until: str = "") -> dict[str, Command]:
-    """All, or as many as must be imported to find one."""
+    """Return all commands, or import only as many modules as it takes to find ``until``."""
     commands = {**lighthouse_cli.COMMANDS}
     for home in _HOMES:
         if until not in commands:
@@ -67,12 +67,12 @@ def _dispatch(words: list[str]) -> int:
             if name.endswith(".toml")
             else hint(name, [*commands, "--version", "--help"])
         )
-        raise BadUse(f"{name!r} is no command{near or f'; see {PROGRAM} --help'}")
+        raise BadUse(f"{name!r} is not a command{near or f'; see {PROGRAM} --help'}")
     return GOOD
 
 
 def _completions(words: list[str]) -> list[str]:
-    """What the last of ``words`` may become. Somebody waits for this, so no other command is imported."""
+    """Return the completions of the last word. To keep the shell responsive, no other command is imported."""
     *before, begun = words or [""]
     names = [name for section in _SECTIONS.values() for name in section]
     if not before:
@@ -86,7 +86,7 @@ def _completions(words: list[str]) -> list[str]:
 
 
 def _split(words: list[str]) -> tuple[list[str], list[str]]:
-    """The command's own words, and the overrides ``--section.key [value]``, which may stand before the file or after it."""
+    """Separate the command's own arguments from the overrides ``--section.key [value]``, before or after the file."""
     own: list[str] = []
     overrides: list[str] = []
     awaits_value = False
@@ -110,5 +110,5 @@ def _help(commands: dict[str, Command]) -> str:
     ]
     for title, names in _SECTIONS.items():
         lines += ["", f"{title}:", *(f"  {name:<12} {commands[name].summary}" for name in names)]
-    more = f"{PROGRAM} COMMAND --help says more, and {PROGRAM} --version which version this is."
-    return "\n".join([*lines, "", more, f"{STATUSES}; run has further ones"])
+    more = f"Run {PROGRAM} COMMAND --help for a command's options, and {PROGRAM} --version for the version."
+    return "\n".join([*lines, "", more, f"{STATUSES}; run has more"])

@@ -9,7 +9,7 @@ import pytest
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
-from torchft_plus.launch.lives import Life, Lives
+from torchft_plus.launch.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.reachability import Patience, lost_hosts
 from torchft_plus.pb import host_pb2 as pb
 
@@ -20,8 +20,10 @@ def lost(silent: str, members: str, silence_s: float = 6, ending: str = "", step
     progress.members, progress.step = set(members), step
     for replica in progress.replicas.values():
         replica.state, replica.committed = Activity.TRAINING, True
-    lives = [Life("a", "x", ("1",), ending=ending), Life("b", "y", ("2",))]
-    return "".join(lost_hosts(dict.fromkeys(silent, silence_s), "123", lives, progress, Patience(300, 3_636)))
+    incarnations = [Incarnation("a", "x", ("1",), ending=ending), Incarnation("b", "y", ("2",))]
+    return "".join(
+        lost_hosts(dict.fromkeys(silent, silence_s), "123", incarnations, progress, Patience(300, 3_636))
+    )
 
 
 @pytest.mark.parametrize(
@@ -52,7 +54,7 @@ class Hosts:
     def __init__(self) -> None:
         self.orders: list[tuple[str, str]] = []
         self.reported: list[Process] = []
-        self.lives = Lives(["a"], self, EventLog(None, ""), self.reported.append)
+        self.incarnations = Incarnations(["a"], self, EventLog(None, ""), self.reported.append)
 
     def address_of(self, host: str) -> str:
         return host
@@ -63,66 +65,72 @@ class Hosts:
     def send(self, host: str, order: pb.HostOrder) -> None:
         self.orders.append((host, order.WhichOneof("body")))
 
-    def tell(self, life: Life, hosts: str, **state: Any) -> list[tuple[str, str]]:
+    def tell(self, incarnation: Incarnation, hosts: str, **state: Any) -> list[tuple[str, str]]:
         """Returns the orders that follow."""
         self.orders.clear()
         for host in hosts:
-            self.lives.update(host, pb.LifeState(incarnation=life.incarnation, master_port=7, **state))
-        list(self.lives.take_changed())
+            self.incarnations.update(
+                host, pb.IncarnationState(incarnation=incarnation.id, master_port=7, **state)
+            )
+        list(self.incarnations.take_changed())
         return self.orders
 
 
-def started() -> tuple[Hosts, Life]:
+def started() -> tuple[Hosts, Incarnation]:
     hosts = Hosts()
-    hosts.lives.start("a", ("1", "2"))
-    life = hosts.lives.present["a"]
-    assert hosts.orders == [("1", "start")] and hosts.tell(life, "12") == [("2", "start")]
-    return hosts, life
+    hosts.incarnations.start("a", ("1", "2"))
+    incarnation = hosts.incarnations.current["a"]
+    assert hosts.orders == [("1", "start")] and hosts.tell(incarnation, "12") == [("2", "start")]
+    return hosts, incarnation
 
 
 def test_an_end_is_reported_only_when_it_is_certain_on_every_host() -> None:
-    hosts, life = started()
-    hosts.lives.lose("2", certain=False)
-    hosts.tell(life, "1", over=True, gone=True)
-    assert life.is_gone and hosts.reported == []
-    hosts.lives.arrived("2", {life.incarnation}, certain=True)
+    hosts, incarnation = started()
+    hosts.incarnations.lose("2", certain=False)
+    hosts.tell(incarnation, "1", over=True, gone=True)
+    assert incarnation.is_gone and hosts.reported == []
+    hosts.incarnations.arrived("2", {incarnation.id}, certain=True)
     assert hosts.orders == [("2", "discard")]
-    hosts.tell(life, "2", over=True)
-    assert hosts.reported == [Process("a", life.incarnation)]
+    hosts.tell(incarnation, "2", over=True)
+    assert hosts.reported == [Process("a", incarnation.id)]
 
 
 @pytest.mark.parametrize("certain", [True, False])
 def test_an_agent_on_another_machine_proves_nothing_about_its_predecessor_s_ranks(certain: bool) -> None:
-    hosts, life = started()
-    assert hosts.lives.arrived("2", set(), certain) == [life]
-    hosts.tell(life, "1", over=True, gone=True)
-    assert life.is_gone and bool(hosts.reported) == certain
+    hosts, incarnation = started()
+    assert hosts.incarnations.arrived("2", set(), certain) == [incarnation]
+    hosts.tell(incarnation, "1", over=True, gone=True)
+    assert incarnation.is_gone and bool(hosts.reported) == certain
 
 
 def test_a_reconnected_host_is_sent_the_orders_that_it_missed() -> None:
-    hosts, life = started()
-    hosts.lives.signal(life, "SIGKILL")
+    hosts, incarnation = started()
+    hosts.incarnations.signal(incarnation, "SIGKILL")
     hosts.orders.clear()
-    assert hosts.lives.arrived("2", {life.incarnation}, True) == [] and hosts.orders == [
+    assert hosts.incarnations.arrived("2", {incarnation.id}, True) == [] and hosts.orders == [
         ("2", "begin"),
         ("2", "signal"),
     ]
-    assert hosts.tell(Life("a", "unknown", ()), "2") == [("2", "discard")]
+    assert hosts.tell(Incarnation("a", "unknown", ()), "2") == [("2", "discard")]
 
 
 def test_an_incarnation_that_ends_before_its_first_host_has_answered_is_not_started_on_the_others() -> None:
     hosts = Hosts()
-    hosts.lives.start("a", ("1", "2"))
-    hosts.lives.signal(life := hosts.lives.present["a"], "SIGKILL")
-    assert hosts.tell(life, "1", over=True, gone=True) == [] and life.is_gone and life.is_over
+    hosts.incarnations.start("a", ("1", "2"))
+    hosts.incarnations.signal(incarnation := hosts.incarnations.current["a"], "SIGKILL")
+    assert (
+        hosts.tell(incarnation, "1", over=True, gone=True) == []
+        and incarnation.is_gone
+        and incarnation.is_over
+    )
 
 
 def test_an_incarnation_whose_ranks_are_taken_over_has_ended_only_when_they_have_unwound() -> None:
     hosts, old = started()
-    hosts.lives.replace_rank("a", 0)
+    hosts.incarnations.replace_rank("a", 0)
     hosts.tell(old, "12", over=True, gone=True)
-    hosts.tell(new := hosts.lives.present["a"], "12")
+    hosts.tell(new := hosts.incarnations.current["a"], "12")
     hosts.tell(new, "1", ready=True)
     assert hosts.reported == []
     hosts.tell(new, "2", ready=True)
-    assert hosts.reported == [Process("a", old.incarnation)]
+    assert hosts.reported == [Process("a", old.id)]

@@ -87,7 +87,7 @@ class Soak:
         if fault in ("lighthouse", "full disk"):
             os.kill(self.pid("lighthouse"), signal.SIGKILL)
         os.kill(self.pid(victim), signal.SIGTERM if fault == "terminate" else signal.SIGKILL)
-        self.wait_for(f"{victim} is started again.*{victim} is in sync again", since)
+        self.wait_for(f"{victim} is restarted.*{victim} is in sync again", since)
         ballast.unlink(missing_ok=True)
 
     def footprints(self) -> list[tuple[int, int]]:
@@ -117,7 +117,7 @@ def test_every_fault_is_survived_and_told_and_nothing_grows(tmp_path: Path, disk
         for number, fault in enumerate(faults):
             soak.strike(fault, f"replica_{1 + number % 2}")
             footprints.append(soak.footprints())
-        soak.wait_for(r"training step (1[6-9]\d|[2-9]\d\d|\d{4})")  # So that a save is among what is told.
+        soak.wait_for(r"s  step (1[6-9]\d|[2-9]\d\d|\d{4})")  # So that a save is among what is told.
         summary = soak.finish()
     finally:
         soak.launcher.kill()
@@ -132,7 +132,7 @@ def test_every_fault_is_survived_and_told_and_nothing_grows(tmp_path: Path, disk
         incidents[incident["kind"]] += incident["count"]
     assert incidents["exit"] == made["lighthouse"] + made["full disk"]
     assert incidents["nonfinite"] == output.count("are not finite") > 0
-    assert incidents["away"] == output.count("the others go on without it")
+    assert incidents["away"] == output.count("the other groups continue without it")
     assert incidents["dropped"] and incidents["busy"]
     for (early_mb, early_files), (late_mb, late_files) in zip(
         footprints[count // 4], footprints[-1], strict=True

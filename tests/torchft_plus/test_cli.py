@@ -50,7 +50,7 @@ def test_lighthouse_and_status_are_those_of_the_lighthouse(capsys: pytest.Captur
 
 
 @pytest.mark.parametrize(
-    ("trap", "sentence"), [("open", "written by every user"), ("link", "token cannot be made")]
+    ("trap", "sentence"), [("open", "written by every user"), ("link", "token cannot be created")]
 )
 def test_a_prepared_folder_gets_no_token(
     trap: str, sentence: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -114,10 +114,10 @@ def test_a_file_without_launch_starts_nothing(command: str, refusal: Refusal) ->
 @pytest.mark.parametrize(
     ("line", "sentence"),
     [
-        ("chek run.toml", "'chek' is no command; did you mean check?"),
+        ("chek run.toml", "'chek' is not a command; did you mean check?"),
         ("--verison", "did you mean --version?"),
         ("run.toml", "did you mean run FILE?"),
-        ("xyz", "'xyz' is no command; see torchft-plus --help"),
+        ("xyz", "'xyz' is not a command; see torchft-plus --help"),
         ("lighthouse staus", "did you mean status?"),
         ("check run.toml --jsno", "did you mean --json?"),
         ("status --jobid a", "did you mean --job-id?"),

@@ -278,7 +278,7 @@ def test_a_group_that_comes_back_during_the_question_is_not_declared_gone(
         page, wrong = visit(browser, link)
         page.get_by_role("button", name="Declare gone b").click()
         page.locator("#yes").click()
-        page.get_by_text("the launcher's page only shows").wait_for()
+        page.get_by_text("the launcher's dashboard is read-only").wait_for()
         page.get_by_role("button", name="Declare gone b").click()
         history.add(event("launcher", 5, "spawn", replica_id="b", incarnation="b", hosts=["spare"], life=2))
         server.refresh(history, time.monotonic() + 3_600)

@@ -1,1 +1,1 @@
-"""The commands of ``torchft-plus``, each a parser and a function. None imports torch before it needs it."""
+"""The commands of ``torchft-plus``, each a parser and a function. They import torch only when they need it."""

@@ -7,6 +7,7 @@ import json
 import logging
 import os
 import sys
+import textwrap
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -25,41 +26,40 @@ from torchft_plus.launch.view import standard_console
 from torchft_plus.process import fault_orders
 
 _RUN = """\
-Start a Lighthouse and the replica groups that the TOML file describes, on this machine or on the hosts of
-launch.backend; restart what dies; make the faults of its [[chaos]] entries; judge the run at the end."""
+Start a Lighthouse and the replica groups that the run file describes, on this machine or on the hosts of
+launch.backend. Restart groups that die, inject the file's [[chaos]] faults, and print a verdict at the end."""
 _RUN_EPILOG = """\
 The file's own tables are [fault_tolerance], [launch], [lighthouse], [security] and [[chaos]]; all others go to the
 trainer (docs/configuration.md). Any key can be overridden: --launch.replicas 2, --training.steps 100.
 
-Output of every rank, event logs, the Lighthouse's store and summary.json go to the run folder
-(launch.folder; by default a new one under outputs/). Ctrl-C ends everything in good order, a second
-Ctrl-C at once.
+Rank logs, event logs, the Lighthouse's store and summary.json go to the run folder (launch.folder; by
+default a new one under outputs/). Ctrl-C stops the run gracefully; a second Ctrl-C kills it.
 
 Token and certificates: [security] in the file, or TORCHFT_PLUS_TOKEN, TORCHFT_PLUS_TOKEN_FILE and
-TORCHFT_PLUS_TLS_CERT, _KEY and _CA. A run with a Lighthouse of its own makes a token (in the run folder).
+TORCHFT_PLUS_TLS_CERT, _KEY and _CA. A run that starts its own Lighthouse writes a token to the run folder.
 
 exit status:
-  0    the run finished, digests are equal, survivors lost no step; the last line says if anything else was amiss
-  1    it did not finish: a group was given up, the deadline passed, it was stopped, the Lighthouse did not come up
-  2    the file, the command line or the installation is wrong: nothing was started
-  3    it finished, but the replicas are not proved equal
-  4    it finished, but steps were lost: a survivor's, or by the loss of all groups at once
-  5    it ended because replicas differ and no majority says who is right (each trainer: 76)
-  6    it ended because no group's gradients were finite for max_nonfinite_steps steps (77)
-  7    it ended because the data did (78)
-  8    it finished, but the last checkpoint could not be written
-  130  ended by Ctrl-C (128 + the number of the signal)
+  0    the run finished, the replicas are equal, and no survivor lost a step; the last line notes other problems
+  1    the run did not finish: a group was given up, the deadline passed, it was stopped, or the Lighthouse did not start
+  2    the file, the command line or the installation is wrong; nothing was started
+  3    the run finished, but the replicas are not proved equal
+  4    the run finished, but steps were lost, by a survivor or because all groups failed at once
+  5    the replicas differ, and there is no majority to decide which is right (the trainers exit with 76)
+  6    no group's gradients were finite for max_nonfinite_steps steps (77)
+  7    the data ran out (78)
+  8    the run finished, but the last checkpoint could not be written
+  130  stopped by Ctrl-C (128 + the signal number)
 """
 _CHAOS = """\
-Run the file, and make one fault after the other, each when all groups train again. The seed draws their order and
-their targets. An oracle says of each whether what followed was what should. The file's [[chaos]] entries are left out."""
+Start the run, and inject one fault at a time, each once all groups are training again. Check that the run
+recovers from each as expected. The seed decides the order and the targets. The file's [[chaos]] entries are ignored."""
 _AGENT = """\
-Be the agent of one host: start and watch its ranks for a launcher. A backend runs this for you, unless
-launch.backend is "agents". The token is that of the environment."""
+Run the agent of one host, which starts and watches that host's ranks for a launcher. The backend starts it
+for you, unless launch.backend is "agents". The token comes from the environment."""
 
 
 def file_parser(command: str, description: str, epilog: str = STATUSES) -> Parser:
-    """With ``file``. The command line's ``--section.key value`` come as ``overrides``."""
+    """Return a parser with the argument ``file``. Arguments of the form ``--section.key value`` end up in ``overrides``."""
     parser = Parser(command, description, epilog)
     parser.usage = f"{parser.prog} FILE [option ...] [--section.key value ...]"
     parser.add_argument("file", type=Path, metavar="FILE", help="the run file (TOML)")
@@ -68,8 +68,8 @@ def file_parser(command: str, description: str, epilog: str = STATUSES) -> Parse
 
 
 def _check_parser() -> Parser:
-    parser = file_parser("check", "Check a run file, and start nothing.")
-    parser.add_argument("--json", action="store_true", help="say the result as one line of JSON")
+    parser = file_parser("check", "Check a run file without starting anything.")
+    parser.add_argument("--json", action="store_true", help="print the result as one line of JSON")
     return parser
 
 
@@ -91,15 +91,22 @@ def _check(options: argparse.Namespace) -> int:
 
 
 def _agent_parser() -> Parser:
-    statuses = "exit status: 0 the run is over, 1 no launcher for outage_limit_ms, 2 wrong use or token, 3 there is one already"
+    statuses = (
+        "exit status: 0 the run is over, 1 no launcher for outage_limit_ms, 2 usage error or wrong token,\n"
+        "3 this host already has an agent"
+    )
     parser = file_parser("agent", _AGENT, statuses)
-    parser.add_argument("--host", required=True, help="its name in the run, such as host-0-0")
+    parser.add_argument("--host", required=True, help="this host's name in the run, such as host-0-0")
     parser.add_argument(
         "--launcher", required=True, help="host:port of the launcher (launch.bind), or file:PATH"
     )
-    parser.add_argument("--folder", required=True, type=Path, help="logs and events go to hosts/HOST in it")
     parser.add_argument(
-        "--variables-from-stdin", action="store_true", help="read a JSON object of variables first"
+        "--folder", required=True, type=Path, help="the run folder; logs and events go to hosts/HOST in it"
+    )
+    parser.add_argument(
+        "--variables-from-stdin",
+        action="store_true",
+        help="first read environment variables, as a JSON object",
     )
     return parser
 
@@ -115,25 +122,33 @@ def _agent(options: argparse.Namespace) -> int:
 
 
 def _chaos_parser() -> Parser:
-    statuses = "exit status: 0 all faults came out as they should, 1 one did not, 2 wrong use"
-    parser = file_parser("chaos", _CHAOS, f"kinds: {', '.join(KINDS)}\n\n{statuses}")
+    statuses = "exit status: 0 all outcomes were as expected, 1 at least one was not, 2 usage error"
+    kinds = textwrap.fill(f"kinds: {', '.join(KINDS)}", 100, subsequent_indent="       ")
+    parser = file_parser("chaos", _CHAOS, f"{kinds}\n\n{statuses}")
     parser.add_argument(
-        "--kinds", default="", help="with commas between them (default: all that the run allows)"
+        "--kinds", default="", help="comma-separated kinds of faults (default: all that the run allows)"
     )
     parser.add_argument(
-        "--targets", default="*", help='a pattern for groups, such as "replica_[0-3]" (default: all)'
+        "--targets",
+        default="*",
+        help='a pattern for the target groups, such as "replica_[0-3]" (default: all)',
     )
     parser.add_argument(
-        "--every-s", type=seconds, default=1.0, help="at least so long from one to the next (default: 1)"
+        "--every-s", type=seconds, default=1.0, help="minimum seconds between faults (default: 1)"
     )
     parser.add_argument(
-        "--for-s", type=seconds, help="how long one lasts (default: a second more than 1.5 heartbeat limits)"
+        "--for-s",
+        type=seconds,
+        help="seconds that a temporary fault lasts (default: 1.5 heartbeat timeouts plus 1)",
     )
     parser.add_argument(
-        "--rounds", type=whole, default=1, help="each kind so often; 0: until the run ends (default: 1)"
+        "--rounds",
+        type=whole,
+        default=1,
+        help="injections per kind; 0 repeats until the run ends (default: 1)",
     )
-    parser.add_argument("--seed", type=whole, default=0, help="(default: 0)")
-    parser.add_argument("--json", type=Path, metavar="PATH", help="write the outcomes there, too")
+    parser.add_argument("--seed", type=whole, default=0, help="seeds the order and the targets (default: 0)")
+    parser.add_argument("--json", type=Path, metavar="PATH", help="also write the outcomes to this file")
     return parser
 
 
@@ -153,7 +168,7 @@ def _kinds(text: str, run_file: RunFile) -> list[str]:
         if obstacle(name):
             raise ConfigError(f"--kinds has {name}, which needs {obstacle(name)}: leave it out.")
     if not (kinds := list(filter(None, text.split(","))) or [name for name in KINDS if not obstacle(name)]):
-        raise ConfigError("no kind of fault can be made in this run: raise launch.replicas.")
+        raise ConfigError("no kind of fault can be injected into this run: raise launch.replicas.")
     return kinds
 
 
@@ -161,7 +176,7 @@ def _chaos(options: argparse.Namespace) -> int:
     run_file = replace(load_for_launch(options.file, options.overrides), chaos=())
     if not (targets := selected(options.targets, run_file.replica_ids)):
         raise ConfigError(
-            f"--targets is {options.targets!r}, which fits none of {', '.join(run_file.replica_ids[:4])}, ..."
+            f"--targets is {options.targets!r}, which matches none of {', '.join(run_file.replica_ids[:4])}, ..."
         )
     for_s = options.for_s or 1 + 1.5 * run_file.fault_tolerance.timeouts.heartbeat_timeout_ms / 1000
     chosen = PlanOptions(
@@ -175,12 +190,12 @@ def _chaos(options: argparse.Namespace) -> int:
     wrong = _wrong_with_run(summary, plan, len(chosen.kinds) * chosen.rounds)
     lines = [
         "",
-        f"{'fault':<16} {'target':<14} {'all train after':>15}  outcome",
+        f"{'fault':<18} {'target':<14} {'recovery time':>15}  outcome",
         *map(_trial_line, plan.trials),
     ]
     is_good = not (wrong or any(trial.wrong for trial in plan.trials))
     verdict = (
-        "All faults came out as they should." if is_good else f"NOT AS IT SHOULD BE: {wrong or 'see above'}."
+        "All faults had the expected outcome." if is_good else f"UNEXPECTED OUTCOME: {wrong or 'see above'}."
     )
     console.out("\n".join([*lines, verdict]), highlight=False)
     if options.json is not None:
@@ -200,23 +215,23 @@ def _wrong_with_run(summary: Summary | None, plan: ChaosPlan, planned: int) -> s
     if not summary.digests.good or summary.forked_steps or summary.total_losses:
         return "the replicas are not proved equal, or the state was lost"
     if (done := sum(trial.seconds is not None for trial in plan.trials)) < max(1, planned):
-        return f"only {done} faults were got over before the run ended"
+        return f"the run ended after recovering from only {done} faults"
     return ""
 
 
 def _trial_line(trial: Trial) -> str:
     after = "-" if trial.seconds is None else f"{trial.seconds:.2f} s"
-    outcome = "; ".join(trial.wrong) or ("the run ended before" if trial.seconds is None else "as expected")
-    return f"{trial.kind:<16} {trial.target:<14} {after:>15}  {outcome}"
+    outcome = "; ".join(trial.wrong) or ("the run ended first" if trial.seconds is None else "as expected")
+    return f"{trial.kind:<18} {trial.target:<14} {after:>15}  {outcome}"
 
 
 COMMANDS = {
     "run": Command(
-        "run a run file: start, restart and judge its groups",
+        "start a run, restart groups that fail, and print a verdict",
         lambda: file_parser("run", _RUN, _RUN_EPILOG),
         lambda options: int(run(options.file, options.overrides)),
     ),
-    "check": Command("check a run file, and start nothing", _check_parser, _check),
-    "chaos": Command("run it under a seeded plan of faults, and judge each", _chaos_parser, _chaos),
-    "agent": Command("be the agent of one host of a cluster", _agent_parser, _agent),
+    "check": Command("check a run file without starting anything", _check_parser, _check),
+    "chaos": Command("inject every kind of fault into a run, and check each recovery", _chaos_parser, _chaos),
+    "agent": Command("run the agent of one cluster host", _agent_parser, _agent),
 }

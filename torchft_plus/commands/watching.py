@@ -1,4 +1,4 @@
-"""``top`` and ``report``: a run in a terminal, and in a file."""
+"""``top`` and ``report``: show a run in the terminal, or write it to a file."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from torchft_plus.launch.event_folder import read_history
 
 Report = dict[str, Any]
 _REPORT = """\
-Print the summary and the verdict of a run, and write its page as one HTML file that needs nothing else.
-The run may be under way, over, or without its launcher. A folder is read as it is. A Lighthouse knows what
-has happened since it was started."""
+Print a run's summary and verdict, and write its dashboard as a self-contained HTML file.
+The run may be in progress, over, or without its launcher. A run folder has the whole history. A Lighthouse
+knows only what has happened since it started."""
 _TONES = {"training": "green", "left": "dim"} | dict.fromkeys(
     ("restarting", "lost", "silent", "frozen"), "red"
 )
@@ -78,7 +78,7 @@ def _report(options: argparse.Namespace) -> int:
     try:
         out.write_text(document(report), encoding="utf-8")
     except OSError as error:
-        raise BadUse(f"{out} cannot be written ({error.strerror}): name another by --out") from error
+        raise BadUse(f"{out} cannot be written ({error.strerror}): choose another file with --out") from error
     lost = [f"{cause} {duration(s)}" for cause, s in report["account_s"].items() if cause != "useful"]
     goodput = f"Goodput: {percent(report['goodput'])}." + (f" The rest: {', '.join(lost)}." if lost else "")
     print("\n".join([*report["summary"], goodput, *_slow(report), f"The plots are in {out}."]))
@@ -87,14 +87,14 @@ def _report(options: argparse.Namespace) -> int:
 
 def _top_parser() -> Parser:
     description = (
-        "Show a run as it goes on, until it ends or Ctrl-C. Without a terminal each look is one line."
+        "Show a run live, until it ends or you press Ctrl-C. Without a terminal, print one line per update."
     )
     parser = Parser("top", description, f"{SECURITY}\n\n{STATUSES}")
     add_place(parser)
     parser.add_argument(
-        "--every-s", type=seconds, help="between two looks (default: 1, and 5 without a terminal)"
+        "--every-s", type=seconds, help="seconds between updates (default: 1, or 5 without a terminal)"
     )
-    parser.add_argument("--once", action="store_true", help="show the whole screen once")
+    parser.add_argument("--once", action="store_true", help="print the full table once, and exit")
     return parser
 
 
@@ -131,11 +131,11 @@ def _glance(report: Report) -> str:
     parts = [
         f"{report['state']}, step {report['steps']}"
         + (f" of {report['steps_wanted']}" if report["steps_wanted"] else ""),
-        f"{training} of {len(report['groups'])} groups train" if report["state"] == "running" else "",
+        f"{training} of {len(report['groups'])} groups training" if report["state"] == "running" else "",
         f"{number(report['tokens_per_s'])} tokens/s"
         if report["tokens"]
         else f"{number(report['steps_per_s'])} steps/s",
-        f"goodput {percent(report['goodput_now'])} now, {percent(report['goodput'])} in all",
+        f"goodput {percent(report['goodput_now'])} now, {percent(report['goodput'])} overall",
         "" if report["loss"] is None else f"loss {number(report['loss'])}",
         "" if report["eta_s"] is None else f"{duration(report['eta_s'])} left",
         report["waiting"] and f"waiting {report['waiting']}",
@@ -165,7 +165,7 @@ def _screen(report: Report, rows: int) -> Group:
         "state",
         "hosts",
         "step",
-        "own step",
+        "step time",
         "others waited",
         "restarts",
         "last failure or fetch",
@@ -173,11 +173,11 @@ def _screen(report: Report, rows: int) -> Group:
     table = Table(*heads, box=None, pad_edge=False, header_style="dim", caption=caption)
     for group in groups:
         fetch, failure = group["fetch"], group["last_failure"]
-        news = (
+        detail = (
             "" if failure is None else f"{duration(report['time'] - failure['time'])} ago: {failure['what']}"
         )
         if fetch and fetch["size_bytes"]:
-            news = f"{percent(fetch['done_bytes'] / fetch['size_bytes'])} at {number((fetch['bytes_per_s'] or 0) / 1e6)} MB/s"
+            detail = f"{percent(fetch['done_bytes'] / fetch['size_bytes'])} at {number((fetch['bytes_per_s'] or 0) / 1e6)} MB/s"
         cells = [
             ",".join(group["hosts"]),
             group["step"],
@@ -186,7 +186,7 @@ def _screen(report: Report, rows: int) -> Group:
         ]
         state = Text(group["state"], _TONES.get(group["state"], "yellow"))
         table.add_row(
-            Text(group["replica_id"]), state, *(Text(str(one)) for one in (*cells, group["restarts"], news))
+            Text(group["replica_id"]), state, *(Text(str(one)) for one in (*cells, group["restarts"], detail))
         )
     return Group(
         Text(f"{report['job_id']} {_glance(report)}".strip()), Text(), table, *map(Text, _slow(report))
@@ -195,5 +195,7 @@ def _screen(report: Report, rows: int) -> Group:
 
 COMMANDS = {
     "top": Command("watch a run in the terminal", _top_parser, _top),
-    "report": Command("summary, verdict and plots of a run, as text, HTML or JSON", _report_parser, _report),
+    "report": Command(
+        "write a run's summary, verdict and plots as text, HTML or JSON", _report_parser, _report
+    ),
 }

@@ -1,4 +1,4 @@
-"""Where the launcher listens for agents: a gRPC server on a thread of its own, behind the run's token and certificates."""
+"""The launcher's gRPC server for agents. It runs on its own thread, and requires the run's token and certificates."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ _STOP_S = 1.0
 
 
 class Stream:
-    """The stream of one agent. Its methods are for any thread."""
+    """The stream of one agent. Its methods are thread-safe."""
 
     def __init__(self) -> None:
         self.outbox: asyncio.Queue[bytes | None] = asyncio.Queue()
         self._loop = asyncio.get_running_loop()
 
     def send(self, order: pb.HostOrder) -> None:
-        """Send an order, or lose it with the stream."""
+        """Send an order. It is lost if the stream breaks."""
         self._put(order.SerializeToString())
 
     def end(self) -> None:
-        """End the stream after what was sent before."""
+        """End the stream after the orders that are already queued."""
         self._put(None)
 
     def _put(self, data: bytes | None) -> None:
@@ -49,7 +49,7 @@ class AgentServer:
 
     Args:
         bind: "host:port"; port 0 chooses one.
-        security: what agents must show.
+        security: the credentials that agents must present.
 
     Raises:
         ConfigError: the address cannot be listened on.
@@ -57,7 +57,7 @@ class AgentServer:
 
     def __init__(self, bind: str, security: Security) -> None:
         self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        """Readable when ``take`` has something."""
+        """Readable when ``take`` has reports to return."""
         self._received: queue.SimpleQueue[tuple[Stream, pb.HostReport | None]] = queue.SimpleQueue()
         self._stop: concurrent.futures.Future[None] = concurrent.futures.Future()
         port: concurrent.futures.Future[int] = concurrent.futures.Future()
@@ -69,11 +69,11 @@ class AgentServer:
             self.port = port.result(30)
         except RuntimeError as error:
             raise ConfigError(
-                f"launch.bind is {bind!r}, which cannot be listened on: name another."
+                f"launch.bind is {bind!r}, but the launcher cannot listen there: choose another address."
             ) from error
 
     def take(self) -> list[tuple[Stream, pb.HostReport | None]]:
-        """The reports since the last call, in order. None is the end of a stream."""
+        """Return the reports since the last call, in order. None marks the end of a stream."""
         with contextlib.suppress(BlockingIOError):
             os.eventfd_read(self.descriptor)
         return [self._received.get() for _ in range(self._received.qsize())]

@@ -1,4 +1,4 @@
-"""Failure injection: when to do what to whom. Pure: events and times in, injections out."""
+"""Decides when to inject which fault into which target. Pure: events and times in, injections out."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torchft_plus.config.chaos import DEFAULT_FOR_S, Chaos, is_drawn, selected
 
 @dataclass(frozen=True, slots=True)
 class Injection:
-    """Do ``action`` to ``replica_id`` ("lighthouse" too), to all its ranks or to one."""
+    """One fault for ``replica_id``, which may be "lighthouse". Without ``rank``, it applies to all ranks."""
 
     action: str
     """A key of ``FAULTS``, or "resume"."""
@@ -24,13 +24,13 @@ class Injection:
     rank: int | None = None
     step: int = 0
     for_s: float = DEFAULT_FOR_S
-    """How long a fault lasts that passes by itself."""
+    """Duration of a temporary fault, in seconds."""
     entry: int | None = field(default=None, compare=False)
     """The index of the ``[[chaos]]`` entry that asked for it."""
 
     @property
     def ends_target(self) -> bool:
-        """Whether the target is to end, so that even its exit with status 0 is a reason to start it again."""
+        """Whether the fault terminates its target, which is then restarted even if it exits with status 0."""
         return self.action != "resume" and FAULTS[self.action].effect == "ends"
 
     @property
@@ -40,17 +40,17 @@ class Injection:
 
 
 class Schedule(Protocol):
-    """What tells the supervisor which faults to make."""
+    """Decides which faults the supervisor injects."""
 
     finished: str
-    """If it is not empty, the run is to be stopped with this sentence."""
+    """If not empty, the run must be stopped with this message."""
 
     def feed(self, event: Event, now_s: float) -> None:
-        """An event of any log."""
+        """Receive an event from any log."""
         ...
 
     def tick(self, now_s: float, training: Sequence[str]) -> list[Injection]:
-        """What is to be done now. ``training`` are the groups whose present life has committed a step."""
+        """Return the faults to inject now. ``training`` lists the groups whose current incarnation has committed a step."""
         ...
 
 
@@ -69,9 +69,9 @@ class ChaosSchedule:
 
     Args:
         entries: the entries, already checked.
-        now_s: start of the run, seconds of the clock that ``tick`` gets.
-        steps_per_commit: training steps that a committed step of the protocol stands for; ``at_step`` counts them.
-        adopted: the run was taken over from another launcher. Only ``every_s`` entries go on, since the others would fire again.
+        now_s: start of the run, in seconds on the clock that ``tick`` gets.
+        steps_per_commit: training steps per committed step. ``at_step`` counts training steps.
+        adopted: the run was taken over from another launcher. Only ``every_s`` entries continue; the others would fire twice.
     """
 
     finished = ""
@@ -90,7 +90,7 @@ class ChaosSchedule:
             self._schedule_next(entry, now_s)
 
     def feed(self, event: Event, now_s: float) -> None:
-        """An event of any log; ``at_step`` and ``at_event`` entries become due by it."""
+        """Receive an event from any log, which may trigger ``at_step`` and ``at_event`` entries."""
         if event.kind == "commit":
             self._step = max(self._step, event.integer("step"))
         for entry in self._entries:
@@ -102,12 +102,12 @@ class ChaosSchedule:
                 entry.due = now_s
 
     def tick(self, now_s: float, training: Sequence[str]) -> list[Injection]:
-        """What is to be done now.
+        """Return the faults to inject now.
 
         Args:
-            now_s: seconds.
-            training: groups whose present life has committed a step. A random fault takes one of them, and
-                never the last: losing all groups at once is another experiment.
+            now_s: the time in seconds.
+            training: the groups whose current incarnation has committed a step. A random fault picks one of them, but
+                never the last one, since that would lose the state.
         """
         injections: list[Injection] = []
         left = list(training)
@@ -118,7 +118,7 @@ class ChaosSchedule:
                 continue
             injection = self._injection(entry, left)
             if injection is None:
-                continue  # a random fault waits for a second group that trains
+                continue  # A random fault waits until a second group is training.
             entry.done += 1
             entry.due = None
             self._schedule_next(entry, now_s)
@@ -160,5 +160,5 @@ def describe(chaos: Chaos) -> str:
 
 
 def _is_in(event: Event, target: str) -> bool:
-    """The event stands in the log of the target (of any of its ranks, if the target is a whole group)."""
+    """Return whether the event is from the target's log, or from any of its ranks if the target is a group."""
     return target in (event.replica_id, f"{event.replica_id}.{event.group_rank}")

@@ -1,6 +1,7 @@
-"""``torchft-plus chaos``: a seeded plan over whole kinds of faults, and the oracle that judges each. Pure.
+"""``torchft-plus chaos``: a seeded plan that covers each kind of fault, and checks each outcome. Pure.
 
-One fault is made at a time, when all groups train. So whatever goes wrong before they do again is that fault's.
+Faults are injected one at a time, while all groups train. Anything that goes wrong before they all train again is therefore
+attributed to that fault.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from lighthouse.history.event import Event
 from torchft_plus.launch.chaos import Injection
 
 RECOVERY_S = 600.0
-"""All groups must train again so long after a fault has passed."""
+"""All groups must be training again within this time after a fault has ended."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of fault, and what must come of it. Beside this, no other group may restart or lose a step."""
+    """A kind of fault and its expected outcome. In addition, no other group may restart or lose a step."""
 
     action: str
     restarts: bool | None
-    """Whether its target is started again; None if that depends on the group's shape."""
+    """Whether the target must restart (True), must not (False), or may (None)."""
     evidence: str = ""
-    """The kind of an event which shows that the fault has struck, if there is one."""
+    """The kind of event that proves that the fault took effect, if there is one."""
     least_groups: int = 2
 
 
@@ -51,7 +52,7 @@ KINDS = {
 
 @dataclass(slots=True)
 class Trial:
-    """One fault, and what came of it."""
+    """One injected fault and its outcome."""
 
     kind: str
     target: str
@@ -59,10 +60,10 @@ class Trial:
     passes_at_s: float
     seen: set[str] = field(default_factory=set[str])
     back: set[str] = field(default_factory=set[str])
-    """The groups that have contributed to a step since the fault has passed."""
+    """The groups that have contributed to a step since the fault ended."""
     wrong: list[str] = field(default_factory=list[str])
     seconds: float | None = None
-    """Until all groups trained again; None if the run ended before."""
+    """Time until all groups trained again, or None if the run ended first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +79,12 @@ class PlanOptions:
 
 
 class ChaosPlan:
-    """A ``Schedule``.
+    """A ``Schedule`` that injects each kind in a seeded order, and records the outcomes in ``trials``.
 
     Args:
-        options: what to make.
+        options: the faults to inject.
         replica_ids: all groups.
-        ranks: of each.
+        ranks: number of ranks per group.
     """
 
     def __init__(self, options: PlanOptions, replica_ids: Sequence[str], ranks: int) -> None:
@@ -106,14 +107,14 @@ class ChaosPlan:
         if event.kind == "spawn" and event.subject in self._groups:
             trial.back.discard(event.subject)
             trial.seen.add("restart")
-            trial.wrong += [f"{event.subject} was started again"] * is_other
+            trial.wrong += [f"{event.subject} was restarted"] * is_other
         elif event.kind == "refused" and is_other:
             trial.wrong.append(f"{event.subject} lost step {event.integer('step')}")
         elif (
             event.kind == "commit"
             and event.did_its_part
             and now_s >= trial.passes_at_s
-            and self._has_struck(trial)
+            and self._took_effect(trial)
         ):
             trial.back.add(event.replica_id)
 
@@ -127,10 +128,10 @@ class ChaosPlan:
         if now_s < self._due_s:
             return []
         if (kind := next(self._kinds, None)) is None:
-            self.finished = "It is stopped, since all planned faults have been made."
+            self.finished = "The run is stopped, because all planned faults have been injected."
             return []
         self._due_s = now_s + self._options.every_s
-        return self._strike(kind, now_s)
+        return self._apply(kind, now_s)
 
     def _in_rounds(self) -> Iterator[str]:
         number = 0
@@ -138,7 +139,7 @@ class ChaosPlan:
             yield from self._draw.sample(list(self._options.kinds), len(self._options.kinds))
             number += 1
 
-    def _strike(self, name: str, now_s: float) -> list[Injection]:
+    def _apply(self, name: str, now_s: float) -> list[Injection]:
         kind, for_s = KINDS[name], self._options.for_s
         group = "lighthouse" if name == "kill_lighthouse" else self._draw.choice(self._options.targets)
         rank = (
@@ -149,11 +150,11 @@ class ChaosPlan:
         self._open = Trial(name, fault.target, now_s, now_s + for_s * lasts)
         self.trials.append(self._open)
         self._resume = Injection("resume", group, None, self._step) if name == "stop" else None
-        # Damaged state needs somebody who fetches it.
+        # Corrupt state is noticed only if a group fetches it, so the target is killed.
         donors = sorted(self._groups - {group}) if name == "corrupt" else []
         return [*(Injection("corrupt", donor, None, self._step, RECOVERY_S) for donor in donors), fault]
 
-    def _has_struck(self, trial: Trial) -> bool:
+    def _took_effect(self, trial: Trial) -> bool:
         kind = KINDS[trial.kind]
         return (not kind.restarts or "restart" in trial.seen) and (
             not kind.evidence or kind.evidence in trial.seen
@@ -166,13 +167,11 @@ class ChaosPlan:
         kind = KINDS[trial.kind]
         if is_calm and trial.back >= self._groups:
             trial.seconds, self._open = now_s - trial.at_s, None
-            trial.wrong += ["a group was started again"] * (
-                kind.restarts is False and "restart" in trial.seen
-            )
+            trial.wrong += ["a group was restarted"] * (kind.restarts is False and "restart" in trial.seen)
         elif now_s >= trial.passes_at_s + RECOVERY_S:
-            missing = ", ".join(sorted(self._groups - trial.back)) + " did not come back"
+            missing = ", ".join(sorted(self._groups - trial.back)) + " did not recover"
             trial.wrong.append(
-                missing if self._has_struck(trial) else f"there was no {kind.evidence or 'restart'}"
+                missing if self._took_effect(trial) else f"there was no {kind.evidence or 'restart'}"
             )
-            self._open, self.finished = None, "A fault was not got over."
+            self._open, self.finished = None, "The run is stopped, because it did not recover from a fault."
         return []

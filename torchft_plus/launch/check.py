@@ -1,4 +1,4 @@
-"""``torchft-plus check``: all that can be found wrong with a run file without starting anything."""
+"""``torchft-plus check``: finds the errors in a run file that can be found without starting anything."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def check(run: RunFile, *, thorough: bool) -> list[str]:
 
     Args:
         run: the run file, with its paths expanded by ``run_paths.for_launcher``.
-        thorough: also what needs torch and torchtitan, whose imports take seconds. ``run`` leaves that to the trainers.
+        thorough: include the checks that import torch and torchtitan, which takes seconds. ``run`` leaves them to the ranks.
 
     Returns:
-        What was not checked, for people.
+        Descriptions of what was not checked.
 
     Raises:
-        ConfigError: one sentence.
+        ConfigError: the first error that was found.
     """
     unchecked = (
         ["whether the Lighthouse answers"] if run.fault_tolerance.lighthouse or not run.has_launch else []
@@ -135,7 +135,7 @@ def _check_program(run: RunFile) -> None:
         in_path = program.endswith("sh") and shutil.which(word, os.F_OK, launch.env.get("PATH"))
         if not word or not (os.path.exists(word) or in_path):
             raise ConfigError(
-                f"launch.command: there is no {word or repr(word)} (paths count from {os.getcwd()})."
+                f"launch.command: there is no {word or repr(word)} (paths are relative to {os.getcwd()})."
             )
     # Another interpreter has other packages.
     if kind == "module" and launch.is_local and _is_own_interpreter(program, launch.env.get("PATH")):
@@ -150,7 +150,7 @@ def _missing_script(run: RunFile) -> list[str]:
     script = next((word for word in command if re.fullmatch(r"[^-\s]\S*\.py", word)), None)
     if script is None or os.path.exists(script) or shutil.which(script, path=run.launch.env.get("PATH")):
         return []
-    return [f"launch.command names {script}, which does not exist (paths count from {os.getcwd()})"]
+    return [f"launch.command names {script}, which does not exist (paths are relative to {os.getcwd()})"]
 
 
 def _is_own_interpreter(program: str, path: str | None) -> bool:
@@ -196,7 +196,7 @@ def _check_visible_devices(run: RunFile) -> None:
             os.environ | launch.env, 0, launch.host_count * launch.ranks_per_replica * launch.gpus_per_rank
         )
     except ValueError as error:
-        raise ConfigError(f"{error}: show more, or lower {_gpus_wanted(run)}.") from error
+        raise ConfigError(f"{error}: make more GPUs visible, or lower {_gpus_wanted(run)}.") from error
 
 
 def _check_gpus(run: RunFile) -> None:

@@ -1,4 +1,4 @@
-"""The history of a run, from the event logs in its folder. It changes nothing there, so the run may be under way."""
+"""Reads a run's history from the event logs in its folder. It writes nothing, so the run may still be in progress."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _BLOCK_BYTES = 1 << 16
 
 
 def read_history(folder: Path, with_hosts: bool = False) -> RunHistory:
-    """Fold all that is there.
+    """Build the history from all event logs in ``folder``.
 
     Args:
         folder: a run folder, or the folder of ``TORCHFT_PLUS_EVENTS`` of a run without a launcher.
-        with_hosts: also take what hosts that share the folder have written after their launcher's death. A launcher that
-            adopts the run is sent those lines.
+        with_hosts: include what hosts that share the folder wrote after their launcher died. A launcher that adopts the
+            run does not need this, because the agents send it those lines.
 
     Raises:
         ConfigError: a later release wrote the folder, in a format that this one cannot read.
@@ -70,7 +70,7 @@ def _read_summary(events: Path) -> dict[str, Any]:
 
 
 def _of_one_name(copy: Path, paths: list[Path]) -> Iterator[Event]:
-    """The launcher's copy, which is in its own time, and then what is newer on the hosts."""
+    """Yield the events of the launcher's copy, which uses the launcher's clock, and then any newer ones on the hosts."""
     last = None
     for last in _read(copy):
         yield last
@@ -92,7 +92,7 @@ def _read(path: Path) -> Iterator[Event]:
 
 
 def _lines(path: Path) -> Iterator[bytes]:
-    """The file is open only while a block is read, since a run may have more logs than a process has descriptors."""
+    """Yield a file's lines, reopening it for each block, since a run may have more logs than a process has descriptors."""
     offset, rest = 0, b""
     with contextlib.suppress(OSError):
         while True:

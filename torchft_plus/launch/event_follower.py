@@ -12,10 +12,10 @@ from lighthouse.history.event import Event, parse_event, source_of
 
 
 class EventFollower:
-    """Reads what was appended to the ``*.jsonl`` files of a folder since the last call, and what their disk has refused.
+    """Follows the ``*.jsonl`` files of a folder, and the pipe for events that could not be written to disk.
 
     Args:
-        folder: it exists.
+        folder: an existing folder.
         only: the names of the logs to follow; by default all.
     """
 
@@ -26,17 +26,17 @@ class EventFollower:
         self._rest: dict[int, bytes] = {}
         self._overflow: int | None = None
         with contextlib.suppress(OSError):  # Not every file system has pipes.
-            (folder / OVERFLOW).unlink(missing_ok=True)  # A reader that was killed has left it.
+            (folder / OVERFLOW).unlink(missing_ok=True)  # Left behind by a reader that was killed.
             os.mkfifo(folder / OVERFLOW, 0o600)
             self._overflow = os.open(folder / OVERFLOW, os.O_RDONLY | os.O_NONBLOCK)
 
     def read(self) -> list[Event]:
-        """New events of all files, oldest first."""
+        """Return the new events of all files, oldest first."""
         events = (parse_event(*source_of(log), line) for log, line in self.read_lines())
         return sorted((event for event in events if event is not None), key=lambda event: event.time)
 
     def read_lines(self) -> list[tuple[str, bytes]]:
-        """New lines, each with the name of its log."""
+        """Return the new lines, each with the name of its log."""
         lines: list[tuple[str, bytes]] = []
         with contextlib.suppress(OSError):
             for name in os.listdir(self._folder):
@@ -62,7 +62,7 @@ class EventFollower:
                 (self._folder / OVERFLOW).unlink()
 
     def _open(self, name: str) -> list[bytes]:
-        """Follow the file that has this name now; returns the last lines of one that was rotated."""
+        """Open the file that currently has this name. If the previous one was rotated, return its last lines."""
         old, path = self._files.get(name), os.path.join(self._folder, name)
         if old is not None and os.path.samestat(os.fstat(old), os.stat(path)):
             return []

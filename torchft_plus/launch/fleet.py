@@ -1,4 +1,4 @@
-"""The hosts of a run as the supervisor sees them, and the simplest kind: this machine."""
+"""The supervisor's interface to the hosts of a run, and its implementation for a single machine."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from torchft_plus.pb import host_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """The agent of a host is there, for the first time or again, and has exactly these lives."""
+    """A host's agent has connected or reconnected, and runs exactly these incarnations."""
 
     host: str
     incarnations: frozenset[str] = frozenset()
     pid: int = 0
     certain: bool = True
-    """Ranks that it does not know are dead. That is not proved if its predecessor ran on another machine."""
+    """Whether unlisted ranks are known to be dead. They are not if the previous agent ran on another machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,20 +34,22 @@ class Loss:
     host: str
     reason: str
     certain: bool = False
-    """The agent is dead, and so are its ranks. Otherwise nothing is known of them."""
+    """Whether the agent and its ranks are known to be dead."""
 
 
 @dataclass(slots=True)
-class News:
-    """What one look at all hosts has brought. It is to be taken in this order."""
+class Updates:
+    """The result of one poll of all hosts. The fields must be processed in this order."""
 
     events: list[Event] = field(default_factory=list[Event])
-    lives: list[tuple[str, pb.LifeState]] = field(default_factory=list[tuple[str, pb.LifeState]])
+    incarnations: list[tuple[str, pb.IncarnationState]] = field(
+        default_factory=list[tuple[str, pb.IncarnationState]]
+    )
     hosts: list[Arrival | Loss] = field(default_factory=list[Arrival | Loss])
 
 
 Runs = Callable[[str, str], bool]
-"""Whether a host, named first, has a part of the present life of a group."""
+"""Takes a host and a group, and returns whether the host runs part of the group's current incarnation."""
 
 
 class Fleet(Protocol):
@@ -55,11 +57,11 @@ class Fleet(Protocol):
 
     hosts: tuple[str, ...]
     own_host: str
-    """Where they reach the launcher's machine."""
+    """The address at which the hosts reach the launcher's machine."""
 
     @property
     def descriptors(self) -> list[int]:
-        """One of them is readable when ``poll`` has news."""
+        """File descriptors, one of which is readable when ``poll`` has updates."""
         ...
 
     def open(self, now_s: float) -> None:
@@ -67,35 +69,35 @@ class Fleet(Protocol):
         ...
 
     def address_of(self, host: str) -> str:
-        """Where the other hosts reach this one."""
+        """Return the address at which the other hosts reach this one."""
         ...
 
     def slot_of(self, host: str) -> int:
-        """Which slice of its machine's GPUs the host is."""
+        """Return the index of the host's slice of its machine's GPUs."""
         ...
 
     def send(self, host: str, order: pb.HostOrder) -> None:
-        """Give an order. It is lost if the agent is away, and what follows from that is mended at its next ``Arrival``."""
+        """Send an order. If the agent is disconnected, the order is lost, and the state is reconciled at its next ``Arrival``."""
         ...
 
-    def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> News:
-        """Tell the agents where the Lighthouse listens and whether all groups train, and fetch their news.
+    def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> Updates:
+        """Send the agents the Lighthouse's address and whether all groups are training, and collect their updates.
 
-        The events of a group are taken only from a host that ``runs`` it. A host that was given up and comes back
-        would otherwise tell the end of an old life as if it were that of the present one.
+        A group's events are accepted only from a host that ``runs`` it. Otherwise a lost host that returns could report the end
+        of an old incarnation as that of the current one.
         """
         ...
 
     def silences(self, now_s: float) -> Mapping[str, float]:
-        """The hosts that are out of reach, and for how many seconds."""
+        """Return the unreachable hosts, each with the seconds since its last report."""
         ...
 
     def replace(self, host: str) -> None:
-        """The host is left out. A backend that can puts another machine in its place."""
+        """Ask the backend to replace an excluded host with another machine, if it can."""
         ...
 
     def close(self, keep_ranks: bool = False) -> bool:
-        """End all ranks and agents, or leave them to the next launcher. Returns whether that is done; may be repeated."""
+        """Stop all ranks and agents, or leave them to the next launcher. Call it repeatedly until it returns True."""
         ...
 
 
@@ -105,7 +107,7 @@ class LocalFleet:
     Args:
         run: the checked run file.
         folder: the run folder.
-        environment: that the ranks inherit.
+        environment: the environment that the ranks inherit.
         events: the launcher's event log.
     """
 
@@ -137,28 +139,28 @@ class LocalFleet:
             self._agent.obey(order)
             return
         for name in [name for name, its_host in self._host_of.items() if its_host == host]:
-            self._agent.obey(pb.HostOrder(signal=pb.SignalLife(incarnation=name, signal="SIGKILL")))
+            self._agent.obey(pb.HostOrder(signal=pb.SignalIncarnation(incarnation=name, signal="SIGKILL")))
 
-    def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> News:
+    def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> Updates:
         if is_wildcard(lighthouse):
             host, port = parse_address(lighthouse)
             lighthouse = join_address("::1" if ":" in host else "127.0.0.1", port)
         self._agent.lighthouse_address, self._agent.calm = lighthouse, calm
-        lives = [
+        incarnations = [
             (self._host_of[state.incarnation], state)
             for state in self._agent.poll(now_s)
             if state.incarnation in self._host_of
         ]
-        for _, state in lives:
+        for _, state in incarnations:
             if state.gone:
                 del self._host_of[state.incarnation]
         # The logs are read after the exits, so that a rank's last events are known when its exit is judged.
-        news = News(self._follower.read(), lives)
+        updates = Updates(self._follower.read(), incarnations)
         # The first ranks wait for the zygote, whose imports each of them would otherwise repeat.
         if lighthouse and not (self._is_up or self._agent.importing):
             self._is_up = True
-            news.hosts += map(Arrival, self.hosts)
-        return news
+            updates.hosts += map(Arrival, self.hosts)
+        return updates
 
     def silences(self, now_s: float) -> Mapping[str, float]:
         return {}

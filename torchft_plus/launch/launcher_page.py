@@ -1,4 +1,4 @@
-"""The launcher's own page and metrics (``launch.http_bind``). It has seen the whole run, also what a Lighthouse has missed."""
+"""The launcher's own dashboard and metrics (``launch.http_bind``). Unlike a restarted Lighthouse, it has the whole history."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _EVERY_S, _PAUSE = 0.5, 20
 
 
 class LauncherPage:
-    """A ``Source`` that is served by a thread of its own, from reports that the supervisor's thread makes.
+    """A dashboard ``Source``. Its own thread serves the reports that the supervisor's thread builds.
 
     Raises:
         ConfigError: ``bind`` cannot be listened on, or would be open to everybody.
@@ -39,11 +39,11 @@ class LauncherPage:
             opened.result(30)
         except (OSError, ValueError) as error:
             raise ConfigError(
-                f"launch.http_bind is {bind!r}, which cannot be listened on: {error}."
+                f"launch.http_bind is {bind!r}, but the launcher cannot listen there: {error}."
             ) from error
 
     def refresh(self, history: RunHistory, now_s: float) -> None:
-        """Make the next report if it is due, but in no more than a twentieth of the time."""
+        """Build the next report if it is due. Reports take at most a twentieth of the supervisor's time."""
         if now_s >= self._due_s:
             self._report = report_of(history, self._job_id, time.time())
             self._due_s = now_s + max(_EVERY_S, _PAUSE * (time.monotonic() - now_s))
@@ -63,7 +63,7 @@ class LauncherPage:
         return False
 
     def act(self, job_id: str, action: str, replica_id: str) -> str:
-        raise ValueError("the launcher's page only shows: act on that of the Lighthouse")
+        raise ValueError("the launcher's dashboard is read-only: use the Lighthouse's dashboard for actions")
 
     async def _serve(self, bind: str, security: Security, opened: concurrent.futures.Future[None]) -> None:
         try:

@@ -19,7 +19,7 @@ _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 def quorum_arguments(run: RunFile) -> list[str]:
-    """Those flags of a Lighthouse that follow from the run file, wherever it runs."""
+    """Return the Lighthouse flags that follow from the run file, wherever the Lighthouse runs."""
     table, fault_tolerance = run.lighthouse, run.fault_tolerance
     return [
         f"--min-replicas={table.min_replicas or fault_tolerance.min_replica_size}",
@@ -34,13 +34,13 @@ def quorum_arguments(run: RunFile) -> list[str]:
 class LighthouseKeeper:
     """Owns the Lighthouse process.
 
-    Training goes on without a Lighthouse, so one that dies is restarted for as long as the run lasts, with a
-    delay that doubles until it listens again.
+    Training continues without a Lighthouse, so a dead one is restarted for as long as the run lasts. The delay doubles
+    until it listens again.
 
     Args:
         run: the run file.
-        folder: run folder; store, log and events live there.
-        environment: of the launcher.
+        folder: the run folder, for its store, log and events.
+        environment: the launcher's environment.
     """
 
     def __init__(self, run: RunFile, folder: Path, environment: Mapping[str, str]) -> None:
@@ -48,7 +48,7 @@ class LighthouseKeeper:
         self._arguments = quorum_arguments(run)
         self._folder = folder
         self._environment = {**environment, "TORCHFT_PLUS_EVENTS": str(folder / "events")}
-        # A port that the kernel chose could go to anybody between a death and the restart.
+        # Another process could take a kernel-assigned port between a death and the restart.
         host, port = parse_address(
             run.lighthouse.bind or ("127.0.0.1:0" if run.launch.is_local else "0.0.0.0:0")
         )
@@ -59,22 +59,22 @@ class LighthouseKeeper:
         self.address = ""
         """host:port for the launcher's host, once it listens."""
         self.listens_at = ""
-        """The same for all hosts. A wildcard stands for the launcher's host."""
+        """The address for other hosts. A wildcard stands for the launcher's host."""
 
     @property
     def descriptors(self) -> list[int]:
-        """pidfd, readable when it is gone."""
+        """The Lighthouse's pidfd, which is readable once the process has exited."""
         return [self._child.pidfd] if self._child is not None and not self._child.reaped else []
 
     def start(self) -> int:
-        """Start it; returns the process id."""
+        """Start the Lighthouse, and return its process id."""
         self._restart_at = None
         log = self._folder / "logs" / "lighthouse.log"
         self._child = ChildProcess(self.command(), self._environment, log)
         return self._child.pid
 
     def command(self) -> list[str]:
-        """The command line of the Lighthouse."""
+        """Return the Lighthouse's command line."""
         store = self._table.store or str(self._folder / "lighthouse.sqlite")
         page = ["--http-bind", self._table.http_bind] if self._table.http_bind else []
         return [
@@ -90,7 +90,7 @@ class LighthouseKeeper:
         ]
 
     def feed(self, event: Event) -> None:
-        """An event of the Lighthouse's log: ``listening`` says that it is up."""
+        """Receive an event from the Lighthouse's log. ``listening`` means that it is up."""
         if event.kind != "listening":
             return
         host, port = parse_address(self._bind)
@@ -98,7 +98,7 @@ class LighthouseKeeper:
         self._delay_s = _FIRST_DELAY_S
 
     def poll(self, now_s: float) -> int | None:
-        """Look after it; returns the status of an exit that was seen just now (negative: signal)."""
+        """Restart the Lighthouse if that is due. If it has just exited, return its status (negative for a signal)."""
         if self._restart_at is not None and now_s >= self._restart_at:
             self.start()
         if self._child is None or self._restart_at is not None or not self._child.reap():
@@ -108,7 +108,7 @@ class LighthouseKeeper:
         return self._child.exit_status()
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal to it."""
+        """Send a signal to the Lighthouse."""
         if self._child is not None:
             self._child.signal(number)
 
@@ -117,5 +117,5 @@ class LighthouseKeeper:
         return self._child is None or self._child.reap()
 
     def last_lines(self, count: int = 5) -> list[str]:
-        """The end of its log."""
+        """Return the last lines of the Lighthouse's log."""
         return self._child.last_lines(count) if self._child is not None else []

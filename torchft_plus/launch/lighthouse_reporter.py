@@ -1,4 +1,4 @@
-"""Tells the Lighthouse, from a thread of its own, which processes have ended, and what else the launcher has done."""
+"""Sends process exits and the launcher's events to the Lighthouse, from a separate thread."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ _KEPT_EVENTS = 4_000
 
 
 class LighthouseReporter:
-    """Delivers reports of exits in order, and again until the Lighthouse has taken them.
+    """Delivers exit reports in order, and retries until the Lighthouse has accepted them.
 
-    A report outlives a Lighthouse that is down: the one that comes back must know which members of its last
-    quorum are certainly gone (rules L5 and R2). Events are for its page only, and come second.
+    Reports are kept while the Lighthouse is down, because after a restart it must know which members of its last quorum are
+    certainly gone (rules L5 and R2). Events are only for its dashboard, and have lower priority.
 
     Args:
-        address: gives the present address of the Lighthouse; empty while it has none.
+        address: returns the Lighthouse's current address, or an empty string while it has none.
         job_id: the job.
-        security: what the Lighthouse is shown.
+        security: the credentials for the Lighthouse.
     """
 
     def __init__(self, address: Callable[[], str], job_id: str, security: Security | None = None) -> None:
@@ -38,32 +38,32 @@ class LighthouseReporter:
         self._exits: deque[Process] = deque()
         self._events: deque[Event] = deque(maxlen=_KEPT_EVENTS)
         self._run: list[Event] = []
-        """The event that describes the run goes with all others, since the Lighthouse may be a new one."""
-        self._news, self._closing = threading.Event(), threading.Event()
+        """The event that describes the run. It is resent with every batch, since the Lighthouse may have restarted."""
+        self._pending, self._closing = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._deliver_all, name="lighthouse-reporter", daemon=True)
         self._thread.start()
 
     def report(self, process: Process) -> None:
         """Report that ``process`` will never act again. Returns at once."""
         self._exits.append(process)
-        self._news.set()
+        self._pending.set()
 
-    def tell(self, event: Event) -> None:
-        """Pass on an event of the launcher. Returns at once."""
+    def forward(self, event: Event) -> None:
+        """Forward one of the launcher's events. Returns at once."""
         if event.kind == "run":
             self._run = [event]
         self._events.append(event)
-        self._news.set()
+        self._pending.set()
 
     def close(self) -> None:
-        """Try once more, give up what was not delivered, and end the thread."""
+        """Make a last delivery attempt, drop what remains, and stop the thread."""
         self._closing.set()
-        self._news.set()
+        self._pending.set()
         self._thread.join(timeout=4 * _ATTEMPT_S)
 
     def _deliver_all(self) -> None:
-        while self._news.wait():
-            self._news.clear()
+        while self._pending.wait():
+            self._pending.clear()
             is_last = self._closing.is_set()
             with contextlib.suppress(LighthouseUnreachable):
                 self._deliver(self._address())
@@ -71,7 +71,7 @@ class LighthouseReporter:
                 return
             if self._exits or self._events:
                 self._closing.wait(0.05)
-                self._news.set()
+                self._pending.set()
 
     def _deliver(self, address: str) -> None:
         while address and self._exits:

@@ -1,7 +1,7 @@
-"""When a host that is out of reach counts as lost. Pure.
+"""Decides when an unreachable host counts as lost. Pure.
 
-Silence between the launcher and an agent says nothing about the ranks, which train on without either. So what runs there is
-given up only when the run has gone on without it. A launcher that is cut off from all its hosts therefore ends nothing.
+A silent agent says nothing about its ranks, which keep training without agent or launcher. A host is therefore declared lost
+only once the run has continued without its group. A launcher that is cut off from all its hosts stops nothing.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from lighthouse.history.progress import RunProgress
-from torchft_plus.launch.lives import Life
+from torchft_plus.launch.incarnations import Incarnation
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,42 +18,49 @@ class Patience:
     """How long a host may be silent, in seconds."""
 
     at_start_s: float
-    """While it has never been heard, and nothing runs on it."""
+    """The limit for a host that has never connected and runs nothing."""
     at_most_s: float
-    """After this its ranks have stopped by themselves, unless they still reach the Lighthouse (rule M8)."""
+    """After this time its ranks have stopped by themselves, unless they still reach the Lighthouse (rule M8)."""
 
 
 def lost_hosts(
     silences_s: Mapping[str, float],
     heard_of: Collection[str],
-    lives: Collection[Life],
+    incarnations: Collection[Incarnation],
     progress: RunProgress,
     patience: Patience,
 ) -> dict[str, str]:
-    """The silent hosts that are to be given up, each with the reason.
+    """Return the silent hosts that count as lost, each with the reason.
 
     Args:
-        silences_s: all hosts that are out of reach, and for how long.
+        silences_s: all unreachable hosts, each with the seconds since its last report.
         heard_of: the hosts that have been up, or whose agent could not be started.
-        lives: the present life of each group.
-        progress: of the run.
-        patience: see there.
+        incarnations: the current incarnation of each group.
+        progress: the run's progress.
+        patience: the time limits.
     """
-    running = {host: life for life in lives for host in life.hosts if not life.is_gone}
+    running = {
+        host: incarnation
+        for incarnation in incarnations
+        for host in incarnation.hosts
+        if not incarnation.is_gone
+    }
     cut_off = {running[host].replica_id for host in silences_s if host in running}
     others_train = any(name in progress.members and name not in cut_off for name in progress.training)
     lost: dict[str, str] = {}
     for host, silence_s in silences_s.items():
-        life = running.get(host)
-        if life is None:
+        incarnation = running.get(host)
+        if incarnation is None:
             if host in heard_of:
-                lost[host] = "its agent is out of reach"
+                lost[host] = "its agent is unreachable"
             elif silence_s > patience.at_start_s:
-                lost[host] = f"its agent has not come within launch.host_start_s = {patience.at_start_s:g}"
-        elif life.ending or not progress.step:
-            lost[host] = "its agent is out of reach"
-        elif life.replica_id not in progress.members and (others_train or silence_s > patience.at_most_s):
-            lost[host] = f"its agent is out of reach, and {life.replica_id} is out of the quorum"
+                lost[host] = f"its agent did not connect within launch.host_start_s = {patience.at_start_s:g}"
+        elif incarnation.ending or not progress.step:
+            lost[host] = "its agent is unreachable"
+        elif incarnation.replica_id not in progress.members and (
+            others_train or silence_s > patience.at_most_s
+        ):
+            lost[host] = f"its agent is unreachable, and {incarnation.replica_id} is out of the quorum"
         elif silence_s > patience.at_most_s and not others_train:
-            lost[host] = "its agent has been out of reach for outage_limit_ms"
+            lost[host] = "its agent has been unreachable for outage_limit_ms"
     return lost

@@ -1,4 +1,4 @@
-"""The hosts of a cluster: a backend starts their agents, and these dial the launcher."""
+"""The hosts of a cluster. A backend starts their agents, which then connect to the launcher."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.launch.agent_server import AgentServer, Stream
 from torchft_plus.launch.backends.base import AgentCommand, Backend
 from torchft_plus.launch.event_follower import EventFollower
-from torchft_plus.launch.fleet import Arrival, News, Runs
+from torchft_plus.launch.fleet import Arrival, Runs, Updates
 from torchft_plus.launch.host.main import HEARTBEAT_S
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.pb import host_pb2 as pb
@@ -34,32 +34,32 @@ class Superseded(RuntimeError):
 
 @dataclass(slots=True)
 class _Agent:
-    """What is known of the agent of one host."""
+    """The launcher's view of one host's agent."""
 
     heard_s: float
     start_at_s: float
-    """When the backend is to start it, unless it is there."""
+    """When the backend should start the agent, unless it has connected by then."""
     delay_s: float = _FIRST_DELAY_S
     stream: Stream | None = None
     hello: pb.HostHello | None = None
     replaced_sessions: set[str] = field(default_factory=set[str])
     certain: bool = True
-    """All its predecessors since the last ``Arrival`` are known to be dead."""
+    """Whether all earlier agents of this host since the last ``Arrival`` are known to be dead."""
     lines_taken: int = 0
     answered_s: float = 0.0
     clock: ClockOffset = field(default_factory=ClockOffset)
 
 
 class RemoteFleet:
-    """See ``Fleet``. The events of all hosts are copied into the launcher's ``events`` folder, in its own time.
+    """A ``Fleet`` of remote hosts. Their events are copied into the launcher's ``events`` folder, converted to its clock.
 
     Args:
         run: the checked run file.
         folder: the run folder.
-        environment: of the launcher.
-        security: what agents must show.
+        environment: the launcher's environment.
+        security: the credentials that agents must present.
         backend: starts the agents.
-        earlier_hosts: those that an earlier launcher of this run had.
+        earlier_hosts: the hosts that an earlier launcher of this run used.
 
     Raises:
         ConfigError: ``launch.bind`` cannot be listened on, or there are too few hosts.
@@ -78,7 +78,7 @@ class RemoteFleet:
         if len(self.hosts) < run.launch.host_count:
             raise ConfigError(
                 f"there are {len(self.hosts)} hosts, but launch.replicas x hosts_per_replica + spare_hosts is"
-                f" {run.launch.host_count}: ask for more, or lower these."
+                f" {run.launch.host_count}: request more hosts, or lower these keys."
             )
         self._backend, self._folder = backend, folder
         self._silence_s = max(4 * HEARTBEAT_S, run.fault_tolerance.timeouts.heartbeat_timeout_ms / 1000)
@@ -106,9 +106,8 @@ class RemoteFleet:
 
     def open(self, now_s: float) -> None:
         publish(self._folder / ADDRESS_FILE, self._address)
-        start_at_s = (
-            now_s + self._adopts * 2 * self._silence_s
-        )  # The agents of an earlier launcher come by themselves.
+        # The agents of an earlier launcher reconnect by themselves.
+        start_at_s = now_s + self._adopts * 2 * self._silence_s
         self._agents = {host: _Agent(now_s, start_at_s) for host in self.hosts}
 
     def address_of(self, host: str) -> str:
@@ -122,19 +121,19 @@ class RemoteFleet:
         if (stream := self._agents[host].stream) is not None:
             stream.send(order)
 
-    def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> News:
+    def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> Updates:
         """Raises Superseded."""
-        news = News(self._follower.read())
+        updates = Updates(self._follower.read())
         if not lighthouse:
-            return news
+            return updates
         self._state.lighthouse, self._state.calm = lighthouse, calm
         self._check_owner(now_s)
         for stream, report in self._server.take():
-            self._take(stream, report, now_s, news, runs)
+            self._take(stream, report, now_s, updates, runs)
         if self._leave_by_s is None:
-            self._keep_agents(now_s, news)
-        news.events.sort(key=lambda event: event.time)
-        return news
+            self._keep_agents(now_s, updates)
+        updates.events.sort(key=lambda event: event.time)
+        return updates
 
     def silences(self, now_s: float) -> Mapping[str, float]:
         return {
@@ -172,12 +171,12 @@ class RemoteFleet:
                 if (address := (self._folder / ADDRESS_FILE).read_text().strip()) != self._address:
                     raise Superseded(f"The launcher at {address} has taken this run over.")
 
-    def _keep_agents(self, now_s: float, news: News) -> None:
+    def _keep_agents(self, now_s: float, updates: Updates) -> None:
         silent = self.silences(now_s)
         for loss in self._backend.poll():
             agent = self._agents.get(loss.host)
             if agent is not None and (agent.stream is None or loss.host in silent):
-                news.hosts.append(loss)
+                updates.hosts.append(loss)
         for host, agent in self._agents.items():
             if agent.stream is not None and host not in silent:
                 agent.start_at_s = max(agent.start_at_s, now_s + _FIRST_DELAY_S)
@@ -187,7 +186,7 @@ class RemoteFleet:
                 agent.start_at_s = now_s + agent.delay_s
 
     def _take(
-        self, stream: Stream, report: pb.HostReport | None, now_s: float, news: News, runs: Runs
+        self, stream: Stream, report: pb.HostReport | None, now_s: float, updates: Updates, runs: Runs
     ) -> None:
         if report is not None and report.HasField("hello"):
             self._greet(stream, report.hello)
@@ -200,11 +199,11 @@ class RemoteFleet:
             return
         agent.heard_s = now_s
         agent.clock.add(report.sent_s, time.time())
-        news.events += self._take_lines(agent, report, lambda name: runs(host, name))
-        news.lives += [(host, state) for state in report.lives]
-        if report.all_lives and agent.hello is not None:
-            names = frozenset(state.incarnation for state in report.lives)
-            news.hosts.append(Arrival(host, names, agent.hello.pid, agent.certain))
+        updates.events += self._take_lines(agent, report, lambda name: runs(host, name))
+        updates.incarnations += [(host, state) for state in report.incarnations]
+        if report.all_incarnations and agent.hello is not None:
+            names = frozenset(state.incarnation for state in report.incarnations)
+            updates.hosts.append(Arrival(host, names, agent.hello.pid, agent.certain))
             agent.certain, agent.delay_s = True, _FIRST_DELAY_S
         if report.HasField("hello") or now_s - agent.answered_s >= HEARTBEAT_S / 2:
             agent.answered_s, self._state.lines_taken = now_s, agent.lines_taken
@@ -213,7 +212,7 @@ class RemoteFleet:
     def _greet(self, stream: Stream, hello: pb.HostHello) -> None:
         agent = self._agents.get(hello.host)
         if agent is None or hello.session in agent.replaced_sessions or self._leave_by_s is not None:
-            why = "the run is over" if self._leave_by_s is not None else "it has another agent"
+            why = "the run is over" if self._leave_by_s is not None else "another agent has replaced it"
             why = f"the launcher knows no host {hello.host[:100]!r}" if agent is None else why
             stream.send(pb.HostOrder(leave=why))
             stream.end()
@@ -233,7 +232,7 @@ class RemoteFleet:
         events: list[Event] = []
         if report.HasField("hello"):
             return events
-        # A new launcher is sent what its predecessor had not taken, so its first gap is none.
+        # An adopting launcher receives only what its predecessor had not, so the first gap is no loss.
         if (dropped := report.first_line - agent.lines_taken) > 0 and (agent.lines_taken or not self._adopts):
             events.append(
                 Event("agent", 0, time.time(), "dropped", fields={"lines": dropped, "unseen": dropped})
@@ -256,7 +255,7 @@ class RemoteFleet:
 
 
 def _bind(run: RunFile, folder: Path) -> str:
-    """The port of an earlier launcher is taken again if it is free, for the agents that have no file to look in."""
+    """Return the address to listen on. Reuse an earlier launcher's port if it is free, for agents without a shared folder."""
     host, port = parse_address(run.launch.cluster.bind)
     with contextlib.suppress(OSError, ValueError):
         earlier = parse_address((folder / ADDRESS_FILE).read_text().strip())[1]
@@ -273,5 +272,6 @@ def _own_host(run: RunFile, backend: Backend) -> str:
         return route_to(backend.neighbour, 9)
     except OSError as error:
         raise ConfigError(
-            f"there is no route to {backend.neighbour} ({error}): set launch.address to where the hosts reach this one."
+            f"there is no route to {backend.neighbour} ({error}): set launch.address to the address at which the hosts"
+            " reach this machine."
         ) from error

@@ -37,10 +37,10 @@ _GREETING_S = 1.0
 
 
 def make_folder(run: RunFile) -> Path:
-    """Make the run folder.
+    """Create the run folder.
 
     Raises:
-        ConfigError: ``launch.folder`` holds another run, is open to others, or cannot be made.
+        ConfigError: ``launch.folder`` holds another run, is world-writable, or cannot be created.
     """
     stamp = time.strftime("%Y%m%d-%H%M%S")
     folder = Path(run.launch.folder or f"outputs/{run.path.stem}-{stamp}-{os.getpid()}").resolve()
@@ -50,23 +50,22 @@ def make_folder(run: RunFile) -> Path:
             raise ConfigError(
                 f"launch.folder {folder} can be written by every user: name a new folder within it."
             )
-        (folder / "events").mkdir(
-            mode=0o750, exist_ok=run.launch.cluster.adopt
-        )  # Of two launchers only one can.
+        # If two launchers race for the folder, only one succeeds here.
+        (folder / "events").mkdir(mode=0o750, exist_ok=run.launch.cluster.adopt)
     except FileExistsError as error:
         raise ConfigError(
             f"launch.folder {folder} holds an earlier run: name another, or remove it."
         ) from error
     except OSError as error:
-        raise ConfigError(f"launch.folder {folder} cannot be made: {error.strerror}.") from error
+        raise ConfigError(f"launch.folder {folder} cannot be created: {error.strerror}.") from error
     return folder
 
 
 def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) -> Security:
-    """What guards this run. With a Lighthouse of its own and no token, it gets a new one, kept in the run folder.
+    """Return the run's credentials. If it starts its own Lighthouse and has no token, write a new one to the run folder.
 
     Raises:
-        ConfigError: the Lighthouse that is there already does not let this run in.
+        ConfigError: an external Lighthouse rejects the credentials, or a cluster run with one has none.
     """
     security = run.security.resolve(environment)
     address = run.fault_tolerance.lighthouse
@@ -78,10 +77,10 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
         except LighthouseRefused as error:
             raise ConfigError(f"{error}.") from error
         except LighthouseUnreachable:
-            pass  # it may come later: the groups wait for it
+            pass  # It may start later. The groups wait for it.
         if not (security.guarded or run.launch.is_local):
             raise ConfigError(
-                "whoever reaches the launcher could pass for a host: give it and the Lighthouse the same"
+                "without a token, anyone who reaches the launcher could pose as a host: give it and the Lighthouse the same"
                 f" {TOKEN_VARIABLE} (openssl rand -hex 32)."
             )
         return security
@@ -97,7 +96,9 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
         ) as file:
             file.write(security.token + "\n")
     except OSError as error:
-        raise ConfigError(f"{path} cannot be made ({error.strerror}): name another launch.folder.") from error
+        raise ConfigError(
+            f"{path} cannot be created ({error.strerror}): name another launch.folder."
+        ) from error
     return security
 
 
@@ -107,26 +108,26 @@ def run(
     environment: Mapping[str, str] = os.environ,
     console: Console | None = None,
 ) -> int:
-    """Run a run file to its end, show it, judge it.
+    """Run a run file to completion, display its progress, and print the verdict.
 
     Args:
         path: the run file.
         arguments: overrides ``--section.key value``.
-        environment: of the children.
-        console: where to show it; standard output by default.
+        environment: the environment of the child processes.
+        console: where to display the run. Defaults to standard output.
 
     Returns:
         Exit status: see ``ExitCode``.
 
     Raises:
-        ConfigError: one sentence; nothing was started.
+        ConfigError: the run file or the machine is unfit. Nothing was started.
     """
     summary = supervise(load_for_launch(path, arguments), environment, console or standard_console())
     return ExitCode.NOT_FINISHED if summary is None else summary.exit_code
 
 
 def load_for_launch(path: Path, arguments: Sequence[str]) -> RunFile:
-    """``RunFile.load``, of a file that has a [launch] table. Raises ConfigError."""
+    """Like ``RunFile.load``, but require a [launch] table. Raises ConfigError."""
     run_file = RunFile.load(path, arguments)
     if not run_file.has_launch:
         raise ConfigError(f"{path} has no [launch] table: it says how many replica groups to start.")
@@ -136,7 +137,10 @@ def load_for_launch(path: Path, arguments: Sequence[str]) -> RunFile:
 def supervise(
     run_file: RunFile, environment: Mapping[str, str], console: Console, chaos: Schedule | None = None
 ) -> Summary | None:
-    """As ``run``. With ``chaos`` its faults are made, and the verdict is the caller's. Returns None if no Lighthouse came up."""
+    """Like ``run``, but return the summary, or None if the Lighthouse did not start.
+
+    ``chaos`` replaces the file's faults, and leaves the verdict to the caller.
+    """
     run_file = for_launcher(run_file, environment)
     check(run_file, thorough=False)
     folder = make_folder(run_file)
@@ -153,7 +157,7 @@ def supervise(
             view.page = LauncherPage(bind, run_file.fault_tolerance.job_id, security)
         supervisor = Supervisor(run_file, folder, environment, view, security, history, chaos)
     except ConfigError:
-        if history.description is None:  # The same command is to work when the mistake is mended.
+        if history.description is None:  # The same command must work once the error is fixed.
             shutil.rmtree(folder / "events", ignore_errors=True)
             with contextlib.suppress(OSError):
                 if not (folder / TOKEN_FILE).is_symlink():
@@ -173,7 +177,7 @@ def supervise(
 
 
 def _log_file_bytes(run_file: RunFile) -> int:
-    """Each rank, the Lighthouse and the launcher have a log and an event log, and each of those has two files."""
+    """Return the size limit of one log file. Each process has a log and an event log, and each of those has two files."""
     launch = run_file.launch
     return max(
         1 << 16, int(launch.log_limit_mb * 1e6) // (4 * (launch.replicas * launch.ranks_per_replica + 2))
@@ -188,7 +192,7 @@ def _conclude(folder: Path, outcome: RunResult, console: Console, with_verdict: 
         console.print(Text(f"summary.json cannot be written: {error.strerror}."))
     for log, lines in outcome.last_lines.items():
         console.print(
-            Text(f"\nlast lines of {Path(log).name} (all of it: {folder / log}.log):"), soft_wrap=True
+            Text(f"\nlast lines of {Path(log).name} (full log: {folder / log}.log):"), soft_wrap=True
         )
         for line in lines:
             console.print(Text(f"  {line}"), soft_wrap=True)
@@ -198,7 +202,7 @@ def _conclude(folder: Path, outcome: RunResult, console: Console, with_verdict: 
 
 
 def write_summary(path: Path, summary: Summary) -> None:
-    """Write summary.json, whole or not at all."""
+    """Write summary.json atomically."""
     partial = path.with_suffix(".partial")
     partial.write_text(json.dumps(summary.as_json(), indent=1) + "\n", encoding="utf-8")
     partial.replace(path)

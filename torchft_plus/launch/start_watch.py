@@ -1,4 +1,4 @@
-"""Notices a program that runs without making a Manager. Pure."""
+"""Detects a program that runs without creating a Manager. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _NAMED = 4
 
 
 class StartWatch:
-    """Warns once about groups that have never made a Manager. It ends nothing, because they may be loading a model."""
+    """Warns once about groups that have never created a Manager. It stops none, because they may be loading a model."""
 
     def __init__(self) -> None:
         self._spawned_s: dict[str, float] = {}
@@ -17,7 +17,7 @@ class StartWatch:
         self._settled = {"lighthouse"}
 
     def feed(self, event: Event, now_s: float) -> None:
-        """Take an event of any log."""
+        """Receive an event from any log."""
         name = event.subject
         if event.kind == "spawn" and event.integer("life") == 1 and name not in self._settled:
             self._spawned_s.setdefault(name, now_s)
@@ -37,5 +37,5 @@ class StartWatch:
         return (
             f"WARNING: no Manager after {PATIENCE_S:.0f} s in {names}. If the program is still loading, ignore this."
             " If it is training, each group trains a separate copy with no fault tolerance:"
-            " make a torchft_plus.Manager (docs/pytorch.md)."
+            " create a torchft_plus.Manager (docs/pytorch.md)."
         )

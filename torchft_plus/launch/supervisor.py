@@ -29,9 +29,9 @@ from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.launch.backends.choice import make_fleet
 from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
 from torchft_plus.launch.host_watch import HostWatch
+from torchft_plus.launch.incarnations import Incarnation, Incarnations, signal_name
 from torchft_plus.launch.lighthouse_keeper import LISTEN_DEADLINE_S, LighthouseKeeper
 from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
-from torchft_plus.launch.lives import Life, Lives, signal_name
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.interface import (
     Busy,
@@ -127,10 +127,10 @@ class Supervisor:
         self._reporter = LighthouseReporter(
             lambda: self._keeper.address if self._keeper else external, run.fault_tolerance.job_id, security
         )
-        self._lives = Lives(run.replica_ids, self._fleet, self._log, self._reporter.report)
+        self._incarnations = Incarnations(run.replica_ids, self._fleet, self._log, self._reporter.report)
         for spawn in history.spawns.values():
-            self._lives.adopt(spawn)
-        running = {name: life.hosts for name, life in self._lives.present.items()}
+            self._incarnations.adopt(spawn)
+        running = {name: incarnation.hosts for name, incarnation in self._incarnations.current.items()}
         self._policy = RestartPolicy(
             run.replica_ids, run.launch.ranks_per_replica, self._fleet.hosts, _limits(run), running
         )
@@ -139,7 +139,7 @@ class Supervisor:
             run.chaos, time.monotonic(), run.fault_tolerance.steps_per_commit, adopted=bool(running)
         )
         self._start_watch = StartWatch()
-        self._hosts = HostWatch(run, self._lives, self._log, self._decide)
+        self._hosts = HostWatch(run, self._incarnations, self._log, self._decide)
         self._signals: list[int] = []
         self._last_lines: dict[str, list[str]] = {}
         self._end: End | None = None
@@ -158,7 +158,7 @@ class Supervisor:
         numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, *hangup)
         previous = {number: signal.signal(number, self._on_signal) for number in numbers}
         try:
-            self._tell_run()
+            self._log_run()
             self._fleet.open(time.monotonic())
             self._start_lighthouse()
             self._publish_address()
@@ -174,7 +174,7 @@ class Supervisor:
             for number, handler in previous.items():
                 signal.signal(number, handler)
 
-    def _tell_run(self) -> None:
+    def _log_run(self) -> None:
         run = self._run
         self._log.emit(
             "run",
@@ -192,14 +192,14 @@ class Supervisor:
         assert self._end is not None
         end, number = self._end, self._signals[0] if self._signals else 0
         if end.finished and not self._history.progress.step:
-            end = End(False, "the program ended without a committed step: does it make a Manager?")
+            end = End(False, "the program ended without a committed step: does it create a Manager?")
         if self._leaves_ranks:
             return self._history.summary(end, number)
-        self._look(time.monotonic())
+        self._poll(time.monotonic())
         summary = self._history.summary(end, number)
         unfired = list(self._history.record.unfired_chaos)
         self._log.emit("over", **asdict(end), signal=number, exit_code=summary.exit_code, unfired=unfired)
-        self._look(time.monotonic())
+        self._poll(time.monotonic())
         return summary
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
@@ -221,12 +221,12 @@ class Supervisor:
             if self._chaos.finished:
                 self._stop_once(self._chaos.finished, now_s)
             try:
-                self._look(now_s)
+                self._poll(now_s)
             except Superseded as error:
                 self._end, self._leaves_ranks = End(False, str(error)), True
                 return
             self._hosts.watch_silent(self._fleet.silences(now_s), self._history.progress, now_s)
-            self._watch_lives(now_s)
+            self._watch_incarnations(now_s)
             if warning := self._start_watch.warning(now_s):
                 self._observer.say(warning)
             self._inject(now_s)
@@ -238,11 +238,11 @@ class Supervisor:
         name = signal.Signals(self._signals[0]).name
         if name == "SIGTERM" and self._run.launch.cluster.backend == "kubernetes":  # Its pod is being moved.
             self._end, self._leaves_ranks = (
-                End(False, "SIGTERM: the groups train on for the next launcher."),
+                End(False, "SIGTERM: the groups keep training until the next launcher adopts them."),
                 True,
             )
         else:
-            self._decide(StopRequested(f"{name}: everything is being ended."), now_s)
+            self._decide(StopRequested(f"{name}: stopping the run."), now_s)
 
     def _wait(self) -> None:
         """Block until a host or the Lighthouse has input, or the next poll of /proc and the logs is due."""
@@ -251,41 +251,44 @@ class Supervisor:
             poller.register(descriptor, select.POLLIN)
         poller.poll(POLL_MS)
 
-    def _look(self, now_s: float) -> None:
+    def _poll(self, now_s: float) -> None:
         lighthouse = self._keeper.listens_at if self._keeper else self._run.fault_tolerance.lighthouse
-        news = self._fleet.poll(now_s, lighthouse, self._policy.is_calm(), self._lives.runs)
-        for event in news.events:
+        updates = self._fleet.poll(now_s, lighthouse, self._policy.is_calm(), self._incarnations.runs)
+        for event in updates.events:
             self._take_event(event, now_s)
-        for host, state in news.lives:
-            self._lives.update(host, state)
-        for change in news.hosts if self._end is None else ():
+        for host, state in updates.incarnations:
+            self._incarnations.update(host, state)
+        for change in updates.hosts if self._end is None else ():
             self._hosts.take(change, now_s)
 
     def _take_event(self, event: Event, now_s: float) -> None:
         progress = self._history.progress
-        replica, life = progress.replicas.get(event.replica_id), self._lives.present.get(event.replica_id)
+        replica, incarnation = (
+            progress.replicas.get(event.replica_id),
+            self._incarnations.current.get(event.replica_id),
+        )
         furthest_step = 0 if replica is None else replica.furthest_step
         self._history.add(event)
         self._chaos.feed(event, now_s)
         self._start_watch.feed(event, now_s)
         self._observer.see(event)
         if event.replica_id == "launcher":
-            self._reporter.tell(event)
+            self._reporter.forward(event)
         elif event.replica_id == "lighthouse" and self._keeper is not None:
             self._keeper.feed(event)
-        elif replica and life and replica.logged_incarnation == life.incarnation and self._end is None:
+        elif replica and incarnation and replica.logged_incarnation == incarnation.id and self._end is None:
             if replica.furthest_step > furthest_step:
                 self._decide(Progressed(event.replica_id), now_s)
             elif event.kind == "ordered":
-                self._obey(life, event.text("order"), now_s)
+                self._obey(incarnation, event.text("order"), now_s)
             elif event.kind == "busy":
                 self._decide(Busy(event.replica_id, begins=bool(event.text("activity"))), now_s)
 
-    def _obey(self, life: Life, order: str, now_s: float) -> None:
+    def _obey(self, incarnation: Incarnation, order: str, now_s: float) -> None:
         """Handle an operator's order. Every group logs a stop, so request it only once: a second request would kill them."""
-        life.told_to_leave = True
+        incarnation.made_to_leave = True
         if order == "drain":
-            self._decide(Drained(life.replica_id), now_s)
+            self._decide(Drained(incarnation.replica_id), now_s)
         else:
             self._stop_once("An operator has stopped the run.", now_s)
 
@@ -296,27 +299,27 @@ class Supervisor:
 
     def _decide(self, event: PolicyEvent | None, now_s: float) -> None:
         """Pass an event to the policy, or a clock tick if ``event`` is None, and apply the effects."""
-        now_ms, lives = int(1000 * now_s), self._lives
+        now_ms, incarnations = int(1000 * now_s), self._incarnations
         for effect in self._policy.tick(now_ms) if event is None else self._policy.handle(event, now_ms):
             match effect:
                 case Start(replica_id, hosts):
-                    lives.start(replica_id, hosts)
+                    incarnations.start(replica_id, hosts)
                 case StartStandby(replica_id, hosts):
-                    lives.start_standby(replica_id, hosts)
+                    incarnations.start_standby(replica_id, hosts)
                 case Promote(replica_id):
-                    lives.promote(replica_id)
+                    incarnations.promote(replica_id)
                 case ReplaceRank(replica_id, rank):
-                    lives.replace_rank(replica_id, rank)
+                    incarnations.replace_rank(replica_id, rank)
                 case KillStandby(replica_id):
-                    lives.kill_standby(replica_id)
+                    incarnations.kill_standby(replica_id)
                 case Terminate(replica_id):
-                    lives.present[replica_id].asked = True
-                    lives.signal(lives.present[replica_id], "SIGTERM")
-                    lives.signal(
-                        lives.present[replica_id], "SIGCONT"
-                    )  # A stopped process must resume to exit.
+                    incarnations.current[replica_id].stop_requested = True
+                    incarnations.signal(incarnations.current[replica_id], "SIGTERM")
+                    incarnations.signal(
+                        incarnations.current[replica_id], "SIGCONT"
+                    )  # A stopped process cannot exit.
                 case Kill(replica_id):
-                    lives.signal(lives.present[replica_id], "SIGKILL")
+                    incarnations.signal(incarnations.current[replica_id], "SIGKILL")
                 case Say(text):
                     self._observer.say(text)
                 case Emit(kind, fields):
@@ -328,82 +331,91 @@ class Supervisor:
 
     # --- replica groups -------------------------------------------------------------------------------------
 
-    def _watch_lives(self, now_s: float) -> None:
+    def _watch_incarnations(self, now_s: float) -> None:
         # Check the standbys first, so that a dead one is not promoted.
-        for standby in list(self._lives.standbys.values()):
+        for standby in list(self._incarnations.standbys.values()):
             self._watch_standby(standby, now_s)
-        for life in self._lives.take_changed():
-            if not life.number:
+        for incarnation in self._incarnations.take_changed():
+            if not incarnation.number:
                 continue
-            exits = life.take_exits()
+            exits = incarnation.take_exits()
             for one in exits:
-                self._on_exit(life, one, len(exits) == 1 and not life.doomed, now_s)
-            if life is not self._lives.present[life.replica_id]:
+                self._on_exit(incarnation, one, len(exits) == 1 and not incarnation.doomed, now_s)
+            if incarnation is not self._incarnations.current[incarnation.replica_id]:
                 continue
-            if life.origin == "rank" and life.is_ready and life.once("unwound"):
-                self._decide(Unwound(life.replica_id), now_s)
-            if life.is_gone and life.once("gone"):
-                self._decide(GroupGone(life.replica_id, life.injected), now_s)
+            if incarnation.origin == "rank" and incarnation.is_ready and incarnation.once("unwound"):
+                self._decide(Unwound(incarnation.replica_id), now_s)
+            if incarnation.is_gone and incarnation.once("gone"):
+                self._decide(GroupGone(incarnation.replica_id, incarnation.injected), now_s)
 
-    def _on_exit(self, life: Life, exit_: pb.RankExit, alone: bool, now_s: float) -> None:
-        status, host = exit_.status, life.hosts[exit_.rank // self._run.launch.ranks_per_host]
+    def _on_exit(self, incarnation: Incarnation, exit_: pb.RankExit, alone: bool, now_s: float) -> None:
+        status, host = exit_.status, incarnation.hosts[exit_.rank // self._run.launch.ranks_per_host]
         is_failure = (
-            is_crash_while_leaving(max(status, 0), signal_name(status)) if life.asked else status != 0
+            is_crash_while_leaving(max(status, 0), signal_name(status))
+            if incarnation.stop_requested
+            else status != 0
         )
-        is_cause = is_failure and not life.failed
-        life.failed |= is_failure
+        is_cause = is_failure and not incarnation.failed
+        incarnation.failed |= is_failure
         self._log.emit(
             "exit",
-            replica_id=life.replica_id,
+            replica_id=incarnation.replica_id,
             rank=exit_.rank,
-            incarnation=life.incarnation,
+            incarnation=incarnation.id,
             host=host,
             status=max(status, 0),
             signal=signal_name(status),
-            injected=life.injected,
+            injected=incarnation.injected,
             first=is_cause,
             last_line="".join(exit_.last_lines[-1:])[-300:] if status > 0 else "",
         )
-        if is_cause and not life.injected:
+        if is_cause and not incarnation.injected:
             place = "" if self._run.launch.is_local else f"hosts/{host}/"
-            self._last_lines[f"{place}logs/{life.replica_id}.{exit_.rank}"] = list(exit_.last_lines)
+            self._last_lines[f"{place}logs/{incarnation.replica_id}.{exit_.rank}"] = list(exit_.last_lines)
         # If this incarnation is no longer current, another rank's exit has already promoted the standby.
-        if self._lives.present[life.replica_id] is life:
-            announced = self._history.progress.replicas[life.replica_id].status
-            is_done = self._is_done(life)
+        if self._incarnations.current[incarnation.replica_id] is incarnation:
+            announced = self._history.progress.replicas[incarnation.replica_id].status
+            is_done = self._is_done(incarnation)
             self._decide(
-                RankExited(life.replica_id, exit_.rank, announced or status, is_done, life.injected, alone),
+                RankExited(
+                    incarnation.replica_id,
+                    exit_.rank,
+                    announced or status,
+                    is_done,
+                    incarnation.injected,
+                    alone,
+                ),
                 now_s,
             )
 
-    def _is_done(self, life: Life) -> bool:
-        """Return whether an exit with status 0 means that the group finished its work, rather than that it was told to leave."""
-        replica, steps = self._history.progress.replicas[life.replica_id], self._run.commits
+    def _is_done(self, incarnation: Incarnation) -> bool:
+        """Return whether an exit with status 0 means that the group finished its work, rather than that it was made to leave."""
+        replica, steps = self._history.progress.replicas[incarnation.replica_id], self._run.commits
         if steps is not None:
             return replica.step >= steps
-        return not (life.told_to_leave or life.asked) and replica.done is not False
+        return not (incarnation.made_to_leave or incarnation.stop_requested) and replica.done is not False
 
-    def _watch_standby(self, standby: Life, now_s: float) -> None:
-        told = {"replica_id": standby.replica_id, "pids": standby.pids}
+    def _watch_standby(self, standby: Incarnation, now_s: float) -> None:
+        fields = {"replica_id": standby.replica_id, "pids": standby.pids}
         if (exits := standby.take_exits()) or standby.lost:
-            why = "its host has lost it"
+            why = "its host was lost"
             if exits:
-                status, said = exits[0].status, "".join(exits[0].last_lines[-1:])[-300:]
-                why = signal_name(status) or said or f"exit status {status}"
-            self._log.emit("standby", **told, state="lost", reason=why)
-            self._lives.kill_standby(standby.replica_id)
+                status, last_line = exits[0].status, "".join(exits[0].last_lines[-1:])[-300:]
+                why = signal_name(status) or last_line or f"exit status {status}"
+            self._log.emit("standby", **fields, state="lost", reason=why)
+            self._incarnations.kill_standby(standby.replica_id)
             self._decide(StandbyExited(standby.replica_id), now_s)
         elif standby.is_ready and standby.once("ready"):
-            self._log.emit("standby", **told, state="ready")
+            self._log.emit("standby", **fields, state="ready")
 
     # --- faults ---------------------------------------------------------------------------------------------
 
     def _inject(self, now_s: float) -> None:
         for injection in self._chaos.tick(now_s, self._history.progress.training):
-            life = self._lives.present.get(injection.replica_id)
-            if injection.replica_id != "lighthouse" and (life is None or life.is_gone):
+            incarnation = self._incarnations.current.get(injection.replica_id)
+            if injection.replica_id != "lighthouse" and (incarnation is None or incarnation.is_gone):
                 self._observer.say(
-                    f"{injection.action} {injection.target}: it is not running, nothing is done."
+                    f"{injection.action} {injection.target} is skipped, because the target is not running."
                 )
                 continue
             self._log.emit(
@@ -413,22 +425,26 @@ class Supervisor:
                 step=injection.step,
                 entry=injection.entry,
             )
-            if life is not None:
-                self._strike(injection, life)
+            if incarnation is not None:
+                self._apply(injection, incarnation)
             elif self._keeper is not None:
                 self._keeper.signal(signal.Signals[SIGNALS[injection.action]])
 
-    def _strike(self, injection: Injection, life: Life) -> None:
+    def _apply(self, injection: Injection, incarnation: Incarnation) -> None:
         action, rank = injection.action, injection.rank
-        life.injected |= action in SIGNALS or injection.ends_target
-        life.told_to_leave |= injection.ends_target
-        life.doomed |= injection.ends_target and (rank is None or action == "kill_host")
+        incarnation.injected |= action in SIGNALS or injection.ends_target
+        incarnation.made_to_leave |= injection.ends_target
+        incarnation.doomed |= injection.ends_target and (rank is None or action == "kill_host")
         if action in SIGNALS:
-            self._lives.signal(life, SIGNALS[action], rank)
+            self._incarnations.signal(incarnation, SIGNALS[action], rank)
             return
-        fault = pb.InjectFault(incarnation=life.incarnation, action=action, rank=rank, for_s=injection.for_s)
+        fault = pb.InjectFault(incarnation=incarnation.id, action=action, rank=rank, for_s=injection.for_s)
         is_one = rank is not None or action == "kill_host"
-        for host in [life.hosts[(rank or 0) // self._run.launch.ranks_per_host]] if is_one else life.hosts:
+        for host in (
+            [incarnation.hosts[(rank or 0) // self._run.launch.ranks_per_host]]
+            if is_one
+            else incarnation.hosts
+        ):
             self._fleet.send(host, pb.HostOrder(inject=fault))
 
     # --- the Lighthouse, and shutdown -----------------------------------------------------------------------
@@ -440,10 +456,10 @@ class Supervisor:
         deadline = time.monotonic() + LISTEN_DEADLINE_S
         while not self._keeper.address and not self._signals:
             self._wait()
-            self._look(time.monotonic())
+            self._poll(time.monotonic())
             if self._keeper.reap() or time.monotonic() >= deadline:
-                said = " ".join(self._keeper.last_lines(3)) or "it said nothing"
-                raise LighthouseFailed(f"The Lighthouse did not come up: {said}")
+                output = " ".join(self._keeper.last_lines(3)) or "its log is empty"
+                raise LighthouseFailed(f"The Lighthouse did not start: {output}")
 
     def _publish_address(self) -> None:
         """Write the Lighthouse's address to the run folder, for commands such as ``torchft-plus top FOLDER``."""
@@ -460,7 +476,7 @@ class Supervisor:
         status = self._keeper.poll(now_s) if self._keeper is not None else None
         if status is not None:
             self._log.emit("exit", replica_id="lighthouse", status=max(status, 0), signal=signal_name(status))
-            self._observer.say("The Lighthouse died and is restarted; training goes on without it.")
+            self._observer.say("The Lighthouse died and is being restarted; training continues without it.")
 
     def _end_all(self) -> None:
         """Stop every process that was started. The groups have already exited, unless the supervisor raised an exception."""

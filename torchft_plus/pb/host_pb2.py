@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atorchft_plus/v1/host.proto\x12\x0ftorchft_plus.v1\"Y\n\tHostHello\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07session\x18\x03 \x01(\t\x12\x0f\n\x07machine\x18\x04 \x01(\t\x12\x0b\n\x03pid\x18\x05 \x01(\r\"<\n\x08RankExit\x12\x0c\n\x04rank\x18\x01 \x01(\r\x12\x0e\n\x06status\x18\x02 \x01(\x05\x12\x12\n\nlast_lines\x18\x03 \x03(\t\"\xa8\x01\n\tLifeState\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0c\n\x04pids\x18\x02 \x03(\r\x12\x13\n\x0bmaster_port\x18\x03 \x01(\r\x12\x0e\n\x06\x66orked\x18\x04 \x01(\x08\x12\r\n\x05ready\x18\x05 \x01(\x08\x12(\n\x05\x65xits\x18\x06 \x03(\x0b\x32\x19.torchft_plus.v1.RankExit\x12\x0c\n\x04over\x18\x07 \x01(\x08\x12\x0c\n\x04gone\x18\x08 \x01(\x08\"&\n\tEventLine\x12\x0b\n\x03log\x18\x01 \x01(\t\x12\x0c\n\x04line\x18\x02 \x01(\x0c\"\xc4\x01\n\nHostReport\x12)\n\x05hello\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.HostHello\x12)\n\x05lines\x18\x02 \x03(\x0b\x32\x1a.torchft_plus.v1.EventLine\x12\x12\n\nfirst_line\x18\x03 \x01(\x04\x12)\n\x05lives\x18\x04 \x03(\x0b\x32\x1a.torchft_plus.v1.LifeState\x12\x11\n\tall_lives\x18\x05 \x01(\x08\x12\x0e\n\x06sent_s\x18\x06 \x01(\x01\"\xba\x01\n\tStartLife\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x15\n\rreplica_index\x18\x02 \x01(\r\x12\x11\n\thost_rank\x18\x03 \x01(\r\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x13\n\x0bmaster_host\x18\x05 \x01(\t\x12\x13\n\x0bmaster_port\x18\x06 \x01(\r\x12\x0e\n\x06number\x18\x07 \x01(\r\x12\x13\n\x0bpredecessor\x18\x08 \x01(\t\x12\x11\n\tdead_rank\x18\t \x01(\r\"0\n\tBeginLife\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\r\"M\n\nSignalLife\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06signal\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x42\x07\n\x05_rank\"]\n\x0bInjectFault\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05\x66or_s\x18\x04 \x01(\x01\x42\x07\n\x05_rank\"F\n\rLauncherState\x12\x12\n\nlighthouse\x18\x01 \x01(\t\x12\x0c\n\x04\x63\x61lm\x18\x02 \x01(\x08\x12\x13\n\x0blines_taken\x18\x03 \x01(\x04\"\xa1\x02\n\tHostOrder\x12+\n\x05start\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.StartLifeH\x00\x12+\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32\x1a.torchft_plus.v1.BeginLifeH\x00\x12-\n\x06signal\x18\x03 \x01(\x0b\x32\x1b.torchft_plus.v1.SignalLifeH\x00\x12.\n\x06inject\x18\x04 \x01(\x0b\x32\x1c.torchft_plus.v1.InjectFaultH\x00\x12\x11\n\x07\x64iscard\x18\x05 \x01(\tH\x00\x12/\n\x05state\x18\x06 \x01(\x0b\x32\x1e.torchft_plus.v1.LauncherStateH\x00\x12\x0f\n\x05leave\x18\x07 \x01(\tH\x00\x42\x06\n\x04\x62ody2Q\n\x08Launcher\x12\x45\n\x06\x41ttend\x12\x1b.torchft_plus.v1.HostReport\x1a\x1a.torchft_plus.v1.HostOrder(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atorchft_plus/v1/host.proto\x12\x0ftorchft_plus.v1\"Y\n\tHostHello\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07session\x18\x03 \x01(\t\x12\x0f\n\x07machine\x18\x04 \x01(\t\x12\x0b\n\x03pid\x18\x05 \x01(\r\"<\n\x08RankExit\x12\x0c\n\x04rank\x18\x01 \x01(\r\x12\x0e\n\x06status\x18\x02 \x01(\x05\x12\x12\n\nlast_lines\x18\x03 \x03(\t\"\xaf\x01\n\x10IncarnationState\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0c\n\x04pids\x18\x02 \x03(\r\x12\x13\n\x0bmaster_port\x18\x03 \x01(\r\x12\x0e\n\x06\x66orked\x18\x04 \x01(\x08\x12\r\n\x05ready\x18\x05 \x01(\x08\x12(\n\x05\x65xits\x18\x06 \x03(\x0b\x32\x19.torchft_plus.v1.RankExit\x12\x0c\n\x04over\x18\x07 \x01(\x08\x12\x0c\n\x04gone\x18\x08 \x01(\x08\"&\n\tEventLine\x12\x0b\n\x03log\x18\x01 \x01(\t\x12\x0c\n\x04line\x18\x02 \x01(\x0c\"\xd9\x01\n\nHostReport\x12)\n\x05hello\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.HostHello\x12)\n\x05lines\x18\x02 \x03(\x0b\x32\x1a.torchft_plus.v1.EventLine\x12\x12\n\nfirst_line\x18\x03 \x01(\x04\x12\x37\n\x0cincarnations\x18\x04 \x03(\x0b\x32!.torchft_plus.v1.IncarnationState\x12\x18\n\x10\x61ll_incarnations\x18\x05 \x01(\x08\x12\x0e\n\x06sent_s\x18\x06 \x01(\x01\"\xc1\x01\n\x10StartIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x15\n\rreplica_index\x18\x02 \x01(\r\x12\x11\n\thost_rank\x18\x03 \x01(\r\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x13\n\x0bmaster_host\x18\x05 \x01(\t\x12\x13\n\x0bmaster_port\x18\x06 \x01(\r\x12\x0e\n\x06number\x18\x07 \x01(\r\x12\x13\n\x0bpredecessor\x18\x08 \x01(\t\x12\x11\n\tdead_rank\x18\t \x01(\r\"7\n\x10\x42\x65ginIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\r\"T\n\x11SignalIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06signal\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x42\x07\n\x05_rank\"]\n\x0bInjectFault\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05\x66or_s\x18\x04 \x01(\x01\x42\x07\n\x05_rank\"F\n\rLauncherState\x12\x12\n\nlighthouse\x18\x01 \x01(\t\x12\x0c\n\x04\x63\x61lm\x18\x02 \x01(\x08\x12\x13\n\x0blines_taken\x18\x03 \x01(\x04\"\xb6\x02\n\tHostOrder\x12\x32\n\x05start\x18\x01 \x01(\x0b\x32!.torchft_plus.v1.StartIncarnationH\x00\x12\x32\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32!.torchft_plus.v1.BeginIncarnationH\x00\x12\x34\n\x06signal\x18\x03 \x01(\x0b\x32\".torchft_plus.v1.SignalIncarnationH\x00\x12.\n\x06inject\x18\x04 \x01(\x0b\x32\x1c.torchft_plus.v1.InjectFaultH\x00\x12\x11\n\x07\x64iscard\x18\x05 \x01(\tH\x00\x12/\n\x05state\x18\x06 \x01(\x0b\x32\x1e.torchft_plus.v1.LauncherStateH\x00\x12\x0f\n\x05leave\x18\x07 \x01(\tH\x00\x42\x06\n\x04\x62ody2Q\n\x08Launcher\x12\x45\n\x06\x41ttend\x12\x1b.torchft_plus.v1.HostReport\x1a\x1a.torchft_plus.v1.HostOrder(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,24 +35,24 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_HOSTHELLO']._serialized_end=136
   _globals['_RANKEXIT']._serialized_start=138
   _globals['_RANKEXIT']._serialized_end=198
-  _globals['_LIFESTATE']._serialized_start=201
-  _globals['_LIFESTATE']._serialized_end=369
-  _globals['_EVENTLINE']._serialized_start=371
-  _globals['_EVENTLINE']._serialized_end=409
-  _globals['_HOSTREPORT']._serialized_start=412
-  _globals['_HOSTREPORT']._serialized_end=608
-  _globals['_STARTLIFE']._serialized_start=611
-  _globals['_STARTLIFE']._serialized_end=797
-  _globals['_BEGINLIFE']._serialized_start=799
-  _globals['_BEGINLIFE']._serialized_end=847
-  _globals['_SIGNALLIFE']._serialized_start=849
-  _globals['_SIGNALLIFE']._serialized_end=926
-  _globals['_INJECTFAULT']._serialized_start=928
-  _globals['_INJECTFAULT']._serialized_end=1021
-  _globals['_LAUNCHERSTATE']._serialized_start=1023
-  _globals['_LAUNCHERSTATE']._serialized_end=1093
-  _globals['_HOSTORDER']._serialized_start=1096
-  _globals['_HOSTORDER']._serialized_end=1385
-  _globals['_LAUNCHER']._serialized_start=1387
-  _globals['_LAUNCHER']._serialized_end=1468
+  _globals['_INCARNATIONSTATE']._serialized_start=201
+  _globals['_INCARNATIONSTATE']._serialized_end=376
+  _globals['_EVENTLINE']._serialized_start=378
+  _globals['_EVENTLINE']._serialized_end=416
+  _globals['_HOSTREPORT']._serialized_start=419
+  _globals['_HOSTREPORT']._serialized_end=636
+  _globals['_STARTINCARNATION']._serialized_start=639
+  _globals['_STARTINCARNATION']._serialized_end=832
+  _globals['_BEGININCARNATION']._serialized_start=834
+  _globals['_BEGININCARNATION']._serialized_end=889
+  _globals['_SIGNALINCARNATION']._serialized_start=891
+  _globals['_SIGNALINCARNATION']._serialized_end=975
+  _globals['_INJECTFAULT']._serialized_start=977
+  _globals['_INJECTFAULT']._serialized_end=1070
+  _globals['_LAUNCHERSTATE']._serialized_start=1072
+  _globals['_LAUNCHERSTATE']._serialized_end=1142
+  _globals['_HOSTORDER']._serialized_start=1145
+  _globals['_HOSTORDER']._serialized_end=1455
+  _globals['_LAUNCHER']._serialized_start=1457
+  _globals['_LAUNCHER']._serialized_end=1538
 # @@protoc_insertion_point(module_scope)

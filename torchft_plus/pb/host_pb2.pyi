@@ -29,7 +29,7 @@ class RankExit(_message.Message):
     last_lines: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, rank: _Optional[int] = ..., status: _Optional[int] = ..., last_lines: _Optional[_Iterable[str]] = ...) -> None: ...
 
-class LifeState(_message.Message):
+class IncarnationState(_message.Message):
     __slots__ = ("incarnation", "pids", "master_port", "forked", "ready", "exits", "over", "gone")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     PIDS_FIELD_NUMBER: _ClassVar[int]
@@ -58,22 +58,22 @@ class EventLine(_message.Message):
     def __init__(self, log: _Optional[str] = ..., line: _Optional[bytes] = ...) -> None: ...
 
 class HostReport(_message.Message):
-    __slots__ = ("hello", "lines", "first_line", "lives", "all_lives", "sent_s")
+    __slots__ = ("hello", "lines", "first_line", "incarnations", "all_incarnations", "sent_s")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LINES_FIELD_NUMBER: _ClassVar[int]
     FIRST_LINE_FIELD_NUMBER: _ClassVar[int]
-    LIVES_FIELD_NUMBER: _ClassVar[int]
-    ALL_LIVES_FIELD_NUMBER: _ClassVar[int]
+    INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
+    ALL_INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
     SENT_S_FIELD_NUMBER: _ClassVar[int]
     hello: HostHello
     lines: _containers.RepeatedCompositeFieldContainer[EventLine]
     first_line: int
-    lives: _containers.RepeatedCompositeFieldContainer[LifeState]
-    all_lives: bool
+    incarnations: _containers.RepeatedCompositeFieldContainer[IncarnationState]
+    all_incarnations: bool
     sent_s: float
-    def __init__(self, hello: _Optional[_Union[HostHello, _Mapping]] = ..., lines: _Optional[_Iterable[_Union[EventLine, _Mapping]]] = ..., first_line: _Optional[int] = ..., lives: _Optional[_Iterable[_Union[LifeState, _Mapping]]] = ..., all_lives: bool = ..., sent_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[HostHello, _Mapping]] = ..., lines: _Optional[_Iterable[_Union[EventLine, _Mapping]]] = ..., first_line: _Optional[int] = ..., incarnations: _Optional[_Iterable[_Union[IncarnationState, _Mapping]]] = ..., all_incarnations: bool = ..., sent_s: _Optional[float] = ...) -> None: ...
 
-class StartLife(_message.Message):
+class StartIncarnation(_message.Message):
     __slots__ = ("incarnation", "replica_index", "host_rank", "slot", "master_host", "master_port", "number", "predecessor", "dead_rank")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     REPLICA_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -95,7 +95,7 @@ class StartLife(_message.Message):
     dead_rank: int
     def __init__(self, incarnation: _Optional[str] = ..., replica_index: _Optional[int] = ..., host_rank: _Optional[int] = ..., slot: _Optional[int] = ..., master_host: _Optional[str] = ..., master_port: _Optional[int] = ..., number: _Optional[int] = ..., predecessor: _Optional[str] = ..., dead_rank: _Optional[int] = ...) -> None: ...
 
-class BeginLife(_message.Message):
+class BeginIncarnation(_message.Message):
     __slots__ = ("incarnation", "number")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -103,7 +103,7 @@ class BeginLife(_message.Message):
     number: int
     def __init__(self, incarnation: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
 
-class SignalLife(_message.Message):
+class SignalIncarnation(_message.Message):
     __slots__ = ("incarnation", "signal", "rank")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
@@ -144,11 +144,11 @@ class HostOrder(_message.Message):
     DISCARD_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
-    start: StartLife
-    begin: BeginLife
-    signal: SignalLife
+    start: StartIncarnation
+    begin: BeginIncarnation
+    signal: SignalIncarnation
     inject: InjectFault
     discard: str
     state: LauncherState
     leave: str
-    def __init__(self, start: _Optional[_Union[StartLife, _Mapping]] = ..., begin: _Optional[_Union[BeginLife, _Mapping]] = ..., signal: _Optional[_Union[SignalLife, _Mapping]] = ..., inject: _Optional[_Union[InjectFault, _Mapping]] = ..., discard: _Optional[str] = ..., state: _Optional[_Union[LauncherState, _Mapping]] = ..., leave: _Optional[str] = ...) -> None: ...
+    def __init__(self, start: _Optional[_Union[StartIncarnation, _Mapping]] = ..., begin: _Optional[_Union[BeginIncarnation, _Mapping]] = ..., signal: _Optional[_Union[SignalIncarnation, _Mapping]] = ..., inject: _Optional[_Union[InjectFault, _Mapping]] = ..., discard: _Optional[str] = ..., state: _Optional[_Union[LauncherState, _Mapping]] = ..., leave: _Optional[str] = ...) -> None: ...

@@ -90,4 +90,4 @@ def terminated(*ids: str) -> list[PolicyEffect]:
 
 
 def given_up(why: str) -> Say:
-    return Say(f"{why} and is not started again; its log says more.")
+    return Say(f"{why}, and will not be restarted; see its log.")

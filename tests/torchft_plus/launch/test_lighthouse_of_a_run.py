@@ -31,7 +31,7 @@ def test_a_lighthouse_that_dies_comes_back_at_the_same_address(tmp_path: Path) -
     assert len(listening) == 2 and listening[0] == listening[1]
     if ephemeral_start() > 20_000:
         assert int(listening[0].rpartition(":")[2]) < ephemeral_start(), "nobody is given the port meanwhile"
-    assert "The Lighthouse died and is restarted" in output
+    assert "The Lighthouse died and is being restarted" in output
     assert [e["replica_id"] for e in run.events("spawn")].count("replica_0") == 1
     assert (run.folder / "lighthouse.sqlite").exists()
     assert not run.left_behind()
@@ -45,7 +45,7 @@ def test_a_lighthouse_that_cannot_listen_ends_the_run_before_it_begins(tmp_path:
         run = launch(tmp_path, more=f"[lighthouse]\nbind = {bind}", lighthouse=True)
         status, output = run.finish()
     assert status == 1
-    assert "The Lighthouse did not come up" in output and "cannot listen on" in output
+    assert "The Lighthouse did not start" in output and "cannot listen on" in output
     assert [e["replica_id"] for e in run.events("spawn")] == ["lighthouse"]
     assert not run.left_behind()
 

@@ -107,7 +107,7 @@ def test_a_wrong_configuration_is_not_tried_again() -> None:
     policy, reason = Policy(), "The run ends: 2 of 3 groups are left."
     assert policy.die(A, 1, 2) == [
         Kill(A),
-        given_up("a found its configuration wrong"),
+        given_up("a rejected its configuration"),
         Say(reason),
         *terminated(B, C),
     ]
@@ -184,7 +184,7 @@ def test_a_rank_that_does_not_end_with_its_group_is_killed() -> None:
     policy.at(5, exited(A, 0, 0, finished=True))
     policy.at(9, exited(A, 2, 0, finished=True))
     assert policy.next_at(5 + GRACE_MS) == [
-        Say("a: rank 1 did not end within 15 s after the others."),
+        Say("a: rank 1 did not exit within 15 s after the others."),
         Kill(A),
     ]
     assert policy.at(20_000, gone(A)) == [given_up("a failed once without contributing to a new step")]
@@ -193,7 +193,10 @@ def test_a_rank_that_does_not_end_with_its_group_is_killed() -> None:
 def test_a_group_that_has_exited_and_does_not_disappear_does_not_crash_the_launcher() -> None:
     policy = Policy()
     policy.at(5, exited(A, 0, 0, finished=True))
-    assert policy.next_at(5 + GRACE_MS) == [Say("a has exited, but is still there after 15 s."), Kill(A)]
+    assert policy.next_at(5 + GRACE_MS) == [
+        Say("a has exited, but its processes are still there after 15 s."),
+        Kill(A),
+    ]
 
 
 def test_stop_is_polite_first_and_then_forceful() -> None:
@@ -223,7 +226,7 @@ def test_the_end_of_a_run_waits_for_a_save_but_not_for_ever() -> None:
 def test_what_cannot_be_killed_is_given_up_for_good(ending: bool) -> None:
     policy = Policy((A, B), min_replicas=1 + ending)
     policy.at(1, Busy(A, begins=True), Busy(B, begins=True), exited(A), *[STOP] * ending)
-    assert policy.next_at(30_001) == [given_up("a cannot be ended (30 s after SIGKILL)")]
+    assert policy.next_at(30_001) == [given_up("a is still running 30 s after SIGKILL")]
     assert policy.at(40_000, gone(A)) == [] and policy.groups[A].phase is Phase.GIVEN_UP
 
 

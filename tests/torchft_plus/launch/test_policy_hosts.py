@@ -52,7 +52,7 @@ def test_without_a_spare_a_group_waits_for_its_host_but_not_for_ever() -> None:
     policy.at(0, HostLost("host_a"), gone(A), HostLost("host_b"), gone(B))
     policy.tick(0)
     assert policy.at(5_000, HostUp("host_a")) == [start(A)]
-    assert policy.next_at(60_000) == [given_up("b has found no host within 60 s")]
+    assert policy.next_at(60_000) == [given_up("b found no host within 60 s")]
 
 
 def test_a_host_whose_time_out_is_over_is_found_at_the_end_of_the_wait() -> None:
@@ -126,7 +126,7 @@ def test_a_drained_group_moves_to_a_spare_at_once_and_its_host_is_not_used_again
     assert policy.next_at(10) == [Start(A, ("x",))]
     policy.at(20, Drained(B))
     assert policy.die(B, 20, injected=True)[-1] == Say(
-        "b is drained, and no spare is free: the run goes on without it."
+        "b is drained, and no spare is free: the run continues without it."
     )
     assert policy.deadline_ms() is None
     policy.die(A, 30, injected=True)

@@ -43,7 +43,7 @@ def fail(policy: Policy, who: str, now_ms: int, status: int = -9) -> list[Policy
 def moves(who: str, why: str, left: str, how_long: str, host: str) -> list[PolicyEffect]:
     return [
         Emit("moved", {"replica_id": who, "left": left, "host": host, "reason": why}),
-        Say(f"{who} {why}: {left} is left out for {how_long}, and it moves to {host}."),
+        Say(f"{who} {why}: {left} is excluded {how_long}, and the group moves to {host}."),
     ]
 
 
@@ -94,7 +94,7 @@ def test_standbys_that_keep_ending_are_given_up_and_their_group_is_not() -> None
     ]
     assert policy.at(2, Progressed(A), StandbyExited(A), Progressed(A)) == [StartStandby(A, ("host_a",))] * 2
     assert policy.at(3, StandbyExited(A), Progressed(A)) == [
-        Say("a gets no further standby: 2 have ended in a row.")
+        Say("a gets no further standby: 2 have failed in a row.")
     ]
     assert fail(policy, A, 4) == [start(A)]
 
@@ -104,7 +104,7 @@ def test_a_group_that_fails_often_waits_longer_and_longer_although_it_trains_bet
     assert policy.at(0, exited(A)) == [Kill(A), Promote(A)]
     for count, now_ms, delay_ms in ((2, 1_000, 100), (3, WINDOW_MS - 1, 200), (3, WINDOW_MS + 999, 200)):
         assert fail(policy, A, now_ms) == [
-            Say(f"a failed {count} times within 60 s: its restart waits {delay_ms} ms.")
+            Say(f"a failed {count} times within 60 s: its restart is delayed by {delay_ms} ms.")
         ]
         assert policy.next_at(now_ms + delay_ms) == [Promote(A)]
     assert policy.at(2 * WINDOW_MS + 999, Progressed(A), exited(A))[1:] == [Kill(A), Promote(A)]
@@ -116,13 +116,13 @@ def test_a_host_that_fails_often_is_left_out_for_longer_each_time() -> None:
         "failed 2 times within 60 s",
     )
     assert fail(policy, A, 0) == [start(A)]
-    assert fail(policy, A, 10) == [*moves(A, why, "host_a", "60 s", "spare"), Start(A, ("spare",))]
+    assert fail(policy, A, 10) == [*moves(A, why, "host_a", "for 60 s", "spare"), Start(A, ("spare",))]
     assert fail(policy, A, 60_000) + fail(policy, A, 60_009) == [Start(A, ("spare",))] * 2, (
         "no spare is free yet"
     )
     assert fail(policy, A, 60_010)[-1] == start(A)
     assert fail(policy, A, 130_000) == [start(A)]
-    assert fail(policy, A, 130_001) == [*moves(A, why, "host_a", "120 s", "spare"), Start(A, ("spare",))]
+    assert fail(policy, A, 130_001) == [*moves(A, why, "host_a", "for 120 s", "spare"), Start(A, ("spare",))]
 
 
 def test_a_fresh_spare_comes_before_a_host_that_is_back_and_the_standby_does_not_move() -> None:
@@ -136,7 +136,7 @@ def test_a_fresh_spare_comes_before_a_host_that_is_back_and_the_standby_does_not
 def test_a_group_that_gets_nowhere_tries_one_other_host() -> None:
     policy, why = Policy(spares=("x", "y"), max_restarts=0), "failed once without contributing to a new step"
     assert policy.die(A, 0)[1:] + policy.tick(0) == [
-        *moves(A, why, "host_a", "3600 s", "x"),
+        *moves(A, why, "host_a", "for 3600 s", "x"),
         Start(A, ("x",)),
     ]
     assert policy.die(A, 5) == [Kill(A), given_up(f"a {why}")]
@@ -144,7 +144,7 @@ def test_a_group_that_gets_nowhere_tries_one_other_host() -> None:
 
 def test_a_host_that_computes_wrong_never_comes_back() -> None:
     policy, why = Policy(spares=("x",), max_failed_audits=1), "computed wrong gradients in 1 of the audits"
-    assert fail(policy, A, 0, 79) == [*moves(A, why, "host_a", "good", "x"), Start(A, ("x",))]
+    assert fail(policy, A, 0, 79) == [*moves(A, why, "host_a", "permanently", "x"), Start(A, ("x",))]
     assert fail(policy, A, 10**12, 79) == [given_up(f"a {why}")]
 
 
@@ -172,10 +172,11 @@ def test_a_delay_stops_doubling() -> None:
 
 def test_a_host_that_is_left_out_for_long_does_not_stand_before_one_that_is_free() -> None:
     often, once = (
-        Host(name, Budget(1, WINDOW_MS), HostState.UP, absences=count) for name, count in (("x", 2), ("y", 0))
+        Host(name, Budget(1, WINDOW_MS), HostState.UP, exclusions=count)
+        for name, count in (("x", 2), ("y", 0))
     )
     spares = SpareHosts([], WINDOW_MS)
-    assert [spares.leave_out(host, 0) for host in (often, once)] == [4 * WINDOW_MS, WINDOW_MS]
+    assert [spares.exclude(host, 0) for host in (often, once)] == [4 * WINDOW_MS, WINDOW_MS]
     assert spares.take() is once
 
 

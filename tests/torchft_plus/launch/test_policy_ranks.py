@@ -48,9 +48,7 @@ def test_a_second_death_before_a_new_step_ends_the_whole_group() -> None:
 def test_a_rank_that_does_not_unwind_ends_the_whole_group() -> None:
     policy = policy_of()
     policy.at(1, exited(A, 1))
-    said = Say(
-        "The ranks of a did not all leave their last life within 15 s: the whole group is started again."
-    )
+    said = Say("The surviving ranks of a did not all unwind within 15 s: restarting the whole group.")
     assert policy.next_at(1 + GRACE_MS) == [said, Kill(A)]
     assert policy.at(20_000, gone(A)) + policy.tick(20_000) == [start(A)]
 

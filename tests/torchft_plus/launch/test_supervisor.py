@@ -78,7 +78,7 @@ def test_a_group_that_gets_nowhere_on_its_gpus_moves_to_spare_ones(tmp_path: Pat
     table, plan = "gpus_per_rank = 1\nspare_hosts = 1\nmax_restarts = 1", {"*": "crash_on_gpu_5"}
     run = launch(tmp_path, table=table, plan=plan, CUDA_VISIBLE_DEVICES="4,5,6", FAKE_STEPS="150")
     status, output = run.finish()
-    assert status == 0 and "host_1 is left out for 3600 s, and it moves to host_2" in output, output
+    assert status == 0 and "host_1 is excluded for 3600 s, and the group moves to host_2" in output, output
     assert [e["hosts"][0] for e in run.events("spawn") if e["replica_id"] == "replica_1"] == [
         "host_1",
         "host_1",
@@ -189,7 +189,7 @@ def test_without_a_known_number_of_steps_a_frozen_group_can_still_finish(tmp_pat
 
 def test_a_program_without_a_manager_has_kept_no_promise(tmp_path: Path) -> None:
     status, output = launch(tmp_path, program="true", known_steps=False).finish()
-    assert status == 1 and "does it make a Manager?" in output
+    assert status == 1 and "does it create a Manager?" in output
 
 
 @pytest.mark.slow

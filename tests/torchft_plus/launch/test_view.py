@@ -9,7 +9,7 @@ from rich.console import Console
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
-from torchft_plus.launch.view import View, sentence_of
+from torchft_plus.launch.view import View, message_of
 
 
 def event(source: str, kind: str, **fields: Any) -> Event:
@@ -29,10 +29,13 @@ def event(source: str, kind: str, **fields: Any) -> Event:
             event("launcher", "exit", replica_id="replica_1", rank=0, status=3, signal="", first=True),
             "exit status 3",
         ),
-        (event("launcher", "spawn", replica_id="replica_1", life=2), "replica_1 is started again (life 2)"),
+        (
+            event("launcher", "spawn", replica_id="replica_1", life=2),
+            "replica_1 is restarted (incarnation 2)",
+        ),
         (
             event("lighthouse", "formed", quorum_id=(7 << 32) + 5, members=["a", {"replica_id": "b"}]),
-            f"quorum {(7 << 32) + 5}: a, b",
+            "quorum 5: a, b",
         ),
         (
             event("replica_2.1", "fetched", step=9, size_bytes=2e6, seconds=0.5),
@@ -50,7 +53,7 @@ def event(source: str, kind: str, **fields: Any) -> Event:
     ],
 )
 def test_what_happens_is_said(seen: Event, words: str) -> None:
-    assert words in (sentence_of(seen) or "")
+    assert words in (message_of(seen) or "")
 
 
 @pytest.mark.parametrize(
@@ -64,7 +67,7 @@ def test_what_happens_is_said(seen: Event, words: str) -> None:
     ],
 )
 def test_the_rest_is_not(seen: Event) -> None:
-    assert sentence_of(seen) is None
+    assert message_of(seen) is None
 
 
 def progress() -> RunHistory:
@@ -79,7 +82,7 @@ def progress() -> RunHistory:
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_one_line_a_replica_on_a_terminal_and_in_a_log(terminal: bool) -> None:
+def test_one_line_for_the_run_on_a_terminal_and_in_a_log(terminal: bool) -> None:
     output = io.StringIO()
     console = Console(file=output, force_terminal=terminal, width=120)
     with View(console, steps=40) as view:
@@ -88,9 +91,25 @@ def test_one_line_a_replica_on_a_terminal_and_in_a_log(terminal: bool) -> None:
         view.refresh(progress())  # too soon: not again
     text = output.getvalue()
     assert "hello" in text and "3.2500" in text and "training" in text
-    assert text.count("3.2500") == (2 if terminal else 1)  # a live table is drawn once more at its end
-    assert ("7/40" in text) == terminal
+    assert text.count("3.2500") == (2 if terminal else 1)  # a live status is drawn once more at its end
+    assert "step 7/40, loss 3.2500, 1 of 2 groups training" in text
+    assert "replica_1: starting" in text and "replica_0" not in text
     assert ("\x1b[" in text) == terminal
+
+
+def test_only_groups_that_differ_are_named_and_many_are_counted() -> None:
+    output, history = io.StringIO(), progress()
+    replicas = history.progress.replicas
+    for index in range(1, 100):
+        state = Activity.CATCHING_UP if index > 89 else Activity.TRAINING
+        replicas[f"replica_{index}"] = ReplicaProgress(f"replica_{index}", state, step=7, loss=3.25)
+    replicas["replica_5"] = ReplicaProgress("replica_5", Activity.LEFT, step=7, done=True)
+    with View(Console(file=output, width=80), steps=None) as view:
+        view.refresh(history)
+    assert output.getvalue().partition(" s  ")[2] == (
+        "step 7, loss 3.2500, 89 of 100 groups training; replica_5: finished at step 7;"
+        " replica_90, replica_91, replica_92, replica_93 and 6 more: catching up\n"
+    )
 
 
 def test_syncs_are_shown_as_the_steps_between_them() -> None:
@@ -98,7 +117,7 @@ def test_syncs_are_shown_as_the_steps_between_them() -> None:
     with View(Console(file=output, width=160), steps=400, steps_per_commit=20) as view:
         view.refresh(progress())
         view.see(Event("replica_1", 0, 1.0, "in_sync", fields={"step": 7}))
-    assert "replica_0 training step 140 loss" in output.getvalue()
+    assert "step 140/400, loss" in output.getvalue()
     assert "replica_1 is in sync again at sync 7" in output.getvalue()
 
 
@@ -126,4 +145,4 @@ def test_a_loss_that_a_script_tells_by_an_event_is_shown() -> None:
     history.add(event("replica_0.0", "commit", step=8, contributors=2))
     with View(Console(file=output, width=160), steps=None) as view:
         view.refresh(history)
-    assert "step 8 loss 1.5000" in output.getvalue()
+    assert "step 8, loss 1.5000" in output.getvalue()

@@ -119,8 +119,8 @@ def test_forks_draw_numbers_of_their_own_and_may_use_threads(make: Make) -> None
             "started a thread",
         ),
         ("import os; os.environ['RANK_OF_MINE']", "KeyError: 'RANK_OF_MINE'"),
-        ("import os; os._exit(0)", "ended with status 0"),
-        ("import time; time.sleep(600)", "did not end within"),
+        ("import os; os._exit(0)", "exited with status 0"),
+        ("import time; time.sleep(600)", "did not finish within"),
     ],
 )
 def test_imports_that_cannot_be_forked_cost_only_warm_starts(

@@ -1,6 +1,6 @@
-"""The agent of a host: it starts, signals and watches ranks as it is told, and decides nothing.
+"""The agent of a host. It starts, signals and watches ranks on the launcher's orders, and makes no decisions.
 
-On a cluster it is a process of its own (``main``). The launcher of a local run has it in its own process.
+On a cluster it runs as a separate process (``main``). In a local run it is an object in the launcher's process.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from pathlib import Path
 from lighthouse.common.events import EventLog
 from torchft_plus.config import RunFile
 from torchft_plus.launch.host import prctl
-from torchft_plus.launch.host.life import HostLife, Rank
+from torchft_plus.launch.host.incarnation import HostIncarnation, Rank
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.launch.host.process import ChildProcess, reap_orphans
 from torchft_plus.launch.host.rank_environment import (
     Place,
     common_environment,
-    life_variables,
+    incarnation_variables,
     preload_of,
     rank_command,
     rank_environment,
@@ -39,27 +39,27 @@ class HostAgent:
 
     Args:
         run: the checked run file.
-        folder: where ``logs`` and ``events`` of these ranks go.
-        environment: that the ranks inherit.
-        events: for what happens to the zygote.
+        folder: the parent of these ranks' ``logs`` and ``events`` folders.
+        environment: the environment that the ranks inherit.
+        events: the event log for the zygote's state changes.
     """
 
     def __init__(self, run: RunFile, folder: Path, environment: Mapping[str, str], events: EventLog) -> None:
         self.lighthouse_address = ""
-        """What ranks are given."""
+        """The address that new ranks get."""
         self.calm = True
-        """No group is on its way back, so that the imports of a new zygote slow none down."""
+        """Whether no group is recovering, so that starting a new zygote would slow none down."""
         self._run, self._folder, self._environment, self._events = run, folder, dict(environment), events
         self._command = rank_command(run)
         self._waiting_log = folder / "logs" / "waiting.log"
         self._ports = PortPicker()
-        self._lives: dict[str, HostLife] = {}
-        self._told: dict[str, pb.LifeState] = {}
+        self._incarnations: dict[str, HostIncarnation] = {}
+        self._reported: dict[str, pb.IncarnationState] = {}
         self._zygote: ZygoteKeeper | None = None
         if run.launch.zygote and (arguments := python_arguments(self._command)):
             common = common_environment(environment, run)
             self._zygote = ZygoteKeeper(
-                arguments, preload_of(run), common, self._waiting_log, self._tell_zygote
+                arguments, preload_of(run), common, self._waiting_log, self._log_zygote
             )
 
     @property
@@ -70,54 +70,58 @@ class HostAgent:
     @property
     def descriptors(self) -> list[int]:
         """pidfds of all ranks; each is readable when its process is gone."""
-        return [descriptor for life in self._lives.values() for descriptor in life.descriptors]
+        return [
+            descriptor
+            for incarnation in self._incarnations.values()
+            for descriptor in incarnation.descriptors
+        ]
 
     def open(self, now_s: float) -> None:
-        """Start the zygote. Until ``close`` this process adopts orphans, and reaps every child that is no ``ChildProcess``."""
+        """Start the zygote. Until ``close``, this process adopts orphans and reaps all children but ``ChildProcess`` objects."""
         prctl.adopt_orphans(True)
         self.poll(now_s)
 
     def obey(self, order: pb.HostOrder) -> None:
-        """Carry out an order about a life. One that is repeated, or is about a life that is forgotten, does nothing."""
+        """Carry out an order. A repeated order, or one about a forgotten incarnation, does nothing."""
         match order.WhichOneof("body"):
-            case "start" if order.start.incarnation not in self._lives:
+            case "start" if order.start.incarnation not in self._incarnations:
                 self._start(order.start)
-            case "begin" if life := self._lives.get(order.begin.incarnation):
-                life.begin(order.begin.number)
-            case "signal" if life := self._lives.get(order.signal.incarnation):
-                life.signal(signal.Signals[order.signal.signal], _rank_of(order.signal))
-            case "inject" if life := self._lives.get(order.inject.incarnation):
-                for child in life.children(_rank_of(order.inject)):
+            case "begin" if incarnation := self._incarnations.get(order.begin.incarnation):
+                incarnation.begin(order.begin.number)
+            case "signal" if incarnation := self._incarnations.get(order.signal.incarnation):
+                incarnation.signal(signal.Signals[order.signal.signal], _rank_of(order.signal))
+            case "inject" if incarnation := self._incarnations.get(order.inject.incarnation):
+                for child in incarnation.children(_rank_of(order.inject)):
                     send_fault(self._folder / "events", child.pid, order.inject.action, order.inject.for_s)
-            case "discard" if life := self._lives.get(order.discard):
-                life.discarded = True
-                life.signal(signal.SIGKILL)
+            case "discard" if incarnation := self._incarnations.get(order.discard):
+                incarnation.discarded = True
+                incarnation.signal(signal.SIGKILL)
             case _:
                 pass
 
-    def poll(self, now_s: float, everything: bool = False) -> list[pb.LifeState]:
-        """Look after all processes. Returns the lives that have changed since the last call, or all. Never blocks."""
+    def poll(self, now_s: float, everything: bool = False) -> list[pb.IncarnationState]:
+        """Check all processes, and return the incarnations that changed since the last call, or all. Never blocks."""
         if self._zygote is not None:
             self._zygote.poll(now_s, may_start=self.calm)
-        news: list[pb.LifeState] = []
-        for name, life in list(self._lives.items()):
-            if (state := life.poll()) is None:
+        updates: list[pb.IncarnationState] = []
+        for name, incarnation in list(self._incarnations.items()):
+            if (state := incarnation.poll()) is None:
                 continue
-            if everything or state != self._told.get(name):
-                news.append(state)
-            self._told[name] = state
-            if life.discarded and state.gone:
-                del self._lives[name], self._told[name]
+            if everything or state != self._reported.get(name):
+                updates.append(state)
+            self._reported[name] = state
+            if incarnation.discarded and state.gone:
+                del self._incarnations[name], self._reported[name]
         reap_orphans()
-        return news
+        return updates
 
     def close(self) -> bool:
         """Kill all ranks and the zygote. Returns whether they are gone; may be called until they are."""
         zygote_gone = self._zygote is None or self._zygote.close()
-        for name in self._lives:
+        for name in self._incarnations:
             self.obey(pb.HostOrder(discard=name))
         self.poll(0.0)
-        if self._lives or not zygote_gone:
+        if self._incarnations or not zygote_gone:
             return False
         prctl.adopt_orphans(False)
         for left in (self._folder / "events").glob("faults-*"):
@@ -125,7 +129,7 @@ class HostAgent:
                 os.unlink(left)
         return True
 
-    def _start(self, order: pb.StartLife) -> None:
+    def _start(self, order: pb.StartIncarnation) -> None:
         place = Place(
             replica_index=order.replica_index,
             slot=order.slot,
@@ -138,21 +142,25 @@ class HostAgent:
         count, replica_id = self._run.launch.ranks_per_host, self._run.replica_ids[order.replica_index]
         numbers = range(order.host_rank * count, (order.host_rank + 1) * count)
         logs = {number: self._folder / "logs" / f"{replica_id}.{number}.log" for number in numbers}
-        life = self._lives[order.incarnation] = HostLife(order.incarnation, place.master_port, logs)
-        before = self._lives.get(order.predecessor)
+        incarnation = self._incarnations[order.incarnation] = HostIncarnation(
+            order.incarnation, place.master_port, logs
+        )
+        before = self._incarnations.get(order.predecessor)
         for number in numbers:
             log = logs[number] if order.number else self._waiting_log
-            start = partial(self._start_rank, life, place, number, log, stands_by=not order.number)
+            start = partial(self._start_rank, incarnation, place, number, log, stands_by=not order.number)
             if before is None:
                 start()
             elif number == order.dead_rank:
-                life.start_after(before, start)
+                incarnation.start_after(before, start)
             else:
-                life.keep(number, before.ranks.pop(number), life_variables(place))
+                incarnation.keep(number, before.ranks.pop(number), incarnation_variables(place))
         if order.number:
-            life.begin(order.number)
+            incarnation.begin(order.number)
 
-    def _start_rank(self, life: HostLife, place: Place, number: int, log: Path, stands_by: bool) -> None:
+    def _start_rank(
+        self, incarnation: HostIncarnation, place: Place, number: int, log: Path, stands_by: bool
+    ) -> None:
         environment = rank_environment(self._environment, self._run, place, number)
         fork = None if self._zygote is None else self._zygote.fork
         if stands_by:
@@ -160,16 +168,16 @@ class HostAgent:
         elif self._run.launch.restarts.restart == "rank":
             environment[standby.SURVIVOR_VARIABLE] = "1"
         else:
-            life.add(number, Rank(ChildProcess(self._command, environment, log, fork=fork)), stands_by)
+            incarnation.add(number, Rank(ChildProcess(self._command, environment, log, fork=fork)), stands_by)
             return
         ours, theirs = socket.socketpair()
         with theirs:
             child = ChildProcess(self._command, environment, log, theirs.fileno(), fork)
-        life.add(number, Rank(child, ours), stands_by)
+        incarnation.add(number, Rank(child, ours), stands_by)
 
-    def _tell_zygote(self, pid: int, state: str, reason: str) -> None:
+    def _log_zygote(self, pid: int, state: str, reason: str) -> None:
         self._events.emit("zygote", pid=pid, state=state, reason=reason)
 
 
-def _rank_of(order: pb.SignalLife | pb.InjectFault) -> int | None:
+def _rank_of(order: pb.SignalIncarnation | pb.InjectFault) -> int | None:
     return order.rank if order.HasField("rank") else None

@@ -1,8 +1,7 @@
-"""Run as a script between launcher and child: ties the child's life to the launcher's, then execs it.
+"""A script that makes a child die with the launcher, and then execs the child's command.
 
-``python -I -S exec_child.py PARENT_PID PROGRAM ARGUMENT...``. A hook between fork and exec inside the
-launcher would run Python code in a forked copy of a process with threads; a script of its own cannot
-dead-lock.
+Usage: ``python -I -S exec_child.py PARENT_PID PROGRAM ARGUMENT...``. A hook between fork and exec would run Python code in a
+fork of the multi-threaded launcher, which can deadlock. A separate script cannot.
 """
 
 import os

@@ -1,6 +1,6 @@
-"""``torchft-plus agent``: the agent of one host of a cluster, as a process of its own.
+"""``torchft-plus agent``: the agent of one cluster host, as a separate process.
 
-It dials the launcher, and keeps its ranks while the launcher is away. When it dies, they do.
+It connects to the launcher, and keeps its ranks running while the launcher is unreachable. If the agent dies, so do its ranks.
 """
 
 from __future__ import annotations
@@ -32,35 +32,35 @@ logger = logging.getLogger(__name__)
 
 HEARTBEAT_S = 0.25
 SILENCE_S = 3.0
-"""A stream on which the launcher says nothing for so long is dialled again, since the launcher may have moved."""
+"""After this much silence from the launcher, the agent reconnects, since the launcher may have moved."""
 KEPT_LINES = 200_000
-"""So many events wait for a launcher that is away; older ones are dropped and counted."""
+"""Number of events that are buffered for an unreachable launcher. Older ones are dropped and counted."""
 _BYTES_IN_A_REPORT = 1 << 20
 _POLL_MS, _END_S = 10, 30.0
 LEFT, ORPHANED, REFUSED, DUPLICATE = 0, 1, 2, 3
-"""Its exit statuses."""
+"""The agent's exit statuses."""
 
 
 def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Mapping[str, str]) -> int:
-    """Be the agent of ``host`` until the launcher says that the run is over, or stays away for ``outage_limit_ms``.
+    """Run the agent of ``host`` until the launcher ends the run, or is unreachable for ``outage_limit_ms``.
 
     Args:
         run: the checked run file.
-        folder: the run folder. What this host writes goes to ``hosts/HOST`` in it, whether or not it is shared.
+        folder: the run folder, which need not be shared. This host writes to ``hosts/HOST`` in it.
         host: the name under which the launcher expects this host.
-        launcher: its address, in any form of ``candidates``.
-        environment: with the run's token and certificates.
+        launcher: the launcher's address, in any form that ``candidates`` accepts.
+        environment: the environment, with the run's token and certificates.
 
     Returns:
-        ``LEFT``, ``ORPHANED``, ``REFUSED`` (by token), or ``DUPLICATE`` if this host has an agent of this run already.
+        ``LEFT``, ``ORPHANED``, ``REFUSED`` (wrong token), or ``DUPLICATE`` if this host already has an agent for this run.
     """
     with socket.socket(socket.AF_UNIX) as lock:
         try:  # The kernel frees an abstract name with its process, which no lock file on a shared disk can promise.
             lock.bind(b"\0torchft-plus-" + hashlib.sha256(f"{folder}/{host}".encode()).hexdigest().encode())
         except OSError:
-            logger.warning("%s has an agent of this run already", host)
+            logger.warning("%s already has an agent for this run", host)
             return DUPLICATE
-        signal.signal(signal.SIGHUP, lambda *_: None)  # It outlives the connection by which it was started.
+        signal.signal(signal.SIGHUP, lambda *_: None)  # Outlive the connection that started the agent.
         return _Service(run, folder / "hosts" / host, host, launcher, environment).run()
 
 
@@ -74,7 +74,7 @@ def proves_end(status: int) -> bool:
 
 
 def _machine() -> str:
-    """Agents with the same value would have met at the lock."""
+    """Return an id that is equal for two agents only if they compete for the same lock."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip() + os.readlink("/proc/self/ns/net")
 
 
@@ -98,7 +98,7 @@ class _Service:
         self._lines: deque[pb.EventLine] = deque(maxlen=KEPT_LINES)
         self._read_lines = 0
         self._sent_lines: int | None = None
-        """The number of the next line for this stream; None until the launcher has said what it has."""
+        """The number of the next line to send on this stream. None until the launcher has reported which lines it has."""
         self._greeted = self._was_heard = False
         self._heard_s = self._dialled_s = self._reported_s = time.monotonic()
         self._status: int | None = None
@@ -122,11 +122,11 @@ class _Service:
             self._events.close()
 
     def _on_sigterm(self, *_: object) -> None:
-        """The host is being taken away. Its ranks get their grace to leave in good order, and no others are started."""
+        """Drain the host: give its ranks the grace period to exit gracefully, and start no new ones."""
         self._end_by_s = min(self._end_by_s, time.monotonic() + self._run.launch.stop_grace_s)
         for state in self._agent.poll(time.monotonic(), everything=True):
             self._agent.obey(
-                pb.HostOrder(signal=pb.SignalLife(incarnation=state.incarnation, signal="SIGTERM"))
+                pb.HostOrder(signal=pb.SignalIncarnation(incarnation=state.incarnation, signal="SIGTERM"))
             )
 
     def _wait(self) -> None:
@@ -140,15 +140,15 @@ class _Service:
     def _turn(self, now_s: float) -> None:
         self._keep_uplink(now_s)
         is_new = self._take_orders(now_s)
-        lives = self._agent.poll(now_s, everything=is_new)
+        incarnations = self._agent.poll(now_s, everything=is_new)
         # The logs are read after the exits, so that a rank's last events are known when its exit is judged.
         for log, line in self._follower.read_lines():
             self._lines.append(pb.EventLine(log=log, line=line[:_BYTES_IN_A_REPORT]))
             self._read_lines += 1
-        self._report(lives, is_new, now_s)
+        self._report(incarnations, is_new, now_s)
         if now_s - self._heard_s > self._run.fault_tolerance.outage_limit_ms / 1000:
             logger.error(
-                "no launcher has answered at %s for outage_limit_ms: the ranks are ended", self._launcher
+                "no launcher has answered at %s for outage_limit_ms: stopping the ranks", self._launcher
             )
             self._status = ORPHANED
         if self._end_by_s < float("inf") and (now_s > self._end_by_s or not self._agent.descriptors):
@@ -177,14 +177,14 @@ class _Service:
             self._greeted = True
 
     def _take_orders(self, now_s: float) -> bool:
-        """Returns True if the launcher has just answered a new stream."""
+        """Carry out the pending orders. Return True if the launcher has just answered on a new stream."""
         was_open = self._sent_lines is not None
         while self._uplink is not None and not self._uplink.orders.empty():
             order, self._heard_s, self._was_heard = self._uplink.orders.get(), now_s, True
             if order.HasField("state"):
                 self._take_state(order.state)
             elif order.HasField("leave"):
-                logger.info("the agent ends: %s", order.leave)
+                logger.info("the agent exits: %s", order.leave)
                 self._status = LEFT
             elif order.inject.action == "kill_host":
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -202,7 +202,7 @@ class _Service:
         if not is_wildcard(address):
             self._agent.lighthouse_address = address
             return
-        # The launcher's own Lighthouse moves with it, and ranks read this file whenever they dial.
+        # The launcher's own Lighthouse moves with it, and ranks reread this file whenever they connect.
         address = join_address(self._uplink.route[0], parse_address(address)[1])
         if address != self._lighthouse:
             self._agent.lighthouse_address = address
@@ -210,11 +210,11 @@ class _Service:
                 publish(self._address_file, address)
                 self._agent.lighthouse_address, self._lighthouse = f"{IN_FILE}{self._address_file}", address
 
-    def _report(self, lives: list[pb.LifeState], all_lives: bool, now_s: float) -> None:
+    def _report(self, incarnations: list[pb.IncarnationState], all_incarnations: bool, now_s: float) -> None:
         if self._uplink is None or self._sent_lines is None:
             return
         count = min(len(self._lines), self._read_lines - self._sent_lines)
-        if not (count or lives or all_lives or now_s - self._reported_s >= HEARTBEAT_S):
+        if not (count or incarnations or all_incarnations or now_s - self._reported_s >= HEARTBEAT_S):
             return
         report, size_bytes = pb.HostReport(first_line=self._read_lines - count), 0
         for line in reversed(list(itertools.islice(reversed(self._lines), count))):
@@ -224,6 +224,8 @@ class _Service:
                 report, size_bytes = pb.HostReport(first_line=report.first_line + len(report.lines)), 0
             report.lines.append(line)
             size_bytes += len(line.line)
-        report.MergeFrom(pb.HostReport(lives=lives, all_lives=all_lives, sent_s=time.time()))
+        report.MergeFrom(
+            pb.HostReport(incarnations=incarnations, all_incarnations=all_incarnations, sent_s=time.time())
+        )
         self._uplink.send(report)
         self._sent_lines, self._reported_s = self._read_lines, now_s

@@ -1,4 +1,4 @@
-"""The output of a child goes through the launcher: a ``print`` to a full disk would end a trainer."""
+"""Forwards a child's output to its log. Writing there directly, a ``print`` to a full disk would crash the trainer."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _LOOK_MS = 1_000
 
 
 class Output:
-    """Copies from a pipe to a rotating log, by a thread of its own, and keeps the end in memory.
+    """Copies from a pipe to a rotating log on a separate thread, and keeps the last lines in memory.
 
     Args:
-        pipe: descriptor of the reading end, which is owned from now on.
+        pipe: the descriptor of the reading end. This object takes ownership of it.
         path: the log.
         limit_bytes: see ``LogFile``.
     """
@@ -35,21 +35,21 @@ class Output:
         threading.Thread(target=self._run, name=f"output of {path.name}", daemon=True).start()
 
     def move_to(self, path: Path, heading: str) -> None:
-        """What comes from now on goes to the log ``path``, below ``heading``."""
+        """Write ``heading`` and all further output to the log ``path``."""
         with self._lock:
             self._file.close()
             self._file = LogFile(path, self._limit_bytes)
             self._file.append(heading.encode())
 
     def last_lines(self, count: int) -> list[str]:
-        """The end of what the child has written so far."""
+        """Return the last ``count`` lines that the child has written."""
         with self._lock:
             self._copy()
             text = self._tail.decode("utf-8", errors="replace")
         return [line for line in text.splitlines() if line.strip()][-count:]
 
     def close(self) -> None:
-        """The child is gone: write what is left. The thread ends within a second, whoever else holds the pipe."""
+        """Flush the output of a child that has exited. The thread ends within a second, even if others hold the pipe."""
         with self._lock:
             self._copy()
             self._open = False

@@ -1,4 +1,4 @@
-"""A TCP port for a child's rendezvous, chosen so that nobody takes it before the child binds it."""
+"""Picks TCP ports for children's rendezvous, outside the range that the kernel could give to another process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _LOWEST = 15_000
 
 
 def ephemeral_start() -> int:
-    """First port that the kernel gives to outgoing connections and to ``bind(0)``."""
+    """Return the first port that the kernel assigns to outgoing connections and to ``bind(0)``."""
     return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
 
 
@@ -24,7 +24,7 @@ class PortPicker:
 
     @staticmethod
     def is_free(port: int) -> bool:
-        """True if nobody listens on it, on any interface."""
+        """Return whether the port is unused on all interfaces."""
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
@@ -34,7 +34,7 @@ class PortPicker:
             return True
 
     def pick(self) -> int:
-        """A port that nobody listens on at present.
+        """Return a port that is currently unused.
 
         Raises:
             OSError: none is left.

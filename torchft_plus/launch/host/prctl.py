@@ -7,13 +7,12 @@ import os
 import signal
 
 _SET_PDEATHSIG, _SET_NAME, _SET_CHILD_SUBREAPER = 1, 15, 36
-_ARGUMENTS = slice(
-    45, 47
-)  # The positions after the command name in /proc/PID/stat (proc(5): fields 48 and 49).
+_ARGUMENTS = slice(45, 47)
+"""Positions after the command name in /proc/PID/stat (proc(5): fields 48 and 49)."""
 
 
 def adopt_orphans(on: bool) -> None:
-    """Become the parent of every descendant whose own parent ends, or stop that. Raises OSError."""
+    """Set whether this process becomes the parent of descendants whose own parent exits. Raises OSError."""
     _prctl(_SET_CHILD_SUBREAPER, int(on))
 
 
@@ -24,7 +23,7 @@ def die_with(parent_pid: int) -> bool:
 
 
 def show_as(name: str, command: list[str]) -> None:
-    """Have ``top`` show ``name``, and ``ps`` show ``command``, which is cut to the length of the present one."""
+    """Set the name that ``top`` shows and the command that ``ps`` shows, truncated to the length of the current one."""
     _prctl(_SET_NAME, name.encode())
     with open("/proc/self/stat", "rb") as stat:
         start, end = map(int, stat.read().rpartition(b")")[2].split()[_ARGUMENTS])

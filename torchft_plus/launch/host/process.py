@@ -1,8 +1,8 @@
-"""One child process: it cannot outlive the launcher, and its death is seen at once.
+"""A child process that cannot outlive the launcher, and whose death is detected at once. Linux only.
 
-Linux only. A big process dies slowly: its parent's ``wait()`` returns 0.2 s per GB after the SIGKILL, its
-sockets close after 0.05 s per GB, but the flag PF_EXITING shows in ``/proc/PID/stat`` after 0.1 ms.
-So (at any size) the flag is polled, and the exit status is read from the same line.
+A large process dies slowly: after SIGKILL, ``wait()`` returns in 0.2 s per GB, and its sockets close in 0.05 s per GB. But the
+flag PF_EXITING appears in ``/proc/PID/stat`` after 0.1 ms at any size. So that flag is polled, and the exit status is read from
+the same line.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _owned: set[int] = set()
 
 
 def parse_exiting(stat: bytes) -> int | None:
-    """Exit status (negative: signal) in a line of /proc/PID/stat; None while the process lives."""
+    """Return the exit status (negative for a signal) in a line of /proc/PID/stat, or None if the process is alive."""
     fields = stat.rpartition(b")")[2].split()
     if not int(fields[_FLAGS]) & PF_EXITING:
         return None
@@ -37,7 +37,7 @@ def parse_exiting(stat: bytes) -> int | None:
 
 
 def dying_with_parent(command: Sequence[str]) -> list[str]:
-    """``command``, such that it is killed when the thread that starts it ends, however that ends."""
+    """Wrap ``command`` so that it is killed when the thread that starts it ends for any reason."""
     wrapper = Path(__file__).with_name("exec_child.py")
     return [sys.executable, "-I", "-S", str(wrapper), str(os.getpid()), *command]
 
@@ -57,9 +57,9 @@ class ChildProcess:
     Args:
         command: program and arguments.
         env: the whole environment.
-        log: file that its output is appended to.
-        stdin: the descriptor of its standard input; None: it is empty.
-        fork: makes the process faster than ``command`` would, if it can.
+        log: the file to which its output is appended.
+        stdin: the descriptor of its standard input. With None, the input is empty.
+        fork: creates the process faster than ``command`` would, or returns None if it cannot.
     """
 
     def __init__(
@@ -95,22 +95,22 @@ class ChildProcess:
 
     @property
     def forked(self) -> bool:
-        """True if ``fork`` has made it."""
+        """Whether ``fork`` created the process."""
         return self._popen is None
 
     @property
     def reaped(self) -> bool:
-        """It is gone, with everything it held."""
+        """Whether the process is gone and has released all its resources."""
         return self._reaped
 
     def exit_status(self) -> int | None:
-        """Exit status (negative: signal) as soon as it is dying; None while it lives. Never blocks."""
+        """Return the exit status (negative for a signal) as soon as the process is dying, else None. Never blocks."""
         if self._status is None:
             self._status = parse_exiting(os.pread(self._stat, 4096, 0))
         return self._status
 
     def reap(self) -> bool:
-        """True once it is gone. What is left of its session is killed before its id can be used again."""
+        """Return whether the process is gone. The rest of its session is killed before its id can be reused."""
         if self._reaped:
             return True
         if os.waitid(os.P_PIDFD, self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
@@ -136,5 +136,5 @@ class ChildProcess:
                 (os.kill if number == signal.SIGTERM else os.killpg)(self.pid, number)
 
     def last_lines(self, count: int = 5) -> list[str]:
-        """The end of its log, for a message."""
+        """Return the last lines of the process's output."""
         return self.output.last_lines(count)

@@ -15,7 +15,7 @@ from torchft_plus.process import fault_orders
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """What is decided anew at every start of a group."""
+    """The values that are chosen at each start of a group."""
 
     replica_index: int
     slot: int
@@ -28,7 +28,7 @@ class Place:
 
 
 def rank_command(run: RunFile) -> list[str]:
-    """``launch.command``, or ``python -m MODULE`` with its arguments."""
+    """Return ``launch.command``, or ``python -m MODULE`` with its arguments."""
     if run.launch.command:
         program, *arguments = run.launch.command
         return [sys.executable if program == "python" else program, *arguments]
@@ -43,7 +43,7 @@ def rank_command(run: RunFile) -> list[str]:
 
 
 def preload_of(run: RunFile) -> tuple[str, ...]:
-    """What the zygote imports."""
+    """Return the modules that the zygote imports."""
     if run.launch.preload is not None:
         return run.launch.preload
     return (f"{TITAN}.preload" if run.launch.runs_titan else "torchft_plus.preload",)
@@ -78,12 +78,12 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
 
 
 def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: int) -> dict[str, str]:
-    """The environment that torchrun would give, and ours.
+    """Return a rank's environment: the variables that torchrun would set, and ours.
 
     Args:
-        base: environment of the launcher.
-        run: the run file; ``launch.env`` goes before ``base``, what identifies the rank before both.
-        place: where this life of the group stands.
+        base: the launcher's environment.
+        run: the run file. ``launch.env`` overrides ``base``, and the variables that identify the rank override both.
+        place: where this incarnation of the group runs.
         rank: group rank.
     """
     launch = run.launch
@@ -96,12 +96,12 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         "LOCAL_RANK": str(rank % launch.ranks_per_host),
         "REPLICA_ID": run.replica_ids[place.replica_index],
         "TORCHFT_PLUS_EVENTS": str(place.events_folder),
-        **life_variables(place),
+        **incarnation_variables(place),
     }
 
 
-def life_variables(place: Place) -> dict[str, str]:
-    """Those variables of a rank that may differ from one life of its group to the next."""
+def incarnation_variables(place: Place) -> dict[str, str]:
+    """Return the variables that may differ between a group's incarnations."""
     return {
         "MASTER_ADDR": place.master_host,
         "MASTER_PORT": str(place.master_port),

@@ -1,4 +1,4 @@
-"""An agent's stream to the launcher, which is dialled again whenever it breaks or falls silent."""
+"""An agent's stream to the launcher. The agent opens a new one whenever it breaks or falls silent."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ SERVICE = "torchft_plus.v1.Launcher"
 
 
 class Uplink:
-    """One attempt at a stream, with a thread of its own. Nothing but ``close`` blocks.
+    """One connection attempt and its stream, on a separate thread. Only ``close`` blocks.
 
     Args:
-        address: of the launcher, in any form of ``candidates``. It is looked up anew for each stream.
-        attempt: the number of this attempt, which chooses among several addresses.
-        security: what the launcher is shown.
-        wake: a descriptor to which a byte is written when there is news.
+        address: the launcher's address, in any form that ``candidates`` accepts. It is resolved again for each stream.
+        attempt: the number of this attempt, which selects one of several addresses.
+        security: the credentials for the launcher.
+        wake: an eventfd that is signalled when an order arrives.
     """
 
     def __init__(self, address: str, attempt: int, security: Security, wake: int) -> None:
         self.route: tuple[str, str] | None = None
-        """The launcher's host and the own one, from the moment that the former is known."""
+        """The launcher's address and this host's, once the launcher's is resolved."""
         self.error = ""
-        """Why it has ended."""
+        """Why the stream has ended."""
         self.refused = False
         self.orders: queue.SimpleQueue[pb.HostOrder] = queue.SimpleQueue()
         self._to_send: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
@@ -47,7 +47,7 @@ class Uplink:
         self._thread.start()
 
     def send(self, report: pb.HostReport) -> None:
-        """Send a report, or lose it with the stream."""
+        """Send a report. It is lost if the stream breaks."""
         self._to_send.put(report.SerializeToString())
 
     def close(self) -> None:
@@ -56,7 +56,7 @@ class Uplink:
         self._to_send.put(None)
         if self._channel is not None:
             self._channel.close()
-        self._thread.join(0.5)  # One that still looks a name up ends by itself afterwards.
+        self._thread.join(0.5)  # A thread that is still resolving a name exits by itself afterwards.
 
     def _run(self, address: str, attempt: int, security: Security) -> None:
         try:

@@ -1,11 +1,11 @@
 """The zygote: a process that has imported what ranks need, and forks one on request.
 
 ``python -m torchft_plus.launch.host.zygote LAUNCHER_PID PRELOAD,... ARGUMENT...``, where the arguments are those that
-``python`` gets in a cold start. Its standard input is a socket to ``ZygoteKeeper``. It only imports: it makes no
-tensor, channel or thread, and does not wake a GPU's driver, because a fork could use none of these.
+``python`` gets in a cold start. Its standard input is a socket to ``ZygoteKeeper``. It only imports: it creates no tensor,
+channel or thread, and does not initialise the GPU driver, because none of these would work in a fork.
 
-A rank is forked twice, so that the launcher, which adopts orphans, becomes its parent. It then outlives the zygote, dies
-with the launcher, and gives the launcher its exit status, as a rank does that was started cold.
+A rank is forked twice, so that the launcher, which adopts orphans, becomes its parent. Like a rank that was started cold, it
+then outlives the zygote, dies with the launcher, and gives the launcher its exit status.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _ORPHANED_S = 30.0
 
 
 def python_arguments(command: Sequence[str]) -> list[str] | None:
-    """What follows ``python`` in ``command``, or None if no fork of this interpreter could stand in for it."""
+    """Return the arguments after ``python`` in ``command``, or None if a fork of this interpreter cannot run it."""
     program, *arguments = command
     arguments = arguments[arguments[:1] == ["-u"] :]  # The output of ranks is unbuffered anyway.
     if program != sys.executable or not arguments:
@@ -60,7 +60,7 @@ def main(launcher_pid: int, preload: list[str], arguments: list[str]) -> None:
 
 
 def stand_in_for(arguments: list[str]) -> None:
-    """Set the command line and the first place of imports as ``python ARGUMENT...`` has them."""
+    """Set ``sys.argv`` and ``sys.path[0]`` as ``python ARGUMENT...`` would."""
     is_module = arguments[0] == "-m"
     sys.orig_argv = [sys.executable, *arguments]
     sys.argv = ["-m", *arguments[2:]] if is_module else list(arguments)
@@ -70,7 +70,7 @@ def stand_in_for(arguments: list[str]) -> None:
 
 def _obstacle() -> str | None:
     if driver_is_initialised():
-        return "its imports have woken the GPU driver, which then sees every GPU: ask torch.cuda nothing at import"
+        return "its imports initialised the GPU driver, which then sees every GPU: do not call torch.cuda at import"
     # A pool that is prepared for forks, such as OpenBLAS's, ends its threads at the first one.
     if (pid := os.fork()) == 0:
         os._exit(0)
@@ -85,7 +85,7 @@ def _obstacle() -> str | None:
 
 
 def _serve(channel: socket.socket, launcher_pid: int) -> None:
-    """Returns only in a rank."""
+    """Fork a rank for each order. Returns only in a forked rank."""
     while True:
         order, descriptors, _, _ = socket.recv_fds(channel, ORDER_BYTES, 3)
         if not order:
@@ -103,7 +103,7 @@ def _serve(channel: socket.socket, launcher_pid: int) -> None:
 
 
 def _fork_orphan() -> None:
-    """This process ends, and its fork returns when it has been adopted."""
+    """Fork and exit. Returns in the child, once it has been adopted."""
     parent = os.pidfd_open(os.getpid())
     if os.fork():
         os._exit(0)
@@ -130,7 +130,7 @@ def _become_rank(launcher_pid: int, variables: dict[str, str], link: int, stdin:
     os.close(output)
     os.environ.update(variables)
     prctl.show_as(f"{os.environ.get('REPLICA_ID', 'rank')}.{os.environ.get('RANK', 0)}", sys.orig_argv)
-    # These generators were seeded at import, so all forks would draw the same numbers. Python's own looks after itself.
+    # These generators were seeded at import, so all forks would draw the same numbers. Python's own reseeds itself.
     if numpy_random := sys.modules.get("numpy.random"):
         numpy_random.seed()
     if torch := sys.modules.get("torch"):

@@ -1,4 +1,4 @@
-"""The launcher's side of the zygote: it starts one, asks it for ranks, and replaces it when it dies."""
+"""The launcher's side of the zygote: starts it, requests ranks from it, and replaces it when it dies."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ _FIRST_DELAY_S, _LONGEST_DELAY_S = 1.0, 60.0
 _FORK_SAFE = {
     # Without this, pyarrow starts a thread when it is imported.
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
-    # With this, torch counts GPUs without waking the driver.
+    # With this, torch counts GPUs without initialising the driver.
     "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
 }
 
 
 class ZygoteKeeper:
-    """Owns the zygote of one host. The process that makes it must adopt orphans (``prctl.adopt_orphans``).
+    """Owns the zygote of one host. The process that creates it must adopt orphans (``prctl.adopt_orphans``).
 
     Args:
         arguments: what follows ``python`` in the command of a rank; see ``zygote.python_arguments``.
         preload: the modules to import.
-        environment: what all ranks have in common. Libraries read some of it at import, so no rank may differ in it.
+        environment: the variables that all ranks share. Libraries read some at import, so no rank may change them.
         log: the file for its output.
-        tell: is called with the zygote's pid, its new state ("ready", "lost" or "unusable"), and why.
+        on_change: called with the zygote's pid, its new state ("ready", "lost" or "unusable"), and the reason.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class ZygoteKeeper:
         preload: Sequence[str],
         environment: Mapping[str, str],
         log: Path,
-        tell: Callable[[int, str, str], None],
+        on_change: Callable[[int, str, str], None],
     ) -> None:
         self._command = [
             sys.executable,
@@ -53,25 +53,25 @@ class ZygoteKeeper:
             *arguments,
         ]
         self._environment = _FORK_SAFE | dict(environment)
-        self._log, self._tell = log, tell
+        self._log, self._on_change = log, on_change
         self._child: ChildProcess | None = None
         self._channel: socket.socket | None = None
         self._ready = False
         self._due_s: float | None = 0.0
-        """When the next zygote may start, or by when the present one must be ready. With None there will be no other."""
+        """When the next zygote may start, or the current one's deadline to be ready. None: no further zygote is started."""
         self._delay_s = _FIRST_DELAY_S
 
     @property
     def importing(self) -> bool:
-        """True while a zygote lives that cannot fork yet."""
+        """True while the zygote is running but cannot fork yet."""
         return self._channel is not None and not self._ready
 
     def poll(self, now_s: float, *, may_start: bool) -> None:
-        """Look after the zygote. Never blocks.
+        """Start, check or reap the zygote. Never blocks.
 
         Args:
             now_s: monotonic time.
-            may_start: the imports of a new one would now slow down no group that comes back.
+            may_start: whether starting a zygote now would slow down no recovering group.
         """
         if self._child is None:
             if may_start and self._due_s is not None and now_s >= self._due_s:
@@ -82,12 +82,12 @@ class ZygoteKeeper:
             self._await_imports(self._child, now_s)
 
     def fork(self, environment: Mapping[str, str], stdin: int, output: int) -> int | None:
-        """Make a rank that is a child of this process. Returns its pid, or None if it has to be started cold.
+        """Fork a rank as a child of this process. Return its pid, or None if it has to be started cold.
 
         Args:
             environment: the whole environment of the rank.
             stdin: the descriptor of its standard input.
-            output: that of its standard output and error.
+            output: the descriptor of its standard output and error.
         """
         if not (self._ready and self._channel and self._child):
             return None
@@ -108,7 +108,7 @@ class ZygoteKeeper:
         return pid
 
     def close(self) -> bool:
-        """End the zygote for good. Returns whether it is gone."""
+        """Stop the zygote permanently. Returns whether it is gone."""
         self._due_s = None
         self._kill()
         return self._child is None or self._child.reap()
@@ -127,23 +127,23 @@ class ZygoteKeeper:
         except OSError:
             self._ready = False
         if self._ready:
-            self._tell(child.pid, "ready", "")
+            self._on_change(child.pid, "ready", "")
         elif now_s >= self._due_s:
-            self._give_up(child, f"its imports did not end within {IMPORT_DEADLINE_S:g} s")
+            self._give_up(child, f"its imports did not finish within {IMPORT_DEADLINE_S:g} s")
 
     def _ended(self, child: ChildProcess, now_s: float) -> None:
         status = child.exit_status()
-        if self.importing and status != -signal.SIGKILL:  # The same imports would end in the same way.
-            self._give_up(child, "".join(child.last_lines(1)) or f"it ended with status {status}")
+        if self.importing and status != -signal.SIGKILL:  # The same imports would fail again.
+            self._give_up(child, "".join(child.last_lines(1)) or f"it exited with status {status}")
         elif self._due_s is not None:
             self._due_s, self._delay_s = now_s + self._delay_s, min(2 * self._delay_s, _LONGEST_DELAY_S)
-            self._tell(child.pid, "lost", f"it ended with status {status}")
+            self._on_change(child.pid, "lost", f"it exited with status {status}")
         self._kill()
         self._child = None
 
     def _give_up(self, child: ChildProcess, why: str) -> None:
         self.close()
-        self._tell(child.pid, "unusable", why)
+        self._on_change(child.pid, "unusable", why)
 
     def _kill(self) -> None:
         if self._channel is not None:

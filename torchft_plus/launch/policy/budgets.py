@@ -1,4 +1,4 @@
-"""Failures within a window of time, and the hosts that they are charged to. Pure."""
+"""Counts failures within a time window, and tracks the hosts that they are charged to. Pure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _MOST_DOUBLINGS = 40
 
 
 def doubled(first_ms: int, times: int) -> int:
-    """``first_ms``, doubled so many times."""
+    """Return ``first_ms``, doubled ``times`` times."""
     return first_ms << min(times, _MOST_DOUBLINGS)
 
 
@@ -29,7 +29,7 @@ class Budget:
 
     @property
     def excess(self) -> int:
-        """How many of those were too many."""
+        """The number of failures in the window beyond those allowed."""
         return max(0, self.spent - self._allowed)
 
     def charge(self, now_ms: int) -> None:
@@ -39,12 +39,12 @@ class Budget:
             self._times_ms.popleft()
 
     def describe(self) -> str:
-        """What follows the name of whoever has used it up, in a sentence."""
+        """Return the end of a message that starts with the name of the group or host."""
         return f"failed {self.spent} times within {self._window_ms / 1000:g} s"
 
 
 class HostState(Enum):
-    """What is known of a host's agent."""
+    """The state of a host's agent."""
 
     EXPECTED = "expected"
     UP = "up"
@@ -53,42 +53,42 @@ class HostState(Enum):
 
 @dataclass(slots=True, eq=False)
 class Host:
-    """A place for one group, or for a part of one."""
+    """A host that runs one group, or part of one."""
 
     name: str
     budget: Budget
     state: HostState = HostState.EXPECTED
     failed_audits: int = 0
-    absences: int = 0
-    """How often it has been left out."""
+    exclusions: int = 0
+    """How often the host has been excluded."""
     free_from_ms: int = 0
-    """While it is a spare: from when on a group may move to it."""
+    """For a spare, the earliest time at which a group may move to it."""
 
 
 class SpareHosts:
-    """The hosts without a group. One that was left out is among them again after a window, and then after two, four, ..."""
+    """The hosts without a group. An excluded host is usable again after one window; each further exclusion doubles that."""
 
     def __init__(self, hosts: list[Host], window_ms: int) -> None:
         self._hosts = hosts
         self._window_ms = window_ms
 
     def count_free(self, now_ms: int) -> int:
-        """To how many of them a group may move."""
+        """Return the number of spares that a group may move to now."""
         return sum(host.state is HostState.UP and host.free_from_ms <= now_ms for host in self._hosts)
 
     def take(self) -> Host:
-        """The host that has been free for longest."""
+        """Remove and return the host that has been free the longest."""
         self._hosts.sort(key=lambda host: (host.state is not HostState.UP, host.free_from_ms))
         return self._hosts.pop(0)
 
     def add(self, host: Host, free_from_ms: int) -> None:
-        """``host`` has no group any more."""
+        """Make ``host`` a spare that is usable from ``free_from_ms``."""
         host.free_from_ms = free_from_ms
         self._hosts.append(host)
 
-    def leave_out(self, host: Host, now_ms: int) -> int:
+    def exclude(self, host: Host, now_ms: int) -> int:
         """Keep groups off ``host`` for a time. Returns how long, in ms."""
-        for_ms = doubled(self._window_ms, host.absences)
-        host.absences += 1
+        for_ms = doubled(self._window_ms, host.exclusions)
+        host.exclusions += 1
         self.add(host, now_ms + for_ms)
         return for_ms

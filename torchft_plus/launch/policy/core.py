@@ -1,15 +1,15 @@
 """The restart policy: which replica groups to start, kill, move and give up, and when the run is over.
 
-This is a pure core: events and the time go in, effects come out, and ``supervisor`` carries them out. A failure climbs
-these levels for as long as a budget is used up, and each escalation is logged with its reason (docs/operations.md):
+This is a pure core: events and the time go in, effects come out, and ``supervisor`` carries them out. A failure escalates
+through these levels as their budgets run out, and each escalation is logged with its reason (docs/operations.md):
 
     rank    is replaced alone if the run file says so; otherwise, or if that fails, the other ranks are killed
-    group   is started again, or its standby is promoted: at once the first time, then with a delay that doubles
-    host    is lost or left out, and its group moves to a spare; without one a group that gets nowhere is given up
-    run     ends if too few groups are left, or if there are too many failures in all
+    group   is restarted, or its standby is promoted: at once the first time, then with a delay that doubles
+    host    is lost or excluded, and its group moves to a spare; without one, a group that makes no progress is given up
+    run     ends if too few groups are left, or if there are too many failures in total
 
-A fault that was injected does not count. When the first group has finished, nothing is restarted any more: a late-comer
-would find nobody to fetch the state from.
+Injected faults do not count against the budgets. Once the first group has finished, nothing is restarted, because a
+restarted group might find no peer to fetch the state from.
 """
 
 from __future__ import annotations
@@ -19,7 +19,14 @@ from collections.abc import Mapping, Sequence
 
 from lighthouse.common import exit_status
 from torchft_plus.launch.policy.budgets import Budget, Host, HostState, doubled
-from torchft_plus.launch.policy.groups import AT_WORK, ENDED, WAITS, Life, Phase, SupervisedGroup
+from torchft_plus.launch.policy.groups import (
+    ACTIVE,
+    ENDED,
+    WAITS,
+    Phase,
+    SupervisedGroup,
+    SupervisedIncarnation,
+)
 from torchft_plus.launch.policy.interface import (
     Busy,
     Drained,
@@ -53,28 +60,28 @@ ENDS_THE_RUN = {
     exit_status.OUT_OF_DATA: "out of data",
 }
 """Exit statuses of a trainer after which no restart of any group can help."""
-OF_THE_GROUP = (
+GROUP_WIDE = (
     exit_status.REFUSED,
     exit_status.TRY_AGAIN,
     exit_status.FAILED_AUDIT,
     exit_status.NOT_REPRODUCIBLE,
     *ENDS_THE_RUN,
 )
-"""Exit statuses that speak of the whole group, so that a new process for one rank mends nothing."""
+"""Exit statuses that concern the whole group, so that replacing one rank would not help."""
 KILL_DEADLINE_MS = 30_000
 """How long a killed process may take to disappear (freeing memory takes about 0.2 s per GB)."""
 STORY_LINES = 200
 
 
 class RestartPolicy:
-    """Decides about the groups of one run. A ``tick`` starts them as soon as their hosts are up.
+    """Decides what happens to the groups of one run. ``tick`` starts them as soon as their hosts are up.
 
     Args:
         replica_ids: the groups.
-        ranks_per_replica: number of ranks in each.
-        hosts: those of each group in turn, and then the spares.
-        limits: what the run file says.
-        running: the hosts of the groups that an earlier launcher has started, and that are taken over as they are.
+        ranks_per_replica: number of ranks per group.
+        hosts: the hosts of each group in turn, and then the spares.
+        limits: the run file's restart settings.
+        running: the hosts of each group that an earlier launcher started. These groups are adopted.
     """
 
     _now_ms: int
@@ -96,7 +103,7 @@ class RestartPolicy:
         self._ranks = ranks_per_replica
         self._limits = limits
         self._ending = False
-        """No group is started any more."""
+        """Whether the run is ending, so that no group is started any more."""
         self._ended = False
         self._status = 0
         self._stop_reason = ""
@@ -104,7 +111,7 @@ class RestartPolicy:
         self._story: deque[str] = deque(maxlen=STORY_LINES)
 
     def handle(self, event: PolicyEvent, now_ms: int) -> list[PolicyEffect]:
-        """Take an event; returns what to do, in order."""
+        """Handle an event, and return the effects in order."""
         self._now_ms = now_ms
         match event:
             case RankExited():
@@ -115,13 +122,13 @@ class RestartPolicy:
                 self._progressed(self.groups[replica_id])
             case Busy(replica_id, begins):
                 allowed_ms = self._limits.busy_timeout_ms if begins else self._limits.stop_grace_ms
-                self.groups[replica_id].life.busy_until_ms = now_ms + allowed_ms
+                self.groups[replica_id].incarnation.busy_until_ms = now_ms + allowed_ms
             case StandbyExited(replica_id):
                 self._standby_exited(self.groups[replica_id])
             case Unwound(replica_id):
                 self._unwound(self.groups[replica_id])
             case Drained(replica_id):
-                self.groups[replica_id].life.drained = True
+                self.groups[replica_id].incarnation.drained = True
             case HostUp(host):
                 self._placement.hosts[host].state = HostState.UP
                 self._place_waiting()
@@ -132,7 +139,7 @@ class RestartPolicy:
         return self._take_effects()
 
     def tick(self, now_ms: int) -> list[PolicyEffect]:
-        """Time has passed; returns what to do, in order."""
+        """Handle expired deadlines, and return the effects in order."""
         self._now_ms = now_ms
         for group in self.groups.values():
             if (deadline_ms := group.deadline_ms()) is not None and now_ms >= deadline_ms:
@@ -140,24 +147,24 @@ class RestartPolicy:
         return self._take_effects()
 
     def deadline_ms(self) -> int | None:
-        """When ``tick`` has something to do; None if only an event can change anything."""
+        """Return when ``tick`` next has work to do, or None if only an event can change anything."""
         deadlines_ms = (group.deadline_ms() for group in self.groups.values())
         return min((one for one in deadlines_ms if one is not None), default=None)
 
     def is_calm(self) -> bool:
-        """True if no group is on its way back, so that preparations for a later failure slow none down."""
+        """Return True if no group is recovering, so that starting a standby or zygote would slow none down."""
         return not self._ending and all(
             group.phase in ENDED or group.trains for group in self.groups.values()
         )
 
     def story(self) -> list[str]:
-        """The last decisions, one sentence each."""
+        """Return the most recent decisions, one line each."""
         return list(self._story)
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
         for group in self.groups.values():
-            is_awaited = group.life.ended_ranks or group.life.unwinding or self._ending
+            is_awaited = group.incarnation.ended_ranks or group.incarnation.unwinding or self._ending
             is_left_alone = group.phase is Phase.RUNNING and not is_awaited
             assert (group.until_ms is None) == (is_left_alone or group.phase in ENDED), (
                 "every wait has a deadline"
@@ -169,25 +176,25 @@ class RestartPolicy:
         assert len(set(hosts)) == len(hosts), "no two groups share a host"
 
     def _rank_exited(self, group: SupervisedGroup, event: RankExited) -> None:
-        if group.phase not in AT_WORK:
+        if group.phase not in ACTIVE:
             return
         if event.status == 0:
             if group.phase is Phase.RUNNING:
                 self._grant_grace(group)
-            group.life.ended_ranks[event.rank] = event.finished
+            group.incarnation.ended_ranks[event.rank] = event.finished
             return
         group.suspect = group.hosts[event.rank * len(group.hosts) // self._ranks]
         if group.phase is Phase.RUNNING and not event.injected:
             self._charge(group)
-            group.refused = event.status == exit_status.REFUSED and group.life.progressed
+            group.refused = event.status == exit_status.REFUSED and group.incarnation.progressed
             all_refused = all(one.refused for one in self.groups.values() if one.phase not in ENDED)
             if event.status == exit_status.REFUSED and (all_refused or not group.has_trained):
                 self._status = event.status
         group.suspect.failed_audits += event.status == exit_status.FAILED_AUDIT
-        group.life.not_reproducible = event.status == exit_status.NOT_REPRODUCIBLE
+        group.incarnation.not_reproducible = event.status == exit_status.NOT_REPRODUCIBLE
         if self._may_replace_rank(group, event):
             self._effects.append(ReplaceRank(group.replica_id, event.rank))
-            group.life = Life(unwinding=True)
+            group.incarnation = SupervisedIncarnation(unwinding=True)
             self._enter(group, Phase.RUNNING, self._limits.stop_grace_ms)
             return
         self._kill(group)
@@ -197,21 +204,21 @@ class RestartPolicy:
                 self._stop(f"The run ends: {ENDS_THE_RUN[event.status]}.")
         if self._may_promote(group) and not self._limits.standby_needs_memory and self._is_harmless(group):
             # A large process takes seconds to disappear, and a standby needs nothing of it.
-            self._begin_life(group)
+            self._begin_incarnation(group)
 
     def _group_gone(self, group: SupervisedGroup, injected: bool) -> None:
         if group.phase is Phase.KILLED:
             self._restart_or_give_up(group)
-        elif group.phase in AT_WORK and all(group.life.ended_ranks.values()):
+        elif group.phase in ACTIVE and all(group.incarnation.ended_ranks.values()):
             self._finish(group)
-        elif group.phase in AT_WORK:
-            if not (group.life.progressed or injected):
+        elif group.phase in ACTIVE:
+            if not (group.incarnation.progressed or injected):
                 self._charge(group)
             self._restart_or_give_up(group)
 
     def _progressed(self, group: SupervisedGroup) -> None:
-        if group.phase is Phase.RUNNING and not group.life.unwinding:
-            group.life.progressed = group.has_trained = True
+        if group.phase is Phase.RUNNING and not group.incarnation.unwinding:
+            group.incarnation.progressed = group.has_trained = True
             group.failures, group.moved, group.refused = 0, False, False
             if self._ending:
                 self._grant_grace(group)  # It may have more data than the group that finished first.
@@ -238,58 +245,60 @@ class RestartPolicy:
         elif group.phase is Phase.WAITING_FOR_HOST:
             self._place(group)
             if group.phase is Phase.WAITING_FOR_HOST:
-                self._give_up(group, f"has found no host within {self._options.host_wait_s:g} s")
+                self._give_up(group, f"found no host within {self._options.host_wait_s:g} s")
         elif group.phase is Phase.STOPPING:
             self._kill(group)
         elif group.phase is Phase.KILLED:
-            self._give_up(group, f"cannot be ended ({KILL_DEADLINE_MS / 1000:g} s after SIGKILL)")
-        elif group.life.unwinding:
-            text = f"did not all leave their last life within {self._limits.stop_grace_ms / 1000:g} s"
+            self._give_up(group, f"is still running {KILL_DEADLINE_MS / 1000:g} s after SIGKILL")
+        elif group.incarnation.unwinding:
+            text = f"did not all unwind within {self._limits.stop_grace_ms / 1000:g} s"
             self._effects.append(
-                Say(f"The ranks of {group.replica_id} {text}: the whole group is started again.")
+                Say(f"The surviving ranks of {group.replica_id} {text}: restarting the whole group.")
             )
             self._kill(group)
-        elif group.life.ended_ranks:
-            missing = set(range(self._ranks)) - group.life.ended_ranks.keys()
+        elif group.incarnation.ended_ranks:
+            missing = set(range(self._ranks)) - group.incarnation.ended_ranks.keys()
             grace_s = self._limits.stop_grace_ms / 1000
             if missing:
-                text = f"{group.replica_id}: rank {min(missing)} did not end within {grace_s:g} s after the others."
+                text = f"{group.replica_id}: rank {min(missing)} did not exit within {grace_s:g} s after the others."
             else:
-                text = f"{group.replica_id} has exited, but is still there after {grace_s:g} s."
+                text = (
+                    f"{group.replica_id} has exited, but its processes are still there after {grace_s:g} s."
+                )
             self._effects.append(Say(text))
             self._charge(group)
             self._kill(group)
         else:
             self._ask_to_end(group)
 
-    def _begin_life(self, group: SupervisedGroup) -> None:
+    def _begin_incarnation(self, group: SupervisedGroup) -> None:
         if self._may_promote(group):
             group.has_standby, group.standby_failures = False, 0
             self._effects.append(Promote(group.replica_id))
         else:
             self._effects.append(Start(group.replica_id, group.host_names))
-        group.life = Life()
+        group.incarnation = SupervisedIncarnation()
         self._enter(group, Phase.RUNNING)
 
     # --- one rank -------------------------------------------------------------------------------------------
 
     def _may_replace_rank(self, group: SupervisedGroup, event: RankExited) -> bool:
-        """Ranks that have trained in this life can unwind. A life that has got nowhere is ended as a whole."""
-        is_one = self._options.restart == "rank" and event.alone and event.status not in OF_THE_GROUP
-        return is_one and group.trains and not group.life.ended_ranks and self._is_harmless(group)
+        """Return whether to replace only this rank. The others can unwind only if the incarnation has already trained."""
+        is_one = self._options.restart == "rank" and event.alone and event.status not in GROUP_WIDE
+        return is_one and group.trains and not group.incarnation.ended_ranks and self._is_harmless(group)
 
     def _unwound(self, group: SupervisedGroup) -> None:
-        group.life.unwinding = False
-        if group.phase is Phase.RUNNING and not group.life.ended_ranks:
+        group.incarnation.unwinding = False
+        if group.phase is Phase.RUNNING and not group.incarnation.ended_ranks:
             group.until_ms = None
 
     # --- hosts ----------------------------------------------------------------------------------------------
 
     def _place(self, group: SupervisedGroup) -> None:
-        """Begin a life if all its hosts are up, or can be replaced."""
+        """Start an incarnation if all of the group's hosts are up, or can be replaced."""
         self._effects += self._placement.replace_lost(group, self._now_ms)
         if all(host.state is HostState.UP for host in group.hosts):
-            self._begin_life(group)
+            self._begin_incarnation(group)
         elif group.phase is Phase.WAITING:
             self._enter(group, Phase.WAITING_FOR_HOST, round(1000 * self._options.host_wait_s))
             if lost := ", ".join(host.name for host in group.hosts if host.state is HostState.LOST):
@@ -303,7 +312,7 @@ class RestartPolicy:
         else:
             self._enter(group, Phase.STOPPED)
             self._effects.append(
-                Say(f"{group.replica_id} is drained, and no spare is free: the run goes on without it.")
+                Say(f"{group.replica_id} is drained, and no spare is free: the run continues without it.")
             )
 
     def _place_waiting(self) -> None:
@@ -312,12 +321,12 @@ class RestartPolicy:
                 self._place(group)
 
     def _host_lost(self, host: Host, injected: bool) -> None:
-        """The host is to blame, and so the group is not charged."""
+        """Kill the host's group. The failure is charged to the host and the run, but not to the group."""
         host.state = HostState.LOST
         if (group := self._placement.group_on(host)) is None:
             return
         self._kill_standby(group)
-        if group.phase in AT_WORK:
+        if group.phase in ACTIVE:
             group.suspect = host
             for budget in () if injected else (host.budget, self._budget):
                 budget.charge(self._now_ms)
@@ -347,7 +356,7 @@ class RestartPolicy:
         if group.standby_failures > self._options.max_restarts:
             self._effects.append(
                 Say(
-                    f"{group.replica_id} gets no further standby: {group.standby_failures} have ended in a row."
+                    f"{group.replica_id} gets no further standby: {group.standby_failures} have failed in a row."
                 )
             )
 
@@ -359,14 +368,14 @@ class RestartPolicy:
     # --- escalation -----------------------------------------------------------------------------------------
 
     def _is_harmless(self, group: SupervisedGroup) -> bool:
-        """True if its failure calls for nothing but a new life, at once and in the same place."""
+        """Return whether the group's failure needs only an immediate restart on the same hosts."""
         escalates = (
             self._run_excess()
-            or group.life.not_reproducible
+            or group.incarnation.not_reproducible
             or self._placement.hopeless(group)
             or self._placement.reason_to_move(group, self._now_ms)
         )
-        return not (self._ending or group.life.drained or escalates or self._delay_ms(group))
+        return not (self._ending or group.incarnation.drained or escalates or self._delay_ms(group))
 
     def _restart_or_give_up(self, group: SupervisedGroup) -> None:
         if excess := not self._ending and self._run_excess():
@@ -374,10 +383,10 @@ class RestartPolicy:
         if self._ending:
             self._enter(group, Phase.STOPPED)
         elif self._status:
-            self._give_up(group, "found its configuration wrong")
-        elif group.life.not_reproducible:
+            self._give_up(group, "rejected its configuration")
+        elif group.incarnation.not_reproducible:
             self._give_up(group, "cannot reproduce the other groups' updates")
-        elif group.life.drained:
+        elif group.incarnation.drained:
             self._drain(group)
         else:
             if moves := self._placement.move(group, self._now_ms):
@@ -392,7 +401,7 @@ class RestartPolicy:
         delay_ms = self._delay_ms(group)
         if delay_ms and group.budget.excess:
             self._effects.append(
-                Say(f"{group.replica_id} {group.budget.describe()}: its restart waits {delay_ms} ms.")
+                Say(f"{group.replica_id} {group.budget.describe()}: its restart is delayed by {delay_ms} ms.")
             )
         self._enter(group, Phase.WAITING, delay_ms)
 
@@ -408,7 +417,7 @@ class RestartPolicy:
 
     def _give_up(self, group: SupervisedGroup, why: str) -> None:
         self._enter(group, Phase.GIVEN_UP)
-        self._effects.append(Say(f"{group.replica_id} {why} and is not started again; its log says more."))
+        self._effects.append(Say(f"{group.replica_id} {why}, and will not be restarted; see its log."))
         left = sum(other.phase is not Phase.GIVEN_UP for other in self.groups.values())
         if not self._ending and (self._status or left < self._limits.min_replicas):
             self._stop(f"The run ends: {left} of {len(self.groups)} groups are left.")
@@ -416,7 +425,7 @@ class RestartPolicy:
     # --- the end --------------------------------------------------------------------------------------------
 
     def _finish(self, group: SupervisedGroup) -> None:
-        """After the first group, those that train may finish by themselves, and the others are stopped."""
+        """Mark a group as finished. After the first one, training groups get time to finish, and the others are stopped."""
         self._enter(group, Phase.FINISHED)
         if self._ending:
             return
@@ -429,7 +438,7 @@ class RestartPolicy:
 
     def _grant_grace(self, group: SupervisedGroup) -> None:
         """Give a running group time to end by itself. Once its first rank has ended, that time is not extended."""
-        if not group.life.ended_ranks:
+        if not group.incarnation.ended_ranks:
             group.until_ms = self._now_ms + self._limits.stop_grace_ms
 
     def _ask_to_end(self, group: SupervisedGroup) -> None:

@@ -9,7 +9,7 @@ from torchft_plus.launch.policy.budgets import Budget, Host
 
 
 class Phase(Enum):
-    """Where a group is."""
+    """The state of a group's processes."""
 
     WAITING = "waiting to start"
     WAITING_FOR_HOST = "waiting for a host"
@@ -22,17 +22,17 @@ class Phase(Enum):
 
 
 WAITS = (Phase.WAITING, Phase.WAITING_FOR_HOST)
-AT_WORK = (Phase.RUNNING, Phase.STOPPING)
+ACTIVE = (Phase.RUNNING, Phase.STOPPING)
 ENDED = (Phase.FINISHED, Phase.STOPPED, Phase.GIVEN_UP)
 
 
 @dataclass(slots=True)
-class Life:
+class SupervisedIncarnation:
     """What the policy knows about one incarnation of a group."""
 
     progressed: bool = False
     unwinding: bool = False
-    """It has taken over ranks of the last life, which have not all left that life yet."""
+    """Whether it has taken over ranks of the previous incarnation that have not all unwound yet."""
     drained: bool = False
     not_reproducible: bool = False
     """It contributes one step before it ends with status 80, so no budget would ever stop the restarts."""
@@ -50,35 +50,35 @@ class SupervisedGroup:
     hosts: list[Host]
     budget: Budget
     suspect: Host
-    """That of its hosts on which its last failure began."""
+    """The host on which the group's last failure began."""
     phase: Phase = Phase.WAITING
     until_ms: int | None = 0
-    """When the phase expires. RUNNING does so only while ranks unwind, once one has ended, or after another group has."""
+    """When the phase expires. RUNNING expires only while ranks unwind, after one has exited, or once the run is ending."""
     failures: int = 0
     """Failures in a row without progress."""
     moved: bool = False
-    """It has moved to another host since its last progress. If it gets nowhere there, the hosts are not to blame."""
+    """Whether it has moved to another host since its last progress. If it fails there too, the hosts are not to blame."""
     has_standby: bool = False
     standby_failures: int = 0
-    """Standbys that have ended by themselves since the last promotion."""
+    """Number of standbys that have failed since the last promotion."""
     has_trained: bool = False
-    """Some life has made progress, so what looks like a wrong configuration later is a passing trouble."""
+    """Whether any incarnation has made progress. If so, a later configuration error is treated as transient."""
     refused: bool = False
-    """Its last life trained and then ended with status 2. If every group did, the script itself was refused."""
-    life: Life = field(default_factory=Life)
+    """Whether its last incarnation trained and then exited with status 2. If every group did, the script was rejected."""
+    incarnation: SupervisedIncarnation = field(default_factory=SupervisedIncarnation)
 
     @property
     def host_names(self) -> tuple[str, ...]:
-        """In the order of its ranks."""
+        """The names of the group's hosts, in rank order."""
         return tuple(host.name for host in self.hosts)
 
     @property
     def trains(self) -> bool:
-        """True if its present life has contributed to a new step."""
-        return self.phase is Phase.RUNNING and self.life.progressed
+        """Whether the current incarnation is running and has contributed to a new step."""
+        return self.phase is Phase.RUNNING and self.incarnation.progressed
 
     def deadline_ms(self) -> int | None:
-        """When the phase expires, allowing for a save or a validation."""
-        if self.until_ms is not None and self.phase in AT_WORK:
-            return max(self.until_ms, self.life.busy_until_ms)
+        """Return when the phase expires, allowing time for a save or a validation."""
+        if self.until_ms is not None and self.phase in ACTIVE:
+            return max(self.until_ms, self.incarnation.busy_until_ms)
         return self.until_ms

@@ -1,4 +1,4 @@
-"""What the restart policy is told, and what it answers."""
+"""The events that the restart policy receives, and the effects that it returns."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torchft_plus.config.restarts import RestartOptions
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What the run file says about restarts."""
+    """The run file's restart settings."""
 
     restarts: RestartOptions
     stop_grace_ms: int
@@ -30,11 +30,11 @@ class RankExited:
     status: int
     """Its exit status, or the negative signal number."""
     finished: bool
-    """All the work of the run is done."""
+    """Whether the group has done all the work of the run."""
     injected: bool
-    """A fault was injected into this life of the group."""
+    """Whether a fault was injected into this incarnation."""
     alone: bool = True
-    """As far as is known, the other ranks of the group live."""
+    """Whether the group's other ranks are alive, as far as is known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,14 +47,14 @@ class GroupGone:
 
 @dataclass(frozen=True, slots=True)
 class Progressed:
-    """The current life of a group has contributed to a step that the group had not reached before."""
+    """A group's current incarnation has contributed to a step that the group had not reached before."""
 
     replica_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """A group begins to save or validate, or has done so."""
+    """A group has started or finished a save or a validation."""
 
     replica_id: str
     begins: bool
@@ -62,42 +62,42 @@ class Busy:
 
 @dataclass(frozen=True, slots=True)
 class StandbyExited:
-    """A rank of a group's standby has ended, and the shell has killed its other ranks."""
+    """A rank of a group's standby has exited, and the supervisor has killed its other ranks."""
 
     replica_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """Everything is to end in good order; at the second request, by force."""
+    """Stop the run gracefully. A second request kills the groups."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Unwound:
-    """After a ``ReplaceRank``, all ranks that were kept have left their last life."""
+    """After a ``ReplaceRank``, all surviving ranks have left the previous incarnation."""
 
     replica_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Drained:
-    """An operator has told a group to leave its hosts."""
+    """An operator has asked a group to leave its hosts."""
 
     replica_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class HostUp:
-    """The agent of a host is there, and can start ranks."""
+    """A host's agent has connected, and can start ranks."""
 
     host: str
 
 
 @dataclass(frozen=True, slots=True)
 class HostLost:
-    """A host is dead, or out of reach while the run goes on without it. What ran on it is given up."""
+    """A host is dead, or is unreachable while the run continues without it. Its ranks count as lost."""
 
     host: str
     injected: bool = False
@@ -127,7 +127,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class StartStandby:
-    """Start the next incarnation of a group beside the present one, to wait until it is promoted."""
+    """Start a group's next incarnation alongside the current one. It waits until it is promoted."""
 
     replica_id: str
     hosts: tuple[str, ...]
@@ -135,14 +135,14 @@ class StartStandby:
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """The standby becomes the group's life. Ranks of the last life may still be dying; no event tells of them any more."""
+    """Make the standby the current incarnation. The previous one's ranks may still be dying, but cause no more events."""
 
     replica_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class ReplaceRank:
-    """A new incarnation begins, of a new process for ``rank`` and the present ones of the other ranks."""
+    """Start a new incarnation with a new process for ``rank``, and the existing processes for the other ranks."""
 
     replica_id: str
     rank: int
@@ -150,7 +150,7 @@ class ReplaceRank:
 
 @dataclass(frozen=True, slots=True)
 class KillStandby:
-    """Send SIGKILL to all ranks of a group's standby. No event tells of them any more."""
+    """Send SIGKILL to all ranks of a group's standby. They cause no more events."""
 
     replica_id: str
 
@@ -171,7 +171,7 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class Say:
-    """Show a sentence to the user."""
+    """Show a message to the user."""
 
     text: str
 

@@ -1,4 +1,4 @@
-"""The level "host" of the restart policy: which group has which hosts, and when one is exchanged for a spare. Pure."""
+"""The host level of the restart policy: assigns hosts to groups, and replaces them with spares. Pure."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from torchft_plus.launch.policy.interface import Emit, Limits, PolicyEffect, Say
 
 
 class Placement:
-    """Shares out the hosts.
+    """Assigns hosts to groups.
 
     Args:
         replica_ids: the groups.
-        hosts: those of each group in turn, and then the spares.
-        limits: what the run file says.
-        running: the hosts of the groups that run already.
+        hosts: the hosts of each group in turn, and then the spares.
+        limits: the run file's restart settings.
+        running: the hosts of each group that is already running.
     """
 
     def __init__(
@@ -41,11 +41,11 @@ class Placement:
         self._spares = SpareHosts(free, self.window_ms)
 
     def group_on(self, host: Host) -> SupervisedGroup | None:
-        """None for a spare."""
+        """Return the group that runs on ``host``, or None for a spare."""
         return next((group for group in self.groups.values() if host in group.hosts), None)
 
     def hopeless(self, group: SupervisedGroup) -> str | None:
-        """Why another start on its hosts is of no use, or None."""
+        """Return why restarting the group on its current hosts is pointless, or None."""
         if self._miscomputes(group.suspect):
             return f"computed wrong gradients in {group.suspect.failed_audits} of the audits"
         if group.failures > self._options.max_restarts:
@@ -54,25 +54,27 @@ class Placement:
         return None
 
     def reason_to_move(self, group: SupervisedGroup, now_ms: int) -> str | None:
-        """Why its suspect host is to be left out now, or None if it is not or cannot be."""
+        """Return why the group's suspect host should be excluded now, or None if it should not or cannot be."""
         if group.moved or not self._spares.count_free(now_ms):
             return None
         budget = group.suspect.budget
         return self.hopeless(group) or (budget.describe() if budget.excess else None)
 
     def move(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
-        """Exchange its suspect host for a spare, if there is a reason."""
+        """Replace the group's suspect host with a spare, if there is a reason to."""
         if (why := self.reason_to_move(group, now_ms)) is None:
             return []
         old = group.suspect
         moved = self._exchange(group, old, why)
         group.failures, group.moved = 0, True
-        how_long = "good" if self._miscomputes(old) else f"{self._spares.leave_out(old, now_ms) / 1000:g} s"
-        text = f"{old.name} is left out for {how_long}, and it moves to {group.suspect.name}"
+        how_long = (
+            "permanently" if self._miscomputes(old) else f"for {self._spares.exclude(old, now_ms) / 1000:g} s"
+        )
+        text = f"{old.name} is excluded {how_long}, and the group moves to {group.suspect.name}"
         return [moved, Say(f"{group.replica_id} {why}: {text}.")]
 
     def replace_lost(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
-        """Exchange its lost hosts for spares, as far as there are any. A lost host is a spare again when it is back."""
+        """Replace the group's lost hosts with spares, while there are any. A lost host that returns becomes a spare."""
         effects: list[PolicyEffect] = []
         for old in list(group.hosts):
             if old.state is HostState.LOST and self._spares.count_free(now_ms):
@@ -84,7 +86,7 @@ class Placement:
         return effects
 
     def drain(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
-        """Exchange all its hosts for spares, if there are enough. The old ones are not used again."""
+        """Replace all of the group's hosts with spares, if there are enough. The old hosts are not used again."""
         if self._spares.count_free(now_ms) < len(group.hosts):
             return []
         moves = [self._exchange(group, old, "is drained") for old in list(group.hosts)]

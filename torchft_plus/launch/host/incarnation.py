@@ -25,17 +25,17 @@ class Rank:
     link: socket.socket | None = None
 
 
-class HostLife:
-    """Signals and watches ranks. ``HostAgent`` makes it.
+class HostIncarnation:
+    """Signals and watches the ranks of one incarnation. Created by ``HostAgent``.
 
     Args:
-        incarnation: its name.
-        master_port: of its rendezvous.
-        logs: for each of its ranks, the file for its output from ``begin`` on.
+        incarnation: the incarnation's id.
+        master_port: the port of the group's rendezvous.
+        logs: each rank's log file, which receives its output once ``begin`` is called.
     """
 
     def __init__(self, incarnation: str, master_port: int, logs: Mapping[int, Path]) -> None:
-        self.incarnation = incarnation
+        self.id = incarnation
         self.ranks: dict[int, Rank] = {}
         self.discarded = False
         self._master_port, self._logs = master_port, logs
@@ -43,15 +43,15 @@ class HostLife:
         self._stands_by = False
         self._heading = ""
         self._exits: dict[int, pb.RankExit] = {}
-        self._successor: tuple[HostLife, Callable[[], None]] | None = None
+        self._successor: tuple[HostIncarnation, Callable[[], None]] | None = None
 
     @property
     def descriptors(self) -> list[int]:
-        """pidfds of what is alive; readable when the process is gone."""
+        """The pidfds of the ranks that have not been reaped. Each is readable once its process has exited."""
         return [rank.child.pidfd for rank in self.ranks.values() if not rank.child.reaped]
 
     def add(self, number: int, rank: Rank, stands_by: bool) -> None:
-        """A new process belongs to it."""
+        """Add a newly started rank."""
         self.ranks[number], self._stands_by = rank, stands_by
         if stands_by:
             self._unready.add(number)
@@ -59,26 +59,26 @@ class HostLife:
             rank.child.output.move_to(self._logs[number], self._heading)
 
     def keep(self, number: int, rank: Rank, variables: Mapping[str, str]) -> None:
-        """A process of the last life belongs to it, and is to go on with ``variables`` (``manager.survivor``)."""
+        """Add a surviving rank of the previous incarnation, and send it the new ``variables`` (``manager.survivor``)."""
         self.ranks[number] = rank
         self._unready.add(number)
         _send(rank, json.dumps(variables).encode())
 
-    def start_after(self, predecessor: HostLife, start: Callable[[], None]) -> None:
-        """Call ``start`` when what is left of ``predecessor`` is gone, and has freed its device."""
+    def start_after(self, predecessor: HostIncarnation, start: Callable[[], None]) -> None:
+        """Call ``start`` once the remaining ranks of ``predecessor`` have exited and freed their devices."""
         self._successor = predecessor, start
 
     def begin(self, number: int) -> None:
-        """It is the present life of its group now. A standby takes over, at once or as soon as it is built."""
+        """Make this the group's current incarnation. A standby takes over as soon as it is built."""
         if self._heading:
             return
-        self._heading = f"--- life {number}, incarnation {self.incarnation}\n"
+        self._heading = f"--- incarnation {number} ({self.id})\n"
         for index, rank in self.ranks.items():
             rank.child.output.move_to(self._logs[index], self._heading)
             if self._stands_by:
                 _send(rank, standby.TAKE_OVER)
         if self._stands_by:
-            self.signal(signal.SIGCONT)  # Nobody would wake a standby that was frozen while it waited.
+            self.signal(signal.SIGCONT)  # The standby may have been frozen while it waited.
 
     def signal(self, number: signal.Signals, rank: int | None = None) -> None:
         """Send a signal to all ranks, or to one if it is on this host."""
@@ -88,11 +88,11 @@ class HostLife:
             child.signal(number)
 
     def children(self, rank: int | None = None) -> list[ChildProcess]:
-        """The processes of all ranks, or that of one."""
+        """Return the processes of all ranks, or of one."""
         return [one.child for number, one in sorted(self.ranks.items()) if rank in (None, number)]
 
-    def poll(self) -> pb.LifeState | None:
-        """Reap, and say how it stands. None while a rank is yet to be started. Never blocks."""
+    def poll(self) -> pb.IncarnationState | None:
+        """Reap exited ranks and return the state, or None while a rank has yet to be started. Never blocks."""
         if self._successor is not None:
             predecessor, start = self._successor
             if predecessor.descriptors:
@@ -102,8 +102,8 @@ class HostLife:
         for number, rank in self.ranks.items():
             self._watch(number, rank)
         children = self.children()
-        return pb.LifeState(
-            incarnation=self.incarnation,
+        return pb.IncarnationState(
+            incarnation=self.id,
             pids=[child.pid for child in children],
             master_port=self._master_port,
             forked=all(child.forked for child in children),
@@ -115,7 +115,7 @@ class HostLife:
 
     def _watch(self, number: int, rank: Rank) -> None:
         child = rank.child
-        if number in self._unready and _says_ready(rank):
+        if number in self._unready and _is_ready(rank):
             self._unready.discard(number)
         if child.reap() and rank.link is not None:
             rank.link.close()
@@ -126,11 +126,11 @@ class HostLife:
 
 def _send(rank: Rank, order: bytes) -> None:
     if rank.link is not None:
-        with contextlib.suppress(OSError):  # The death of a rank is seen in the usual way.
+        with contextlib.suppress(OSError):  # ``poll`` will notice if the rank has died.
             rank.link.send(order, socket.MSG_DONTWAIT)
 
 
-def _says_ready(rank: Rank) -> bool:
+def _is_ready(rank: Rank) -> bool:
     try:
         return rank.link is not None and rank.link.recv(16, socket.MSG_DONTWAIT) == standby.READY
     except OSError:
