@@ -1,20 +1,25 @@
-"""Generate a small tokenizer and text dataset from a seed, so that a demo needs no download.
+"""Create a small tokenizer and text dataset for torchtitan's debug models, without a download.
 
-``python -m torchft_plus.titan.assets --out DIR`` writes ``DIR/tokenizer`` (for ``model.hf_assets_path``) and
-``DIR/text`` (for ``training.dataset_path`` with ``training.dataset = "c4_test"``).
+``python -m torchft_plus.titan.assets --out DIR`` writes ``DIR/tokenizer`` (for ``hf_assets_path``) and ``DIR/text``
+(for ``dataset_path`` with the dataset "c4_test"). The text is the prose of the Python language reference, which is
+installed with Python.
 """
 
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import json
 import os
 import random
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Literal
 
 BEGIN, END = "<|begin_of_text|>", "<|end_of_text|>"
+_DOCUMENT_CHARACTERS = 400
 
 
 def _words(text: str) -> list[str]:
@@ -35,7 +40,7 @@ _REASONS = (
 
 
 def sentences(random_source: random.Random) -> Iterator[str]:
-    """Endless simple sentences, drawn from ``random_source``; a model can learn their grammar."""
+    """Yield an endless stream of random sentences with a simple grammar that a model can learn."""
     pick = random_source.choice
     while True:
         who, other = random_source.sample(_NAMES, 2)
@@ -49,17 +54,40 @@ def sentences(random_source: random.Random) -> Iterator[str]:
 
 
 def documents(seed: int, count: int) -> list[str]:
-    """``count`` texts of 3 to 12 sentences, the same for the same ``seed`` on every machine."""
+    """Return ``count`` generated texts of 3 to 12 sentences. They depend only on ``seed``."""
     random_source = random.Random(seed)
     stream = sentences(random_source)
     return [" ".join(next(stream) for _ in range(random_source.randint(3, 12))) for _ in range(count)]
 
 
+def python_documents(seed: int) -> list[str]:
+    """Return the prose of Python's ``help()`` topics as shuffled texts of a few paragraphs, without code and tables.
+
+    Raises:
+        ImportError: This installation of Python lacks ``pydoc_data``.
+    """
+    from pydoc_data.topics import topics
+
+    texts, seen = [""], set[str]()
+    for _, topic in sorted(topics.items()):
+        for block in re.split(r"\n\s*\n", topic):
+            paragraph = " ".join(block.split())
+            letters = sum(character.isalpha() or character == " " for character in paragraph)
+            is_prose = paragraph.endswith((".", ":")) and letters > max(40, 0.88 * len(paragraph))
+            if is_prose and paragraph not in seen:  # Some topics contain others.
+                seen.add(paragraph)
+                if len(texts[-1]) >= _DOCUMENT_CHARACTERS:
+                    texts.append("")
+                texts[-1] = f"{texts[-1]}\n{paragraph}".lstrip()
+    random.Random(seed).shuffle(texts)
+    return texts
+
+
 def write_tokenizer(folder: Path, texts: Sequence[str], vocabulary: int) -> int:
-    """Train a byte-level BPE tokenizer of at most ``vocabulary`` tokens; write it as torchtitan reads it.
+    """Train a byte-level BPE tokenizer of at most ``vocabulary`` tokens, and save it in the Hugging Face format.
 
     Returns:
-        The number of tokens it has.
+        The actual vocabulary size.
     """
     # The trainer's threads may break ties in a different order each time. One thread makes it deterministic.
     os.environ["TOKENIZERS_PARALLELISM"] = "false"
@@ -89,34 +117,56 @@ def write_tokenizer(folder: Path, texts: Sequence[str], vocabulary: int) -> int:
 
 
 def write_text(folder: Path, texts: Sequence[str]) -> None:
-    """Write one JSON object a line, as the C4 data set does: ``{"text": ...}``."""
+    """Write one JSON object per line, like the C4 dataset: ``{"text": ...}``."""
     folder.mkdir(parents=True, exist_ok=True)
     lines = "".join(json.dumps({"text": text}) + "\n" for text in texts)
     (folder / "data.json").write_text(lines, encoding="utf-8")
 
 
-def make(out: Path, *, seed: int = 1, count: int = 4000, vocabulary: int = 512) -> None:
+def make(
+    out: Path,
+    *,
+    seed: int = 1,
+    count: int = 4000,
+    vocabulary: int = 512,
+    text: Literal["generated", "python"] = "generated",
+) -> None:
     """Write the tokenizer and the text dataset under ``out``.
 
     Args:
         out: The folder in which to create ``tokenizer/`` and ``text/``.
-        seed: Random seed for the text.
-        count: Number of texts, of about 75 words each.
+        seed: Random seed for the generated text, or for the order of Python's.
+        count: Maximum number of texts, of about 80 words each.
         vocabulary: Maximum vocabulary size. torchtitan's debug model supports 2048.
+        text: "python" for ``python_documents``, or "generated" for ``documents``, which is the same on every version
+            of Python.
     """
-    texts = documents(seed, count)
-    write_tokenizer(out / "tokenizer", texts[: min(count, 1000)], vocabulary)
+    texts = python_documents(seed)[:count] if text == "python" else documents(seed, count)
+    write_tokenizer(out / "tokenizer", texts[:1000], vocabulary)
     write_text(out / "text", texts)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Command line."""
+    """Run the command line, and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m torchft_plus.titan.assets", description=__doc__)
-    parser.add_argument("--out", type=Path, required=True, help="folder; gets tokenizer/ and text/")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--count", type=int, default=4000, help="number of texts")
+    parser.add_argument(
+        "--out", type=Path, required=True, help="folder in which to create tokenizer/ and text/"
+    )
+    parser.add_argument(
+        "--text",
+        choices=("python", "generated"),
+        default="python",
+        help="Python's documentation (the default), or any amount of generated sentences",
+    )
+    parser.add_argument("--seed", type=int, default=1, help="random seed")
+    parser.add_argument("--count", type=int, default=4000, help="maximum number of texts")
     options = parser.parse_args(arguments)
-    make(options.out, seed=options.seed, count=options.count)
+    if options.count < 1:
+        parser.error("--count must be at least 1")
+    if options.text == "python" and importlib.util.find_spec("pydoc_data") is None:
+        parser.error("this Python was installed without its documentation (pydoc_data): use --text generated")
+    vocabulary = 2048 if options.text == "python" else 512
+    make(options.out, seed=options.seed, count=options.count, vocabulary=vocabulary, text=options.text)
     print(f"wrote {options.out / 'tokenizer'} and {options.out / 'text'}")
     return 0
 

@@ -135,6 +135,7 @@ def _check_files(config: TitanConfig) -> None:
             if config.function:
                 key = key.removeprefix("model.").replace("training.", "dataloader.")
             raise ConfigError(
-                f"{key} is {path!r}, which does not exist: correct it, or generate a small tokenizer and dataset with"
-                " `python -m torchft_plus.titan.assets --out outputs/assets`."
+                f"{key} is {path!r}, which does not exist: correct the path. For a debug model,"
+                " `python -m torchft_plus.titan.assets --out outputs/assets` creates a small tokenizer and dataset;"
+                " for a real one, see docs/torchtitan.md."
             )

@@ -71,8 +71,8 @@ def with_values(target: Any, values: Mapping[str, Any], *, validate: bool, prefi
             result[key] = value
         else:
             object.__setattr__(result, key, value)
-    if validate and hasattr(result, "__post_init__"):
-        result.__post_init__()
+    if validate and (post_init := getattr(result, "__post_init__", None)):
+        post_init()
     return result
 
 
@@ -121,9 +121,12 @@ def _with_defaults(kind: Any, name: str) -> Any:
 
 def _optional_config(kind: Any) -> Any:
     """Return the dataclass ``C`` if ``kind`` is ``C | None``, else None."""
-    kinds = get_args(kind) if get_origin(kind) in (Union, types.UnionType) else ()
-    is_optional = len(kinds) == 2 and kinds[1] is types.NoneType and dataclasses.is_dataclass(kinds[0])
-    return kinds[0] if is_optional else None
+    kinds: tuple[Any, ...] = get_args(kind) if get_origin(kind) in (Union, types.UnionType) else ()
+    match kinds:
+        case (config, types.NoneType) if dataclasses.is_dataclass(config):
+            return config
+        case _:
+            return None
 
 
 def _parse(text: str | None, kind: Any, name: str) -> Any:

@@ -46,18 +46,18 @@ def _forward(
         one.float().repeat_interleave(heads // one.shape[1], dim=1).transpose(0, 1).split(lengths, dim=1)
         for one in (q_THK, k_THK, v_THV)
     )
-    scale = q_THK.shape[-1] ** -0.5 if scale is None else scale
+    factor: float = q_THK.shape[-1] ** -0.5 if scale is None else scale
     outputs: list[torch.Tensor] = []
     normalizers: list[torch.Tensor] = []
     for query, key, value in zip(q, k, v, strict=True):
         mask = _window_mask(query.shape[1], *self.window_size)
         # With a batch dimension torch picks a kernel that does not store the scores.
         attended = torch.nn.functional.scaled_dot_product_attention(
-            query[None], key[None], value[None], attn_mask=mask, scale=scale
+            query[None], key[None], value[None], attn_mask=mask, scale=factor
         )
         outputs.append(attended[0])
         if out_transform is not None:
-            normalizers.append((query @ key.mT * scale).masked_fill(~mask, -torch.inf).logsumexp(-1))
+            normalizers.append((query @ key.mT * factor).masked_fill(~mask, -torch.inf).logsumexp(-1))
     output = torch.cat(outputs, dim=1).transpose(0, 1).contiguous().to(q_THK.dtype)
     return output if out_transform is None else out_transform(output, torch.cat(normalizers, dim=1).T)
 

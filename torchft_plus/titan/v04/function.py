@@ -166,6 +166,8 @@ def _for_group(config: TitanConfig, *, in_sequences: bool) -> TitanConfig:
     config = for_group(dataclasses.replace(config, tables=tables, batch_in_tokens=unit == 1))
     training.num_tokens_per_train_step = config.tables["training"]["global_batch_size"] * unit
     made.dump_folder = config.tables["job"]["dump_folder"]
+    for key, value in config.tables["comm"].items():
+        setattr(made.comm, key, value)
     if made.checkpointer is not None:
         made.checkpointer.folder = config.tables["checkpoint"]["folder"]
     return dataclasses.replace(config, tables=_tables(made), batch_in_tokens=True)
@@ -187,6 +189,7 @@ def _tables(made: Any) -> Tables:
             "global_batch_size": training.num_tokens_per_train_step,
         },
         "parallelism": {one.name: getattr(parallelism, one.name) for one in dataclasses.fields(parallelism)},
+        "comm": {key: getattr(made.comm, key) for key in ("init_timeout_seconds", "train_timeout_seconds")},
         "checkpoint": {"enable": True, "folder": made.checkpointer.folder} if made.checkpointer else {},
         "validation": {"enable": True, "steps": getattr(made.validator, "steps", 1)}
         if made.validator

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import re
 from typing import Any
 
-from torchtitan.components.data import ConcatThenSplitPackingConfig, SingleDatasetConfig
-from torchtitan.components.data.text_datasets import DATASETS
+from torchtitan.components.data import (
+    ConcatThenSplitPackingConfig,
+    HuggingFaceRandomAccessSource,
+    SingleDatasetConfig,
+)
 
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.fields import typed_value
@@ -62,10 +66,12 @@ def apply(made: Any, values: dict[str, Any]) -> bool:
 def local_dataset_path(dataloader: Any) -> str | None:
     """Return the file or folder from which a stock dataloader config reads "c4_test" or a copy of it, else None."""
     source: Any = getattr(_single_dataset(dataloader), "source", None)
-    if type(source) is not type(DATASETS["c4_test"].source):
+    if type(source) is not HuggingFaceRandomAccessSource.Config:
         return None
-    if source.path != "json":  # Other paths may be names on a hub, which have at most one slash.
-        return source.path if source.path.startswith(("/", ".")) or source.path.count("/") > 1 else None
+    if (
+        path := source.path
+    ) != "json":  # A name on the hub looks like a relative path with at most one slash.
+        return path if path.count("/") > 1 or os.path.isdir(path.partition("/")[0] or "/") else None
     file = source.load_dataset_kwargs.get("data_files")
     return file if isinstance(file, str) and not re.search(r"[*?\[]|://", file) else None
 
