@@ -29,6 +29,7 @@ FAULTS = {
     "hold_gil": FaultKind("held the GIL"),
     "cut": FaultKind("was cut off"),
     "reset": FaultKind("had its connections reset"),
+    "fail_communicator": FaultKind("had a communicator failure"),
     "slow": FaultKind("had a slow link"),
     "lossy": FaultKind("had a lossy link"),
     "full_disk": FaultKind("had a full disk"),

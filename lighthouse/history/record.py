@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, replace
 
 from lighthouse.history.absences import KEPT, Absences
@@ -58,6 +58,8 @@ class RunRecord:
         """Committed steps that total losses have undone, as far as that is known."""
         self.unfired_chaos: dict[int, str] = {}
         """The ``[[chaos]]`` entries that have not fired, by their index."""
+        self.fired_chaos: Counter[int] = Counter()
+        """How often each ``[[chaos]]`` entry has fired, by its index."""
         self.fatal_messages: dict[int, str] = {}
         """The sentence with which a trainer last announced each exit status."""
         self.unsaved = False
@@ -95,6 +97,7 @@ class RunRecord:
         self._follow_leavers(event)
         if event.kind == "chaos":
             self.unfired_chaos.pop(event.integer("entry", -1), None)
+            self.fired_chaos[event.integer("entry", -1)] += 1
         match event.kind:
             case "commit":
                 self._commit(event)

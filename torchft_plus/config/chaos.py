@@ -14,6 +14,7 @@ from torchft_plus.config.strict_table import ConfigError, number
 SIGNALS = {"kill": "SIGKILL", "stop": "SIGSTOP", "terminate": "SIGTERM", "resume": "SIGCONT"}
 """The faults that are delivered as a signal. Only these can target the Lighthouse."""
 DEFAULT_FOR_S = 5.0
+DEFAULT_JITTER = 0.5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,6 +38,7 @@ class Chaos:
     hold_gil: str | None = None
     cut: str | None = None
     reset: str | None = None
+    fail_communicator: str | None = None
     slow: str | None = None
     lossy: str | None = None
     full_disk: str | None = None
@@ -50,6 +52,8 @@ class Chaos:
     """Duration of a temporary fault, in seconds."""
     times: int | None = number(None, 1)
     """Maximum number of injections with ``every_s``."""
+    jitter: float | None = number(None, 0, most=1)
+    """With ``every_s``, each interval deviates by up to this fraction. 0 makes the fault exactly periodic."""
     seed: int = 0
 
     @property
@@ -105,8 +109,9 @@ def check_chaos(entry: Chaos, where: str, steps: int | None) -> None:
         raise ConfigError(
             f"{where}.for_s applies only to temporary faults, and {entry.action} has no duration: remove it."
         )
-    if entry.times is not None and entry.every_s is None:
-        raise ConfigError(f"{where}.times applies only together with every_s: remove it.")
+    for key in ("times", "jitter"):
+        if getattr(entry, key) is not None and entry.every_s is None:
+            raise ConfigError(f"{where}.{key} applies only together with every_s: remove it.")
     if entry.at_step is not None and steps is not None and entry.at_step >= steps:
         raise ConfigError(
             f"{where}.at_step is {entry.at_step}, but the run ends at training.steps = {steps}: lower it."

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from lighthouse.compat.events import RENAMED_KINDS
 from lighthouse.history.event import Event
 from lighthouse.history.faults import FAULTS
-from torchft_plus.config.chaos import DEFAULT_FOR_S, Chaos, is_drawn, selected
+from torchft_plus.config.chaos import DEFAULT_FOR_S, DEFAULT_JITTER, Chaos, is_drawn, selected
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,17 +72,23 @@ class ChaosSchedule:
         now_s: start of the run, in seconds on the clock that ``tick`` gets.
         steps_per_commit: training steps per committed step. ``at_step`` counts training steps.
         adopted: the run was taken over from another launcher. Only ``every_s`` entries continue; the others would fire twice.
+        fired: how often each entry fired under earlier launchers, by its index. This counts towards ``times``.
     """
 
     finished = ""
 
     def __init__(
-        self, entries: Sequence[Chaos], now_s: float, steps_per_commit: int = 1, adopted: bool = False
+        self,
+        entries: Sequence[Chaos],
+        now_s: float,
+        steps_per_commit: int = 1,
+        adopted: bool = False,
+        fired: Mapping[int, int] | None = None,
     ) -> None:
         self._step = 0
         self._steps_per_commit = steps_per_commit
         self._entries = [
-            _Scheduled(index, chaos, random.Random(chaos.seed))
+            _Scheduled(index, chaos, random.Random(chaos.seed), done=(fired or {}).get(index, 0))
             for index, chaos in enumerate(entries)
             if chaos.every_s is not None or not adopted
         ]
@@ -132,7 +138,8 @@ class ChaosSchedule:
     def _schedule_next(self, entry: _Scheduled, now_s: float) -> None:
         chaos = entry.chaos
         if chaos.every_s is not None and (chaos.times is None or entry.done < chaos.times):
-            entry.due = now_s + chaos.every_s * entry.draw.uniform(0.5, 1.5)
+            jitter = DEFAULT_JITTER if chaos.jitter is None else chaos.jitter
+            entry.due = now_s + chaos.every_s * entry.draw.uniform(1 - jitter, 1 + jitter)
 
     def _injection(self, entry: _Scheduled, training: list[str]) -> Injection | None:
         chaos = entry.chaos

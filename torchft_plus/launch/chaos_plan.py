@@ -40,6 +40,7 @@ KINDS = {
     "out_of_memory": Kind("out_of_memory", True),
     "cut": Kind("cut", None, "quorum"),
     "reset": Kind("reset", None, "quorum"),
+    "fail_communicator": Kind("fail_communicator", False, "quorum"),
     "slow": Kind("slow", None),
     "lossy": Kind("lossy", None),
     "full_disk": Kind("full_disk", False, "dropped"),

@@ -15,12 +15,14 @@ import struct
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 from unittest import mock
 
 import torch
 
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
+from torchft_plus.communicators.base import Communicator
 from torchft_plus.communicators.gloo_sockets import break_connections, connections
 from torchft_plus.process import fault_orders
 from torchft_plus.state.donor import session
@@ -40,24 +42,38 @@ _LOAD_WORD, _JUMP_IF_ABOVE, _RETURN, _RANDOM, _ALL = (
     0xFFFFFFFF,
 )  # linux/filter.h
 
-_state: list[StateRegistry] = []
+
+@dataclass(frozen=True, slots=True)
+class _Target:
+    """The parts of the current Manager that faults act on."""
+
+    state: StateRegistry = field(default_factory=StateRegistry)
+    communicator: Callable[[], Communicator | None] = lambda: None
 
 
-def listen(state: StateRegistry) -> None:
-    """If the launcher has enabled fault injection, serve its orders on a thread that lasts as long as the process."""
+_target: list[_Target] = []
+
+
+def listen(state: StateRegistry, communicator: Callable[[], Communicator | None]) -> None:
+    """If the launcher has enabled fault injection, serve its orders on a thread that lasts as long as the process.
+
+    Args:
+        state: The registered state.
+        communicator: Returns the current quorum's communicator, or None while there is no working one.
+    """
     if not (os.environ.get(fault_orders.VARIABLE) and os.environ.get(ENVIRONMENT_VARIABLE)):
         return
-    if not _state:
+    if not _target:
         pipe = fault_orders.pipe_of(Path(os.environ[ENVIRONMENT_VARIABLE]), os.getpid())
         with contextlib.suppress(FileExistsError):
             os.mkfifo(pipe, 0o600)
         threading.Thread(target=_serve, args=(os.open(pipe, os.O_RDWR),), name="chaos", daemon=True).start()
-    _state[:] = [state]
+    _target[:] = [_Target(state, communicator)]
 
 
 def forget_state() -> None:
     """Drop the reference to the model, so that it can be collected."""
-    _state[:] = [StateRegistry()] * len(_state)
+    _target[:] = [_Target()] * len(_target)
 
 
 def _serve(pipe: int) -> None:
@@ -125,6 +141,17 @@ def _slow_down(for_s: float) -> None:
     )
 
 
+def _fail_communicator(for_s: float) -> None:
+    """Fail this rank's communicator, as an error from gloo, NCCL or RCCL would. Wait up to ``for_s`` for one to be built."""
+    end_s = time.monotonic() + for_s
+    while (communicator := _target[0].communicator()) is None:
+        if time.monotonic() >= end_s:
+            logger.warning("fail_communicator had no effect: this rank had no communicator for %g s", for_s)
+            return
+        time.sleep(_SWEEP_S)
+    communicator.abort("injected communicator failure")
+
+
 def _corrupt(for_s: float) -> None:
     """Corrupt the checksum of the next piece of state that this rank sends within ``for_s`` seconds."""
     right, spent = session.trailer, threading.Event()
@@ -145,7 +172,7 @@ def _jump_clock(for_s: float) -> None:
 
 
 def _parameters() -> list[torch.Tensor]:
-    groups = (group for optimizer in _state[0].optimizers() for group in optimizer.param_groups)
+    groups = (group for optimizer in _target[0].state.optimizers() for group in optimizer.param_groups)
     return [one for group in groups for one in group["params"] if one.requires_grad]
 
 
@@ -172,6 +199,7 @@ _FAULTS: dict[str, Callable[[float], None]] = {
     "lossy": lambda for_s: _drop_packets(for_s, LOSS),
     "slow": _slow_down,
     "reset": lambda for_s: break_connections(),
+    "fail_communicator": _fail_communicator,
     "full_disk": _fill_disk,
     "corrupt": _corrupt,
     "clock": _jump_clock,

@@ -200,7 +200,7 @@ class Runtime:
         name = f"{settings.replica_id}.{settings.group_rank}"
         events = EventLog(None, name)
         events.share = self.unsent_events.put
-        faults.listen(state)
+        faults.listen(state, lambda: self.communicators.current())
         if not standby.is_waiting():  # A standby's predecessor still writes that file.
             self._begin_events(events)
         server = StateServer(

@@ -78,6 +78,26 @@ def test_random_faults_keep_their_pace_and_leave_somebody(seed: int, every_s: fl
     assert seen[0][0] >= 0.5 * every_s
 
 
+def test_without_jitter_faults_are_exactly_periodic_and_the_seed_picks_the_targets() -> None:
+    def run(seed: int) -> dict[int, str]:
+        schedule = ChaosSchedule([Chaos(every_s=180, jitter=0, fail_communicator="random.0", seed=seed)], 0.0)
+        return {now_s: one.target for now_s in range(3_601) for one in schedule.tick(now_s, ALL)}
+
+    assert list(run(1)) == list(range(180, 3_601, 180))
+    assert set(run(1).values()) == {f"{name}.0" for name in ALL}
+    assert run(1) == run(1) != run(2)
+
+
+def test_faults_of_an_earlier_launcher_count_towards_times() -> None:
+    entries, record = [Chaos(every_s=1, kill="random", times=count) for count in (5, 2)], RunRecord()
+    for entry in (0, 1, 0, 1, 0):
+        record.add(
+            Event("launcher", 0, 2.0, "chaos", fields={"action": "kill", "target": "a", "entry": entry})
+        )
+    schedule = ChaosSchedule(entries, 0.0, adopted=True, fired=record.fired_chaos)
+    assert [one.entry for now_s in range(50) for one in schedule.tick(now_s, ALL)] == [0, 0]
+
+
 def test_two_random_faults_at_once_never_take_the_last_two() -> None:
     entries = [Chaos(at_step=1, kill="random", seed=seed) for seed in range(3)]
     schedule = ChaosSchedule(entries, 0.0)
