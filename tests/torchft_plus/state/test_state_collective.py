@@ -46,6 +46,7 @@ def _steps(rank: Rank) -> dict[str, tuple[bool, bool]]:
     add("hook", optim.SGD, prepare=lambda one: one.register_step_post_hook(talk))
     add("replaced step", optim.SGD, prepare=lambda one: setattr(one, "step", talk))
     add("subclass", type("Own", (optim.SGD,), {"step": talk}))
+    add("renamed subclass", type("Own", (optim.AdamW,), {}), Shard(0))
     return found
 
 

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import inspect
+import itertools
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -55,16 +57,34 @@ def may_be_collective(optimizers: Sequence[Optimizer], container: object = None)
 
 
 def _is_local(optimizer: Any) -> bool:
-    kind = type(optimizer)
+    kind = _stepping_class(type(optimizer))
     # A scheduler wraps the instance's step to count calls. Any other replacement is unknown code.
     step = vars(optimizer).get("step")
     stock_step = step is None or (
-        getattr(step, "__globals__", None) is vars(optim.lr_scheduler) and step.__wrapped__ is kind.step
+        getattr(step, "__globals__", None) is vars(optim.lr_scheduler)
+        and step.__wrapped__ is type(optimizer).step
     )
     if not stock_step or not kind.__module__.startswith("torch.optim"):
         return False
     stepped = [one for group in optimizer.param_groups for one in group["params"] if one.grad is not None]
     return all(_steps_locally(parameter, kind in _ELEMENTWISE) for parameter in stepped)
+
+
+def _stepping_class(kind: type) -> type:
+    """Skip subclasses that replace nothing but the constructor, such as torchtitan's configurable AdamW."""
+    for subclass, base in itertools.pairwise(kind.__mro__):
+        # torch stores a wrapper of the inherited ``step`` in each class that is instantiated.
+        replaced = (
+            name
+            for name, member in vars(subclass).items()
+            if name != "__init__"
+            and inspect.isfunction(member)
+            and hasattr(base, name)
+            and inspect.unwrap(member) is not inspect.unwrap(getattr(base, name))
+        )
+        if subclass.__module__.startswith("torch.optim") or any(replaced):
+            return subclass
+    return kind
 
 
 def _steps_locally(parameter: torch.Tensor, elementwise: bool) -> bool:
