@@ -109,6 +109,6 @@ if has_titan_0_3():  # It wrote the fixtures, and torchtitan's own entries diffe
         (file,) = tmp_path.glob("dump/checkpoint/step-4/*.distcp")
         file.write_bytes(file.read_bytes().replace(b'"steps_per_commit": 1', b'"format_version":   9'))
         assert continue_titan(tmp_path) == 2
-        refusal = (tmp_path / "log").read_text().partition("torchft-plus: training cannot go on")[2]
+        refusal = (tmp_path / "log").read_text().partition("torchft-plus: training cannot resume")[2]
         assert "step-4" in refusal
         assert "format version 9" in refusal

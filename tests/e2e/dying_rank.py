@@ -6,24 +6,22 @@ import signal
 import sys
 from pathlib import Path
 
-from torchft_plus.titan import preload  # noqa: F401 - The mixin can be imported after it.
+from torchft_plus.titan import preload  # noqa: F401 - The session can be imported after it.
 from torchft_plus.titan.__main__ import main
-from torchft_plus.titan.training.mixin import FaultTolerantMixin
+from torchft_plus.titan.training.session import Session
 
 FOLDER = Path(os.environ["TORCHFT_PLUS_EVENTS"]).parent
-join = FaultTolerantMixin._join
+join = Session.join
 
 
-def join_and_arm(trainer: FaultTolerantMixin) -> None:
-    join(trainer)
-    models = sum(
-        isinstance(one, FaultTolerantMixin) for one in gc.get_objects() if type(one) is type(trainer)
-    )
-    shapes = [one.shape for part in trainer.model_parts for one in part.parameters()]
+def join_and_arm(session: Session) -> None:
+    join(session)
+    models = sum(type(one) is Session for one in gc.get_objects())
+    shapes = [one.shape for part in session.port.model_parts for one in part.parameters()]
     held = sum(
         getattr(one, "_is_param", False) for one in gc.get_objects() if type(one).__name__ == "DTensor"
     )
-    trainer.manager.events.emit("held", trainers=models, parameters=held, own=len(shapes))
+    session.manager.events.emit("held", trainers=models, parameters=held, own=len(shapes))
     deaths = os.environ["DEATHS"].split()[len(list(FOLDER.glob("died-*"))) :]
     rank, _, place = "".join(deaths[:1]).partition(":")
     if (os.environ["REPLICA_ID"], os.environ["RANK"]) != ("replica_1", rank):
@@ -31,21 +29,21 @@ def join_and_arm(trainer: FaultTolerantMixin) -> None:
     calls = []
 
     def die(*_: object) -> None:
-        calls.extend([trainer.step] if trainer.manager.is_participating() else [])
+        calls.extend([session.step] if session.manager.is_participating() else [])
         if len(set(calls)) > int(os.environ["DIES_AFTER"]):
             (FOLDER / f"died-{os.getpid()}").touch()
             if place == "exception":
                 raise RuntimeError("a batch is broken")
             os.kill(os.getpid(), signal.SIGKILL)
 
-    layer = list(trainer.model_parts[0].layers.values())[1]
+    layer = list(session.port.model_parts[0].layers.values())[1]
     if place == "optimizer":
-        next(iter(trainer.optimizers)).register_step_pre_hook(die)
+        next(iter(session.port.optimizers)).register_step_pre_hook(die)
     elif place == "backward":
         layer.register_forward_hook(lambda module, given, output: output.register_hook(die) and None)
     else:
         layer.register_forward_pre_hook(die)
 
 
-FaultTolerantMixin._join = join_and_arm
+Session.join = join_and_arm
 sys.exit(main())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import fields, replace
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -14,8 +14,12 @@ from torchft_plus.compat.keys import OldOptions
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig
 
+if TYPE_CHECKING:
+    from torchft_plus.manager.manager import Manager
+    from torchft_plus.reduce.reducer import GradientReducer
 
-def gradient_reducer(parameters: Sequence[tuple[str, torch.nn.Parameter]], held: bool) -> Any:
+
+def gradient_reducer(parameters: Sequence[tuple[str, torch.nn.Parameter]], held: bool) -> GradientReducer:
     """Return a reducer that averages gradients across groups, excluding a group whose gradients are not finite.
 
     If ``held`` is True, it sends nothing until the step's last backward has finished.
@@ -40,8 +44,8 @@ def prepare_backend(config: TitanConfig) -> None:
             raise ConfigError(f"fault_tolerance.process_group: {error}.") from error
 
 
-def connect(config: TitanConfig) -> Any:
-    """Make the Manager that ``[fault_tolerance]`` describes.
+def connect(config: TitanConfig) -> Manager:
+    """Create the Manager that ``[fault_tolerance]`` describes.
 
     Raises:
         SettingsError: torchrun's environment is missing.

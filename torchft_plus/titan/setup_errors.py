@@ -24,7 +24,7 @@ class SetupError(ConfigError):
     """The trainer could not be built. ``__cause__`` is the exception that torchtitan raised."""
 
 
-def is_passing(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
     """Return whether ``error`` may be transient, because it comes from the network, a disk, a device or another rank."""
     import torch  # Imported late, so that run file errors are reported first.
 
@@ -44,7 +44,9 @@ def setting_up() -> Generator[None]:
     try:
         yield
     except Exception as error:
-        if isinstance(error, ConfigError) or is_passing(error):
+        if isinstance(error, ConfigError) or is_transient(error):
             raise
-        said = " ".join(str(error).split())[:400]
-        raise SetupError(f"this configuration cannot be trained: {type(error).__name__}: {said}") from error
+        message = " ".join(str(error).split())[:400]
+        raise SetupError(
+            f"this configuration cannot be trained: {type(error).__name__}: {message}"
+        ) from error

@@ -1,9 +1,19 @@
-"""An override of torchtitan 0.3 that puts a new config in the place of the dataloader's."""
+"""An override that replaces the dataloader's config with a new one."""
+
+import dataclasses
 
 from torchtitan.config.override import override
-from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
+
+from torchft_plus.titan import versions
+
+if versions.check_installed() >= (0, 4):
+    from torchtitan.components.data import GrainDataLoader as Loader
+else:
+    from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader as Loader
 
 
-@override(target=HuggingFaceTextDataLoader.Config, fqns=["dataloader"])
-def fresh(config: HuggingFaceTextDataLoader.Config) -> HuggingFaceTextDataLoader.Config:
-    return HuggingFaceTextDataLoader.Config(dataset=config.dataset, dataset_path=config.dataset_path)
+@override(target=Loader.Config, fqns=["dataloader"])
+def fresh(config: Loader.Config) -> Loader.Config:
+    return Loader.Config(
+        **{one.name: getattr(config, one.name) for one in dataclasses.fields(config) if one.init}
+    )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,7 +18,7 @@ class Source:
         self.counted = 0
 
     def load(self, position: int) -> Iterator[Batch]:
-        return (({"input": n}, n) for n in range(position, self.length))
+        return iter(range(position, self.length))
 
     def prepare(self, reader: Iterable[Batch]) -> Iterator[Batch]:
         for batch in reader:
@@ -46,10 +45,10 @@ def test_a_step_starts_at_the_first_batch_that_is_not_committed(
             position = data.draw(st.integers(0, 50))
             batches.seek(position)
         attempt = batches.step()
-        taken = [next(attempt)[1] for _ in range(count)]
+        taken = [next(attempt) for _ in range(count)]
         assert taken == list(range(position, position + count))
         assert batches.position == position + count
-        assert [labels for _, labels in batches.given] == taken
+        assert batches.given == taken
         if what == "commit":
             batches.commit()
             position += count
@@ -62,24 +61,15 @@ def test_skipped_batches_are_not_counted_and_refused_ones_once() -> None:
     batches.seek(100)
     for _ in range(3):
         attempt = batches.step()
-        assert [next(attempt)[1], next(attempt)[1]] == [100, 101]
+        assert [next(attempt), next(attempt)] == [100, 101]
     assert source.counted == 2
 
 
 def test_prefetched_batches_are_the_ones_of_the_step() -> None:
     batches = Source().batches()
     batches.seek(3)
-    assert [labels for _, labels in batches.prefetch(2)] == [3, 4]
-    assert next(batches.step())[1] == 3
-
-
-def test_what_the_trainer_puts_into_a_batch_does_not_stay() -> None:
-    batches = Source().batches()
-    batches.seek(0)
-    inputs, _ = next(batches.step())
-    inputs["input"] = "on another device"
-    again: dict[str, Any] = next(batches.step())[0]
-    assert again == {"input": 0}
+    assert batches.prefetch(2) == [3, 4]
+    assert next(batches.step()) == 3
 
 
 @given(st.integers(1, 8), st.integers(1, 8))

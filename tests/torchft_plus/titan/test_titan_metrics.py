@@ -83,7 +83,7 @@ def test_a_slow_group_is_named_once_by_a_few_scalars_a_step(groups: int) -> None
     assert (values.pop("ft/slowest_group"), values.pop("ft/slowest_group_wait")) == (1, pytest.approx(1 / 3))
     assert len(values) == groups and values["ft_groups/tokens_per_second/0"] == 1000
     assert said == [
-        "group 1 is slow: the others wait for it for 33% of each step (it computes 667 tokens a second, they 1,000)"
+        "group 1 is slow: the others wait for it for 33% of each step (it computes 667 tokens per second, a typical group 1,000)"
     ]
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from torch.distributed.checkpoint.api import CheckpointException
 
-from lighthouse.common.messages import Head
+from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.training.checkpoint import KEY, OUTER, CommittedCheckpoints, SavedHead
 from torchft_plus.titan.training.outer_state import OuterState
 
@@ -43,10 +43,16 @@ def missing(key: str) -> CheckpointException:
     )  # type: ignore[dict-item]
 
 
+def stock(**members: Any) -> SimpleNamespace:
+    """Return the members of torchtitan's checkpoint manager that the port uses."""
+    return SimpleNamespace(**{"folder": "", "states": {}, "load": None, "save": None} | members)
+
+
+def committed(checkpointer: SimpleNamespace) -> CommittedCheckpoints:
+    return CommittedCheckpoints(StockCheckpoints(checkpointer, 60))
+
+
 def test_a_checkpoint_of_the_stock_trainer_is_loaded_without_our_entry() -> None:
-    checkpoints = CommittedCheckpoints(
-        SimpleNamespace(states={"dataloader": 1}, exclude_from_loading=["dataloader"])
-    )
     asked: list[bool] = []
 
     def stock_load(step: int) -> bool:
@@ -55,15 +61,14 @@ def test_a_checkpoint_of_the_stock_trainer_is_loaded_without_our_entry() -> None
             raise missing(f"train_state.{KEY}")
         return True
 
-    assert checkpoints.load(stock_load, 4)
+    checkpoints = committed(stock(load=stock_load))
+    assert checkpoints.load(4)
     assert asked == [True, False]
     assert checkpoints.expects_head
 
 
 def test_a_checkpoint_without_outer_state_is_loaded_without_it() -> None:
     states: dict[str, Any] = {}
-    checkpoints = CommittedCheckpoints(SimpleNamespace(states=states))
-    checkpoints.outer = OuterState([])
     asked: list[tuple[bool, bool]] = []
 
     def stock_load(step: int) -> bool:
@@ -74,58 +79,66 @@ def test_a_checkpoint_without_outer_state_is_loaded_without_it() -> None:
             raise missing(f"train_state.{KEY}")
         return True
 
-    assert checkpoints.load(stock_load, 4)
+    checkpoints = committed(stock(load=stock_load, states=states))
+    checkpoints.add_outer(OuterState([]))
+    assert checkpoints.load(4)
     assert asked == [(True, True), (True, False), (False, False)]
     assert checkpoints.expects_head and states == {OUTER: checkpoints.outer}, "it is saved again"
 
 
 def test_any_other_failure_to_load_is_raised() -> None:
-    checkpoints = CommittedCheckpoints(SimpleNamespace())
-
     def stock_load(step: int) -> bool:
         raise missing("model.weight")
 
     with pytest.raises(CheckpointException):
-        checkpoints.load(stock_load, 4)
+        committed(stock(load=stock_load)).load(4)
 
 
 def test_the_readers_state_of_one_group_is_not_saved_for_all() -> None:
     states: dict[str, Any] = {"dataloader": 1, "model": 2}
     excluded = ["dataloader", "lr_scheduler"]
-    CommittedCheckpoints(SimpleNamespace(states=states, exclude_from_loading=excluded))
+    committed(stock(states=states, exclude_from_loading=excluded))
     assert states == {"model": 2}
     assert excluded == ["lr_scheduler"]
 
 
-def test_a_head_counts_as_saved_only_when_all_of_it_is_on_disk() -> None:
+@pytest.mark.parametrize("error", [None, OSError("disk full")])
+def test_a_head_counts_as_saved_only_when_all_of_it_is_on_disk(error: OSError | None) -> None:
     upload: Future[None] = Future()
-    checkpointer = SimpleNamespace(save_future=None)
-    checkpoints = CommittedCheckpoints(checkpointer)
-    done: list[Head] = []
+    done: list[bool] = []
 
     def stock_save(step: int, last_step: bool) -> None:
         checkpointer.save_future = upload
         checkpoints.note_saved()
 
-    checkpoints.save(stock_save, 2, False, None, done.append)
-    assert checkpointer.save_future is None, "another group writes"
-    checkpoints.save(stock_save, 2, False, Head(2, 9), done.append)
+    checkpoints = committed(checkpointer := stock(save=stock_save))
+    checkpoints.save(2, False, lambda: done.append(True))
     assert done == []
-    upload.set_result(None)
-    assert done == [Head(2, 9)]
-
-
-def test_a_failed_upload_saves_no_head() -> None:
-    upload: Future[None] = Future()
-    checkpoints = CommittedCheckpoints(SimpleNamespace(save_future=upload))
-    done: list[Head] = []
-    checkpoints.save(lambda step, last_step: checkpoints.note_saved(), 2, False, Head(2, 9), done.append)
-    upload.set_exception(OSError("disk full"))
-    assert done == []
+    upload.set_exception(error) if error else upload.set_result(None)
+    assert done == ([] if error else [True])
 
 
 def test_no_head_is_saved_when_no_checkpoint_was_due() -> None:
-    checkpoints = CommittedCheckpoints(SimpleNamespace(save_future=None))
-    done: list[Head] = []
-    checkpoints.save(lambda step, last_step: None, 3, False, Head(3, 9), done.append)
+    done: list[bool] = []
+    committed(stock(save=lambda step, last_step: None)).save(3, False, lambda: done.append(True))
     assert done == []
+
+
+def test_an_unfinished_checkpoint_is_deleted_only_when_no_group_can_be_writing_it(
+    tmp_path, monkeypatch
+) -> None:
+    complete, unfinished, later = paths = [str(tmp_path / f"step-{step}") for step in (1, 2, 9)]
+    (tmp_path / "step-1").mkdir()
+    (tmp_path / "step-1" / ".metadata").touch()
+    purged: list[str | None] = []
+    queue = SimpleNamespace(put=purged.append)
+    port = StockCheckpoints(stock(purge_queue=queue, save=lambda *_, **__: [*map(queue.put, paths)]), 60)
+    for now, expected in ((1000, [complete]), (1060, [complete]), (1061, [complete, unfinished])):
+        monkeypatch.setattr(
+            "torchft_plus.titan.stock.checkpoints.time", SimpleNamespace(monotonic=lambda now=now: now)
+        )
+        purged.clear()
+        port.save(4, False)
+        assert purged == expected and later not in purged
+    queue.put(None)
+    assert purged[-1] is None, "the purge thread must get its signal to end"

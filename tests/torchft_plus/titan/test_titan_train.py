@@ -23,6 +23,8 @@ from torchft_plus.titan.config import read
 
 pytestmark = [pytest.mark.titan, pytest.mark.timeout(400)]
 
+EMA = {"TITAN_EMA": "1"}
+"""With torchtitan 0.4, the results then include a hash of the EMA."""
 CONFIGS = sorted((ROOT / "configs").glob("llama3_*.toml"))
 
 
@@ -39,13 +41,13 @@ def test_one_replica_alone_equals_the_stock_trainer_bit_for_bit(runs: Runs) -> N
     two = ("--training.global_batch_size", "2")
     runs.start_lighthouse(expected=1)
     first = [
-        runs.start("stock", 5, *two, "--fault_tolerance.enable=false"),
-        runs.start("alone", 5, *two),
+        runs.start("stock", 5, *two, "--fault_tolerance.enable=false", **EMA),
+        runs.start("alone", 5, *two, **EMA),
     ]
     assert [process.wait(120) for process in first] == [0, 0], runs.tails()
     spoilt = ("--fault_tolerance.job_id", "spoilt")
     second = [
-        runs.start("refused", 5, *two, TITAN_REFUSE="1,3,4,7"),
+        runs.start("refused", 5, *two, TITAN_REFUSE="1,3,4,7", **EMA),
         runs.start("infinite", 6, *two, *spoilt, TENSORBOARD, TITAN_INFINITE="4", REPLICA_ID="0"),
     ]
     assert [process.wait(120) for process in second] == [0, 0], runs.tails()
@@ -79,13 +81,13 @@ def test_experts_of_one_replica_alone_are_balanced_as_by_the_stock_trainer(runs:
 def test_a_killed_group_heals_to_the_same_bits_and_reads_on_where_it_was(runs: Runs) -> None:
     steps = 90
     runs.start_lighthouse(expected=2)
-    survivor = runs.start("replica_1", steps, TENSORBOARD, groups=2, REPLICA_ID="replica_1")
-    victim = runs.start("replica_0", steps, TENSORBOARD, groups=2)
+    survivor = runs.start("replica_1", steps, TENSORBOARD, groups=2, REPLICA_ID="replica_1", **EMA)
+    victim = runs.start("replica_0", steps, TENSORBOARD, groups=2, **EMA)
     runs.until(lambda: len(runs.events("replica_0", "commit")) >= 5, 120, "five steps")
     victim.kill()
     victim.wait()
     killed = len(runs.events("replica_0", "commit"))
-    again = runs.start("replica_0", steps, TENSORBOARD, groups=2)
+    again = runs.start("replica_0", steps, TENSORBOARD, groups=2, **EMA)
     assert [survivor.wait(200), again.wait(30)] == [0, 0], runs.tails()
     commits = runs.events("replica_1", "commit")
     assert [event["step"] for event in commits] == list(range(1, steps + 1)), "the survivor lost a step"
@@ -127,12 +129,19 @@ def test_shipped_run_files_become_torchtitans_own_config(file: Path, settings: A
     config = settings(read(arguments, {"TORCHFT_LIGHTHOUSE": "lighthouse:1"}))
     large = "8b" in file.stem
     assert config.training.steps == 80
-    assert config.training.seq_len == (8192 if large else 64)
     assert config.training.mixed_precision_param == ("bfloat16" if large else "float32")
-    assert config.checkpoint.enable is large
-    assert config.lr_scheduler.warmup_steps == (2000 if large else 5)
-    name = config.model.flavor if hasattr(config, "model") else config.model_spec.flavor
-    assert name == ("8B" if large else "debugmodel")
+    if versions.check_installed() >= (0, 4):
+        length, saves, schedule = (
+            config.training.max_context_length,
+            config.checkpointer,
+            config.optim.lr_scheduler,
+        )
+        assert len(config.model.layers) == (32 if large else 6)
+    else:
+        length, saves, schedule = config.training.seq_len, config.checkpoint.enable, config.lr_scheduler
+        name = config.model.flavor if hasattr(config, "model") else config.model_spec.flavor
+        assert name == ("8B" if large else "debugmodel")
+    assert (length, bool(saves), schedule.warmup_steps) == ((8192, True, 2000) if large else (64, False, 5))
 
 
 def test_torchtitans_own_arguments_and_refusals(tmp_path: Path, settings: Any) -> None:
@@ -143,18 +152,24 @@ def test_torchtitans_own_arguments_and_refusals(tmp_path: Path, settings: Any) -
         return settings(read(["--job.config_file", str(file), *arguments], {}))
 
     loaded = load("[checkpoint]\nasync_mode = 'async'\n", "--checkpoint.enable", "--debug.no_deterministic")
-    assert (loaded.checkpoint.async_mode, loaded.checkpoint.enable) == ("async", True)
+    version = versions.check_installed()
+    checkpoint = loaded.checkpointer if version >= (0, 4) else loaded.checkpoint
+    assert (checkpoint.async_mode, getattr(checkpoint, "enable", True)) == ("async", True)
     assert loaded.debug.deterministic is False
-    with pytest.raises(SystemExit) as ended:
-        load("", "--training.no_such_key", "1")
-    assert ended.value.code == 2
-    if hasattr(loaded, "model_spec"):
+    if version >= (0, 4):
+        with pytest.raises(ConfigError, match="no_such_key"):
+            load("", "--training.no_such_key", "1")
+    else:
+        with pytest.raises(SystemExit) as ended:
+            load("", "--training.no_such_key", "1")
+        assert ended.value.code == 2
+    if version >= (0, 3):
         for text, part in {
             "[model]\nflavor = '9B'": "model.flavor is '9B', expected one of debugmodel",
             "[model]\nname = 'llama9'": "model.name is 'llama9'",
             "[experimental]\ncustom_import = 'own'": "experimental.custom_import has no counterpart",
-            "[checkpoint]\nkeep_latest_k = 1": "torchtitan refuses the run file",
-            "[validation]\nseq_len = 4": "validation.seq_len is 4",
+            "[checkpoint]\nenable = true\nkeep_latest_k = 1": "torchtitan rejects the configuration",
+            "[validation]\nenable = true\nseq_len = 4": "validation.seq_len is 4",
         }.items():
             with pytest.raises(ConfigError, match=part):
                 load(text)

@@ -33,7 +33,9 @@ def batches(runs: Runs, name: str) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.e2e
-@pytest.mark.parametrize(("seed", "workers"), [(False, 0), (True, 1)])
+@pytest.mark.parametrize(
+    ("seed", "workers"), [(False, 0), pytest.param(True, 1, marks=pytest.mark.torchtitan("0.2", "0.3"))]
+)
 def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
     runs: Runs, seed: bool, workers: int
 ) -> None:
@@ -128,11 +130,14 @@ def test_a_full_disk_ends_nothing_and_the_end_of_the_data_does(runs: Runs, mode:
 @pytest.mark.long
 def test_what_torchtitan_raises_before_the_first_step_is_status_2(runs: Runs) -> None:
     assert runs.start(A, 5, "--training.dataset", "none").wait(200) == 2, runs.tails()
-    assert "this configuration cannot be trained: ValueError: Dataset none" in runs.log(A)
+    old = versions.check_installed() < (0, 4)  # With 0.4 the plugin looks the dataset up itself.
+    assert (
+        "this configuration cannot be trained: ValueError: Dataset none" if old else "'none'"
+    ) in runs.log(A)
 
 
 @pytest.mark.e2e
-@pytest.mark.skipif(versions.check_installed() < (0, 3), reason="overrides came with torchtitan 0.3")
+@pytest.mark.torchtitan("0.3", "0.4")
 def test_an_override_of_the_loader_keeps_the_share(runs: Runs) -> None:
     runs.start_lighthouse(expected=2)
     override = ("--override.imports", "own_loader.fresh")

@@ -4,7 +4,8 @@
 ``TITAN_INFINITE=3`` spoils the gradients of the 3rd micro-batch. ``TITAN_DIE_IN_SYNC=3`` and ``TITAN_DIE_IN_STEP=25`` kill the
 process when it has posted for the 3rd sync, or when it begins the 25th step. ``TITAN_REFUSE=3,5``
 puts a double in the place of the Manager that refuses its 3rd and 5th attempt. ``TITAN_READ_S=0.5``: so long each batch
-takes; ``TITAN_BATCHES=7``: the data ends after so many.
+takes; ``TITAN_BATCHES=7``: the data ends after so many. ``TITAN_WATCH=file``: see ``step_watcher``. With torchtitan 0.4,
+``TITAN_EMA=1`` adds an EMA and ``TITAN_SDC=1`` the SDC replayer.
 """
 
 from __future__ import annotations
@@ -29,7 +30,11 @@ from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.titan import cpu, versions
 from torchft_plus.titan.__main__ import main
-from torchft_plus.titan.training import mixin, step_mode
+from torchft_plus.titan.stock import mixin
+from torchft_plus.titan.training import session, step_mode
+
+VERSION = versions.check_installed()
+PER_STEP_BUFFERS = ("tokens_per_expert", "tokens_per_expert_E", "instance_acc", "expert_counts_E")
 
 
 class State:
@@ -38,6 +43,8 @@ class State:
     def register_module(self, name: str, module: torch.nn.Module) -> None: ...
 
     def register_optimizer(self, name: str, optimizer: torch.optim.Optimizer) -> None: ...
+
+    def register_tensors(self, name: str, get: Callable[[], Any], **options: bool) -> None: ...
 
     def register_values(
         self, name: str, get: Callable[[], Any], set: Callable[[Any], None], *, shared: bool = True
@@ -53,6 +60,7 @@ class RefusingManager:
         self.reader_states: dict[str, Any] = {}
         self.positions: dict[str, int] = {}
         self.parameters: list[torch.nn.Parameter] = []
+        self.last_outcome: StepOutcome | None = None
         self._refuse = refuse
         self._attempt = self._step = 0
 
@@ -72,7 +80,7 @@ class RefusingManager:
         else:
             self._step += 1
             self.positions.update(positions)
-        return StepOutcome(
+        self.last_outcome = StepOutcome(
             head=Head(self._step, 1),
             applied=not refused,
             refused=refused,
@@ -81,6 +89,7 @@ class RefusingManager:
             contributed=not refused,
             scalars={} if refused else dict(scalars),
         )
+        return self.last_outcome
 
     def record_or_step(
         self, optimizers: list[torch.optim.Optimizer], step: Callable[[], Any], container: Any
@@ -101,25 +110,45 @@ class RefusingManager:
     def shutdown(self) -> None: ...
 
 
-def stock_trainer(version: tuple[int, int]) -> type:
-    module = importlib.import_module("torchtitan.train" if version == (0, 2) else "torchtitan.trainer")
-    trainer: type = module.Trainer
-    return trainer
+def stock_trainer() -> Any:
+    return importlib.import_module("torchtitan.train").Trainer
 
 
-def spoil(trainer: Any, micro_batch: int) -> None:
-    """Make loss and gradients of the ``micro_batch``-th forward_backward_step infinite."""
-    stock, count = trainer.forward_backward_step, iter(range(1, 1_000_000))
+def engine_of(trainer: Any) -> Any:
+    """Return the object that holds the model: the trainer itself before torchtitan 0.4."""
+    return getattr(trainer, "engine", trainer)
 
-    def forward_backward_step(self: Any, **arguments: Any) -> torch.Tensor:
-        loss: torch.Tensor = stock(self, **arguments)
+
+def optimizers_of(engine: Any) -> Any:
+    return getattr(engine, "optim", engine).optimizers
+
+
+def wrap_micro_batch(wrapper: Callable[[Any, int, Callable[[], torch.Tensor]], torch.Tensor]) -> None:
+    """Call ``wrapper(engine, step, compute)`` in place of torchtitan's forward and backward of a micro-batch."""
+    old = VERSION < (0, 4)
+    owner = stock_trainer() if old else stock_trainer().engine_cls
+    name = "forward_backward_step" if old else "_non_pp_forward_backward_microbatch"
+    stock = getattr(owner, name)
+
+    def wrapped(self: Any, **named: Any) -> torch.Tensor:
+        return wrapper(self, self.step if old else self.num_completed_steps + 1, lambda: stock(self, **named))
+
+    setattr(owner, name, wrapped)
+
+
+def spoil(micro_batch: int) -> None:
+    """Make the loss and gradients of that micro-batch infinite."""
+    count = iter(range(1, 1_000_000))
+
+    def spoilt(engine: Any, step: int, compute: Callable[[], torch.Tensor]) -> torch.Tensor:
+        loss = compute()
         if next(count) != micro_batch:
             return loss
-        for parameter in self.model_parts[0].parameters():
+        for parameter in engine.model_parts[0].parameters():
             parameter.grad.mul_(torch.inf)
         return loss * torch.inf
 
-    trainer.forward_backward_step = forward_backward_step
+    wrap_micro_batch(spoilt)
 
 
 def die_in_sync(sync: int) -> None:
@@ -134,31 +163,45 @@ def die_in_sync(sync: int) -> None:
     Manager.launch_step = launch_step
 
 
-def die_in_step(trainer: Any, step: int) -> None:
+def die_in_step(deadly: int) -> None:
     """SIGKILL in the forward of that step."""
-    stock = trainer.forward_backward_step
-
-    def forward_backward_step(self: Any, **arguments: Any) -> torch.Tensor:
-        if self.step == step:
-            os.kill(os.getpid(), signal.SIGKILL)
-        loss: torch.Tensor = stock(self, **arguments)
-        return loss
-
-    trainer.forward_backward_step = forward_backward_step
+    wrap_micro_batch(
+        lambda engine, step, compute: os.kill(os.getpid(), signal.SIGKILL) if step == deadly else compute()
+    )
 
 
 def change_data(read_s: float, batches: int) -> None:
-    """Make torchtitan's own data set slow, or finite."""
-    dataset = importlib.import_module("torchtitan.hf_datasets.text_datasets").HuggingFaceTextDataset
-    stock = dataset.__iter__
+    """Make torchtitan's own data slow, or finite."""
+    if VERSION < (0, 4):
+        data = importlib.import_module("torchtitan.hf_datasets.text_datasets").HuggingFaceTextDataset
+    else:
+        data = importlib.import_module("torchtitan.components.data").GrainDataLoader
+    stock = data.__iter__
 
     def changed(self: Any) -> Any:
         for _, sample in zip(range(batches), stock(self), strict=False):
             time.sleep(read_s)
-            print(f"batch {sample[1].tolist()}", flush=True)
+            print(f"batch {(sample[1] if VERSION < (0, 4) else sample.labels).tolist()}", flush=True)
             yield sample
 
-    dataset.__iter__ = changed
+    data.__iter__ = changed
+
+
+def add_components(ema: bool, replayer: bool) -> None:
+    """Add components of torchtitan 0.4 that the tables of a run file do not offer."""
+    from torchtitan.components.optim import EMA
+    from torchtitan.observability.sdc_replayer import SDCReplayer
+
+    build = stock_trainer().__init__
+
+    def build_with_components(self: Any, config: Any) -> None:
+        if ema:
+            config.optim.ema = EMA.Config(decays=[0.9], half_life_fractions=[0.3])
+        if replayer:
+            config.sdc_replayer = SDCReplayer.Config(num_steps=2)
+        build(self, config)
+
+    stock_trainer().__init__ = build_with_components
 
 
 def local_parameters(part: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -175,7 +218,7 @@ def digest(parts: list[torch.nn.Module]) -> str:
         for name, local in local_parameters(part).items():
             state.update(name.encode() + local.numpy().tobytes())
         for name, buffer in part.named_buffers():
-            if "tokens_per_expert" not in name:
+            if not name.endswith(PER_STEP_BUFFERS):
                 state.update(local_part(buffer).numpy().tobytes())
     return state.hexdigest()
 
@@ -184,27 +227,37 @@ def write_result_at_close(trainer: Any, path: Path) -> None:
     close = trainer.close
 
     def write_and_close(self: Any) -> None:
+        engine = engine_of(self)
         result = {
-            "parameters": digest(self.model_parts),
-            "step": self.step,
-            "tokens": self.ntokens_seen,
-            "rates": [group["lr"] for optimizer in self.optimizers for group in optimizer.param_groups],
-            "plugin": isinstance(self, mixin.FaultTolerantMixin),
+            "parameters": digest(engine.model_parts),
+            "step": engine.step if VERSION < (0, 4) else engine.num_completed_steps,
+            "tokens": engine.ntokens_seen,
+            "rates": [group["lr"] for optimizer in optimizers_of(engine) for group in optimizer.param_groups],
+            "plugin": hasattr(self, "ft_session"),
         }
+        if VERSION >= (0, 4) and engine.optim.ema is not None:
+            copies = [
+                local_part(one) for one in engine.optim.ema.state_dict().values() if torch.is_tensor(one)
+            ]
+            result["ema"] = hashlib.sha256(b"".join(one.numpy().tobytes() for one in copies)).hexdigest()
+            result["ema_is_finite"] = all(bool(one.isfinite().all()) for one in copies)
         path.write_text(json.dumps(result))
         if os.environ.get("TITAN_SAVE"):
-            torch.save(local_parameters(self.model_parts[0]), path.with_suffix(".pt"))
+            torch.save(local_parameters(engine.model_parts[0]), path.with_suffix(".pt"))
         close(self)
 
     trainer.close = write_and_close
 
 
 if __name__ == "__main__":
-    version = versions.check_installed()
-    cpu.prepare(version)
-    write_result_at_close(stock_trainer(version), Path(os.environ["TITAN_RESULT"]))
+    cpu.prepare(VERSION)
+    write_result_at_close(stock_trainer(), Path(os.environ["TITAN_RESULT"]))
+    if VERSION >= (0, 4):
+        add_components("TITAN_EMA" in os.environ, "TITAN_SDC" in os.environ)
+    if file := os.environ.get("TITAN_WATCH"):
+        importlib.import_module("step_watcher").watch(stock_trainer(), Path(file))
     if micro_batch := os.environ.get("TITAN_INFINITE"):
-        spoil(stock_trainer(version), int(micro_batch))
+        spoil(int(micro_batch))
     if {"TITAN_READ_S", "TITAN_BATCHES"} & os.environ.keys():
         change_data(
             float(os.environ.get("TITAN_READ_S", "0")), int(os.environ.get("TITAN_BATCHES", "1000000"))
@@ -212,9 +265,9 @@ if __name__ == "__main__":
     if sync := os.environ.get("TITAN_DIE_IN_SYNC"):
         die_in_sync(int(sync))
     if step := os.environ.get("TITAN_DIE_IN_STEP"):
-        die_in_step(stock_trainer(version), int(step))
+        die_in_step(int(step))
     if refused := os.environ.get("TITAN_REFUSE"):
         manager = RefusingManager({int(attempt) for attempt in refused.split(",")})
-        setattr(mixin, "connect", lambda config: manager)  # noqa: B010
+        mixin.connect = session.connect = lambda config: manager
         step_mode.gradient_reducer = lambda named, held: manager.parameters.extend(p for _, p in named)
     sys.exit(main())

@@ -18,7 +18,7 @@ _RETRY_S = 30.0
 
 
 class Row(NamedTuple):
-    """All that was logged for one of torchtitan's steps."""
+    """The values that were logged for one of torchtitan's steps."""
 
     step: int
     wall_time: float
@@ -73,10 +73,10 @@ class Curve:
         self._changed = threading.Condition()
         self._rows: list[Row] = []
         self._term: Term | None = None
-        self._news = self._closing = self._done = False
+        self._has_update = self._closing = self._done = False
         self._thread = threading.Thread(target=self._run, name="torchft_plus-metrics", daemon=True)
         self._thread.start()
-        atexit.register(self.close)  # torchtitan does not close its loggers when a group is told to leave.
+        atexit.register(self.close)  # torchtitan does not close its loggers when a group is asked to leave.
 
     def log(self, metrics: Mapping[str, Any], step: int) -> None:
         """Record values for ``step``. They are written after the next commit."""
@@ -102,7 +102,7 @@ class Curve:
             if ready:
                 self._rows = self._rows[-KEPT_ROWS:] + ready
             if term != self._term or (ready and term is not None):
-                self._news = True
+                self._has_update = True
                 self._changed.notify()
             self._committed_step, self._term, self._done = step, term, done
 
@@ -112,7 +112,7 @@ class Curve:
             if self._closing:
                 return
             self.committed(self._committed_step, self._term, self._done)
-            self._news = self._closing = True
+            self._has_update = self._closing = True
             self._changed.notify()
         self._thread.join(CLOSE_TIMEOUT_S)
         if self._thread.is_alive():
@@ -124,8 +124,8 @@ class Curve:
         wanted, closing = 0, False
         while not closing:
             with self._changed:
-                self._changed.wait_for(lambda: self._news)
-                self._news = False
+                self._changed.wait_for(lambda: self._has_update)
+                self._has_update = False
                 rows, term, closing, done = self._rows, self._term, self._closing, self._done
             if term and failed_at is not None and time.monotonic() < failed_at + _RETRY_S and not closing:
                 continue
@@ -142,7 +142,9 @@ class Curve:
                     wanted, failed_at = new[-1].step + 1, None
                 if closing:
                     self._sink.close(done)
-            except Exception as error:  # noqa: BLE001 - Whatever a disk or a service does, training goes on.
+            except Exception as error:  # noqa: BLE001 - Training must continue after any failure of a sink.
                 if failed_at is None:
-                    logger.warning("metrics cannot be written for now: %s: %s", type(error).__name__, error)
+                    logger.warning(
+                        "could not write metrics, and will retry later: %s: %s", type(error).__name__, error
+                    )
                 opened, failed_at = None, time.monotonic()

@@ -49,7 +49,7 @@ class TensorBoardSink:
         """See ``Sink``."""
         # One late point from a frozen writer would make a running TensorBoard drop all of its successor's points.
         if any(name[0] > self._name for name in self._names()):
-            raise FileExistsError(f"another group has begun to write into {self._folder}")
+            raise FileExistsError(f"another group has started writing to {self._folder}")
         events: list[Any] = []
         if self._file is None:
             self._file = self._gfile.GFile(os.path.join(self._folder, self._name), "wb")

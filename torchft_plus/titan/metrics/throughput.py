@@ -30,7 +30,7 @@ class Throughput:
         self._group = group
         self._cycle_steps = max(min_cycle_steps, math.ceil(groups / REPORTS_PER_STEP))
         self._own: list[tuple[float, float]] = []
-        self._heard: dict[int, tuple[float, float]] = {}
+        self._reports: dict[int, tuple[float, float]] = {}
         self._cycle: tuple[int, float] | None = None
         """The step and the time at which the running cycle began, if this rank has seen all steps since."""
         self._step = 0
@@ -61,14 +61,14 @@ class Throughput:
             if name.startswith(_SECONDS):
                 group = int(name.removeprefix(_SECONDS))
                 if seconds > 0 and (tokens := scalars[f"{_TOKENS}{group}"]) > 0:
-                    self._heard[group] = (seconds, tokens / seconds)
+                    self._reports[group] = (seconds, tokens / seconds)
         if step % self._cycle_steps:
             return []
-        heard, cycle = self._heard, self._cycle
-        self._heard, self._cycle = {}, (step, now)
-        if not heard or cycle is None or now <= cycle[1]:
+        reports, cycle = self._reports, self._cycle
+        self._reports, self._cycle = {}, (step, now)
+        if not reports or cycle is None or now <= cycle[1]:
             return []
-        return self._compare(heard, (now - cycle[1]) / (step - cycle[0]))
+        return self._compare(reports, (now - cycle[1]) / (step - cycle[0]))
 
     def take_values(self) -> dict[str, float]:
         """Return and clear the values to log for the last cycle."""
@@ -78,24 +78,24 @@ class Throughput:
     def _has_turn(self, step: int) -> bool:
         return (step + self._group) % self._cycle_steps == 0
 
-    def _compare(self, heard: Mapping[int, tuple[float, float]], step_s: float) -> list[str]:
-        usual_s = median_low(seconds for seconds, _ in heard.values())
-        usual_rate = median_high(rate for _, rate in heard.values())
+    def _compare(self, reports: Mapping[int, tuple[float, float]], step_s: float) -> list[str]:
+        usual_s = median_low(seconds for seconds, _ in reports.values())
+        usual_rate = median_high(rate for _, rate in reports.values())
         # A group that is late because it was given more micro-batches is not slow, and a slow one that was given fewer
         # may cause no wait.
         waits = {
             group: max(0.0, min(seconds - usual_s, seconds * (1 - rate / usual_rate))) / step_s
-            for group, (seconds, rate) in heard.items()
+            for group, (seconds, rate) in reports.items()
         }
-        slowest = min(heard, key=lambda group: heard[group][1])
-        self._values = {f"ft_groups/tokens_per_second/{group}": rate for group, (_, rate) in heard.items()}
+        slowest = min(reports, key=lambda group: reports[group][1])
+        self._values = {f"ft_groups/tokens_per_second/{group}": rate for group, (_, rate) in reports.items()}
         self._values |= {"ft/slowest_group": slowest, "ft/slowest_group_wait": min(1.0, waits[slowest])}
         self._slow_cycles = {
             group: self._slow_cycles.get(group, 0) + 1 for group, wait in waits.items() if wait > _WAIT_SHARE
         }
         return [
             f"group {group} is slow: the others wait for it for {min(1.0, waits[group]):.0%} of each step"
-            f" (it computes {heard[group][1]:,.0f} tokens a second, they {usual_rate:,.0f})"
+            f" (it computes {reports[group][1]:,.0f} tokens per second, a typical group {usual_rate:,.0f})"
             for group, cycles in self._slow_cycles.items()
             if cycles == _SLOW_CYCLES
         ]

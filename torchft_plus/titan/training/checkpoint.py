@@ -5,15 +5,14 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torch.distributed.checkpoint.api import CheckpointException
 
 from lighthouse.common.formats import check_format
-from lighthouse.common.messages import Head
 from torchft_plus.titan.training.outer_state import OuterState
+from torchft_plus.titan.training.port import CheckpointPort
 
 logger = logging.getLogger(__name__)
 
@@ -80,7 +79,7 @@ class SavedHead:
         """Inverse of ``to_text``.
 
         Raises:
-            FormatError: a newer release wrote it.
+            FormatError: A newer release wrote ``text``.
         """
         value = json.loads(text)
         check_format(f"the entry train_state.{KEY}", value.get("format_version"), FORMAT)
@@ -98,85 +97,55 @@ class SavedHead:
 class CommittedCheckpoints:
     """Saves and loads checkpoints whose ``train_state`` may hold a ``SavedHead``.
 
-    torchtitan's dataloader entry is removed, because it holds only the reader of the group that wrote the
-    checkpoint. ``SavedHead.positions`` holds the position of every group instead.
-
     Args:
-        checkpointer: torchtitan's checkpoint manager.
+        port: torchtitan's checkpoint manager, or None if checkpoints are disabled.
     """
 
-    def __init__(self, checkpointer: Any) -> None:
-        self._checkpointer = checkpointer
+    def __init__(self, port: CheckpointPort | None) -> None:
+        self._port = port
         self._noted = False
         self.expects_head = True
         """Whether the trainer's ``state_dict`` should request our entry from the checkpoint."""
         self.expects_readers = True
         self.outer: OuterState | None = None
         """The additional state that a DiLoCo or LocalSGD run saves."""
-        self._states: dict[str, Any] = getattr(checkpointer, "states", {})
-        states = self._states
-        if states.pop("dataloader", None) is not None:
-            excluded: list[str] = getattr(checkpointer, "exclude_from_loading", [])
-            if "dataloader" in excluded:
-                excluded.remove("dataloader")
 
-    def save(
-        self,
-        stock_save: Callable[..., Any],
-        step: int,
-        last_step: bool,
-        head: Head | None,
-        saved: Callable[[Head], None],
-    ) -> Any:
-        """Save with torchtitan's own function, if this group is the writer.
+    def add_outer(self, outer: OuterState) -> None:
+        """Save ``outer`` in every checkpoint, and load it from those that have it."""
+        self.outer = outer
+        if self._port is not None:
+            self._port.set_entry(OUTER, outer)
 
-        Args:
-            stock_save: The checkpoint manager's ``save``, which decides whether a checkpoint is due.
-            step: Passed to ``stock_save``.
-            last_step: Passed to ``stock_save``.
-            head: The head being saved, or None if another group is the writer.
-            saved: Called with ``head`` once the checkpoint is complete on disk.
-        """
-        if head is None:
+    def save(self, step: int, last_step: bool, saved: Callable[[], None]) -> bool:
+        """Write a checkpoint if one is due. Call ``saved`` once it is complete, if training can resume from it."""
+        if self._port is None:
             return False
         self._noted = False
-        result = stock_save(step, last_step=last_step)
-        if self._noted:
-            self._when_complete(lambda: saved(head))
+        result = self._port.save(step, last_step)
+        if self._noted and (upload := self._port.upload()) is not None:
+            upload.add_done_callback(lambda ended: None if ended.exception() else saved())
+        elif self._noted:
+            saved()
         return result
 
     def note_saved(self) -> None:
         """Record that ``train_state`` was read, which means that training can resume from this checkpoint."""
         self._noted = True
 
-    def _when_complete(self, done: Callable[[], None]) -> None:
-        upload: Future[Any] | None = getattr(self._checkpointer, "save_future", None)
-        if upload is None:
-            done()
-        else:
-            upload.add_done_callback(lambda ended: None if ended.exception() else done())
-
-    def load(self, stock_load: Callable[..., bool], step: int) -> bool:
-        """Load with torchtitan's own function. Checkpoints written without this plugin are also accepted.
-
-        Args:
-            stock_load: The checkpoint manager's ``load``.
-            step: torchtitan's ``checkpoint.load_step``.
-
-        Returns:
-            Whether there was anything to load.
-        """
-        if self.outer is not None:
-            self._states[OUTER] = self.outer
+    def load(self, step: int) -> bool:
+        """Load the checkpoint of ``step``, and return whether there was one. It may be the stock trainer's."""
+        if self._port is None:
+            return False
+        expects_outer = self.outer is not None
         try:
             while True:
                 try:
-                    return stock_load(step)
-                except (
-                    CheckpointException
-                ) as error:  # torch reports a missing key before it modifies anything
-                    if OUTER in self._states and f"{OUTER}." in str(error):
-                        del self._states[OUTER]
+                    return self._port.load(step)
+                # torch reports a missing key before it modifies anything.
+                except CheckpointException as error:
+                    if expects_outer and f"{OUTER}." in str(error):
+                        expects_outer = False
+                        self._port.set_entry(OUTER, None)
                     elif self.expects_head and f"train_state.{KEY}" in str(error):
                         self.expects_head = False
                     elif self.expects_readers and f"train_state.{READERS}" in str(error):
@@ -185,5 +154,4 @@ class CommittedCheckpoints:
                         raise
         finally:
             self.expects_head = self.expects_readers = True
-            if self.outer is not None:
-                self._states[OUTER] = self.outer
+            self._port.set_entry(OUTER, self.outer)

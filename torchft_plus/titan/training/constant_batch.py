@@ -1,8 +1,8 @@
 """torchtitan's steps with a constant global batch.
 
 The stock ``train_step`` reads all its batches before it computes, but here they are only known during the step. It
-therefore gets a placeholder batch, and the real micro-batches are computed inside its single call of
-``forward_backward_step``.
+therefore gets a placeholder batch, and the real micro-batches are computed when the trainer reports the end
+of its backward.
 """
 
 from __future__ import annotations
@@ -11,8 +11,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import fields
-from itertools import islice
-from typing import Any
+from itertools import islice, repeat
 
 import torch
 import torch.distributed as dist
@@ -21,9 +20,10 @@ from torchft_plus.config.batch import ShardOptions
 from torchft_plus.data.constant_batch import ConstantBatch
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.manager.training.readers import ReaderState
+from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, Share
 from torchft_plus.titan.training.reader import ShareReader
-from torchft_plus.titan.training.step_mode import GradientSteps, loss_share, valid_tokens
+from torchft_plus.titan.training.step_mode import GradientSteps
 
 logger = logging.getLogger(__name__)
 
@@ -31,33 +31,33 @@ logger = logging.getLogger(__name__)
 class ShardReaders:
     """One of torchtitan's dataloaders for each shard that this group holds. It is a ``Reader`` of the Manager."""
 
-    def __init__(self, trainer: Any, shards: int) -> None:
-        self._trainer, self._shards = trainer, shards
+    def __init__(self, context: Context, shards: int) -> None:
+        self._context, self._shards = context, shards
         self._open: dict[int, ShareReader] = {}
         self._used: list[ShareReader] = []
         self.handover_expected = False
         """If True, each step carries the readers' states, so that a group that takes over a shard rereads nothing."""
 
     def step_begins(self, shards: Sequence[int]) -> None:
-        """Close the readers of all other shards."""
+        """Close the readers of the shards that are not in ``shards``."""
         for shard in self._open.keys() - set(shards):
             self._open.pop(shard).close()
         self._used = []
 
     def load(self, shard: int, position: int) -> list[Batch]:
-        """The batches for one ``forward_backward_step``: several with a pipeline."""
-        trainer, share = self._trainer, Share(shard, self._shards)
+        """Return the batches of one micro-batch: several with a pipeline."""
+        context, share = self._context, Share(shard, self._shards)
         if shard not in self._open:
-            self._open[shard] = ShareReader(trainer, trainer.build_loader(share), str(shard))
+            self._open[shard] = ShareReader(context, context.build_loader(share), str(shard))
         reader = self._open[shard]
         if position == reader.batches.position:
             reader.batches.commit()
         reader.seek(position)
         self._used.append(reader)
-        return list(islice(reader.batches.step(), trainer.batches_per_step))
+        return list(islice(reader.batches.step(), context.batches_per_step))
 
     def given(self) -> list[Batch]:
-        """The batches of the present step."""
+        """Return the batches of the current step."""
         return [batch for reader in self._used for batch in reader.batches.given]
 
     def plan_seek(self) -> Callable[[], None] | None:
@@ -71,37 +71,37 @@ class ShardReaders:
 class ConstantSteps(GradientSteps):
     """A ``StepMode`` in which the quorum determines which data shards this group computes."""
 
-    def __init__(self, trainer: Any) -> None:
-        super().__init__(trainer)
-        if trainer.training_config.global_batch_size > 0:
-            self.shares = trainer.gradient_accumulation_steps
-        trainer.gradient_accumulation_steps = 1
-        self._readers = ShardReaders(trainer, self.shares)
+    def __init__(self, context: Context, reader: ShareReader) -> None:
+        super().__init__(context, reader)
+        if context.port.has_global_batch:
+            self.shares = context.port.accumulation_steps
+        context.port.accumulation_steps = 1
+        self._readers = ShardReaders(context, self.shares)
         logger.info(
-            "the global batch is constant: %d micro-batches, shared by the groups that are there", self.shares
+            "the global batch is constant: %d micro-batches, divided among the live groups", self.shares
         )
 
-    def _join_data(self, manager: Any) -> None:
-        trainer = self._trainer
-        if (text := self._options.unread_shards(self.shares, trainer.share.size)) and dist.get_rank() == 0:
+    def _join_data(self) -> None:
+        context = self._context
+        if (text := self._options.unread_shards(self.shares, context.share.size)) and dist.get_rank() == 0:
             logger.warning("%s", text)
-            manager.events.emit("warning", text=text)
-        manager.add_reader(self._readers)
+            context.warn(text)
+        context.manager.add_reader(self._readers)
         self._stand_in = self._readers.load(0, 0)[0]
         self._batch = ConstantBatch[list[Batch]](
-            manager,
-            torch.nn.ModuleList(trainer.model_parts),
+            context.manager,
+            torch.nn.ModuleList(self._port.model_parts),
             self.shares,
             load=self._readers.load,
-            count=lambda loaded: valid_tokens(trainer, [batch for batches in loaded for batch in batches]),
+            count=lambda loaded: context.valid_tokens_of([batch for batches in loaded for batch in batches]),
             backward=self._backward,
-            stride=trainer.batches_per_step,
+            stride=context.batches_per_step,
             attach=False,
             **{field.name: getattr(self._options, field.name) for field in fields(ShardOptions)},
         )
 
     def _start_step(self) -> StepPlan:
-        manager = self._trainer.manager
+        manager = self._context.manager
         self._plan = manager.start_step()
         self._readers.step_begins(self._plan.shards)
         self._readers.handover_expected = manager.quorum_size() > manager.num_participants()
@@ -109,30 +109,20 @@ class ConstantSteps(GradientSteps):
 
     def stand_ins(self) -> Iterator[Batch]:
         """See ``StepMode``."""
-        inputs, labels = self._stand_in
-        return iter([(dict(inputs), labels) for _ in range(self._trainer.batches_per_step)])
+        return repeat(self._stand_in, self._context.batches_per_step)
 
     def _finish_step(self) -> StepOutcome:
         return self._batch.run(self._plan, lambda positions: self._scalars(self._readers.given(), positions))
 
     def _backward(self, batches: list[Batch], tokens: float) -> torch.Tensor:
-        trainer, device = self._trainer, self._trainer.device
-        inputs = [
-            {
-                key: value.to(device) if isinstance(value, torch.Tensor) else value
-                for key, value in one.items()
-            }
-            for one, _ in batches
-        ]
-        labels, pipeline = [one.to(device) for _, one in batches], trainer.parallel_dims.pp_enabled
-        loss = trainer.compute_micro_batch(
-            input_dict=inputs if pipeline else inputs[0],
-            labels=labels if pipeline else labels[0],
-            global_valid_tokens=torch.tensor(round(tokens), device=device),
-        )
-        return loss * loss_share(trainer)
+        with self._context.computing():
+            return self._port.accumulate(batches, tokens) * self._port.layout.loss_share
 
     def mean_loss(self, own: float) -> float:
         """Return the mean over all tokens of the step, or NaN if it was skipped. ``own`` is only the placeholder's zero."""
         outcome = self._outcome
         return outcome.scalars["loss_sum"] / outcome.total_weight if outcome and outcome.applied else math.nan
+
+    def close(self) -> None:
+        """See ``StepMode``."""
+        self._readers.step_begins(())

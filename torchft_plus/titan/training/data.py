@@ -7,12 +7,12 @@ resumes at its previous incarnation's last commit.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
 
-Batch = tuple[dict[str, Any], Any]
-"""(inputs by name, labels), as torchtitan's dataloaders give it."""
+Batch = object
+"""One item of torchtitan's dataloader. Only the adapter looks inside."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class CommittedBatches:
 
     Args:
         load: Returns the share's batches from a given position on.
-        prepare: torchtitan's generator around a reader, which counts tokens and loading times.
+        prepare: torchtitan's generator around a reader, which records loading times.
     """
 
     def __init__(
@@ -47,20 +47,20 @@ class CommittedBatches:
         self._sample: Batch | None = None
         self._given = 0
         self.committed = 0
-        """Batches of this share that were committed up to the position of the reader."""
+        """The number of committed batches of this share. The next step starts there."""
 
     @property
     def position(self) -> int:
-        """The position if the present step is committed."""
+        """The position if the current step is committed."""
         return self.committed + self._given
 
     @property
     def given(self) -> list[Batch]:
-        """The batches of the present step so far."""
+        """The batches that the current step has taken so far."""
         return self._held[: self._given]
 
     def is_at(self, position: int) -> bool:
-        """True if the next step starts there."""
+        """Return True if the next step starts at ``position``."""
         return self._batches is not None and position == self.committed
 
     def seek(self, position: int) -> None:
@@ -72,25 +72,23 @@ class CommittedBatches:
         self.committed = position
 
     def prefetch(self, count: int) -> list[Batch]:
-        """The first ``count`` batches of the next step, which ``step`` will give."""
+        """Return the first ``count`` batches of the next step. ``step`` will yield them too."""
         self._fill(count)
         return self._held[:count]
 
     def _fill(self, count: int) -> None:
-        assert self._batches is not None, "seek comes first"
+        assert self._batches is not None, "seek must be called first"
         while len(self._held) < count:
             self._sample = next(self._batches)
             self._held.append(self._sample)
 
     def stand_ins(self) -> Iterator[Batch]:
-        """Yield placeholder batches for a step that computes nothing. The reader may be seeking meanwhile."""
+        """Return placeholder batches for a step that computes nothing. The reader may be seeking meanwhile."""
         assert self._sample is not None, "a batch is read before the first step"
-        inputs, labels = self._sample
-        while True:
-            yield dict(inputs), labels
+        return itertools.repeat(self._sample)
 
     def step(self) -> Iterator[Batch]:
-        """Batches for one attempt of a step, from the first one that is not committed.
+        """Return the batches for one attempt at a step, starting with the first uncommitted one.
 
         Raises (in the iterator):
             torchtitan's DataloaderExhaustedError: the share has no more batches.
@@ -101,9 +99,8 @@ class CommittedBatches:
     def _give(self) -> Iterator[Batch]:
         while True:
             self._fill(self._given + 1)
-            inputs, labels = self._held[self._given]
             self._given += 1
-            yield dict(inputs), labels  # a copy: torchtitan puts device tensors into it
+            yield self._held[self._given - 1]
 
     def commit(self) -> None:
         """Mark the batches of the current step as committed."""

@@ -6,19 +6,20 @@ import contextlib
 import json
 import logging
 import os
-import re
 import shutil
 from collections.abc import Callable
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from fsspec.core import url_to_fs
 from torch.distributed.checkpoint.api import CheckpointException
 
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
+from torchft_plus.titan.training.context import Context
+from torchft_plus.titan.training.port import CheckpointPort
 
 logger = logging.getLogger(__name__)
 
@@ -30,55 +31,42 @@ class Disk:
     """Loads and saves checkpoints for one rank. All ranks of a group must make the same calls.
 
     Args:
-        trainer: The ``FaultTolerantMixin``, before its checkpointer's methods are wrapped.
+        context: The rank's context.
+        checkpoints: Adds the session's entries to torchtitan's checkpoints.
     """
 
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-        self._checkpointer = trainer.checkpointer
-        self._stock_load, self._stock_save = trainer.checkpointer.load, trainer.checkpointer.save
+    def __init__(self, context: Context, checkpoints: CommittedCheckpoints) -> None:
+        self._context, self._checkpoints = context, checkpoints
         self.warnings: list[str] = []
         """Warnings from loading, kept until the event log exists."""
 
     # --- loading -----------------------------------------------------------------------------------------------------
 
     def load(self, step: int) -> bool:
-        """Load the checkpoint of ``step`` or, for -1, the newest intact one. Loads nothing if peers hold the state.
+        """Load the checkpoint of ``step`` or, for -1, the newest intact one.
 
         Raises:
             ConfigError: Checkpoints exist, but training cannot resume from any of them.
         """
-        if self._trainer.relies_on_peers:
-            logger.info("other groups hold the state: no checkpoint is read")
+        if (port := self._context.port.checkpoints) is None:
             return False
-        steps: list[int] = by_leader(self._steps, self._trainer.device) if self._checkpointer.enable else []
+        steps: list[int] = by_leader(lambda: port.complete_steps()[:_MAX_TRIES], self._context.port.device)
         if not steps:
-            return self._trainer.checkpoints.load(self._stock_load, step)
+            return self._checkpoints.load(step)
         # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
         # damaged checkpoint.
         steps = ([one for one in steps if one] or steps) if step == -1 else [step]
-        if any(self._load_whole(one) for one in steps):
+        if any(self._load_intact(one, port.path_of(one)) for one in steps):
             return True
         raise ConfigError(
-            f"{self.warnings[-1]}, and there is no other to try: restore one, or name another checkpoint.folder."
+            f"{self.warnings[-1]}, and no other checkpoint is usable: restore one, or set another checkpoint.folder."
         )
 
-    def _steps(self) -> list[int]:
-        """Return the steps of the completely written checkpoints, newest first."""
-        files, folder = url_to_fs(self._checkpointer.folder)
-        paths: list[str] = files.ls(folder, detail=False) if files.isdir(folder) else []
-        marks = (".metadata", "model.safetensors.index.json")
-        complete = (path for path in paths if any(files.isfile(f"{path}/{mark}") for mark in marks))
-        return sorted(
-            (int(match[1]) for path in complete if (match := re.search(r"/step-(\d+)$", path))), reverse=True
-        )[:_MAX_TRIES]
-
-    def _load_whole(self, step: int) -> bool:
-        path = self._path(step)
+    def _load_intact(self, step: int, path: str) -> bool:
         try:
-            return self._trainer.checkpoints.load(self._stock_load, step)
+            return self._checkpoints.load(step)
         except FormatError as error:
-            raise ConfigError(f"training cannot go on from {path}: {error}.") from error
+            raise ConfigError(f"training cannot resume from {path}: {error}.") from error
         except CheckpointException as error:  # torch raises it on all ranks of the group.
             cause = _cause(error)
             if (
@@ -87,82 +75,78 @@ class Disk:
                 or os.path.exists(f"{path}/model.safetensors.index.json")
             ):
                 raise ConfigError(
-                    f"training cannot go on from {path}, which is of another model or, by checkpoint.last_save_model_only,"
-                    f" holds only a model ({cause}): name an older one by checkpoint.load_step, or another checkpoint.folder."
+                    f"training cannot resume from {path} ({cause}). That checkpoint is from another model, optimizer or"
+                    " torchtitan version, or holds only weights because of checkpoint.last_save_model_only: use the"
+                    " setup that wrote it, select an older one with checkpoint.load_step, or set another"
+                    " checkpoint.folder."
                 ) from error
             self.warnings.append(f"the checkpoint {path} is damaged ({cause})")
-            logger.error("%s: it is passed over", self.warnings[-1])
+            logger.error("%s: skipping it", self.warnings[-1])
             return False
 
     # --- saving ------------------------------------------------------------------------------------------------------
 
-    def save(self, step: int, last_step: bool, head: Head | None) -> Any:
+    def save(self, step: int, last_step: bool, head: Head | None) -> bool:
         """Save ``head`` if a checkpoint is due; None means that another group writes. Only the final save raises on failure."""
-        if head is None or not self._checkpointer._should_save(step, last_step):
+        port, manager = self._context.port.checkpoints, self._context.manager
+        if head is None or port is None or not port.is_due(step, last_step):
             return False
-        manager = self._trainer.manager
         if dist.get_rank() == 0:
             manager.events.emit("saving", step=step, last=last_step)
         with manager.busy("saving"):
-            self._await_upload()
+            self._await_upload(port)
             try:
-                result = self._trainer.checkpoints.save(
-                    self._stock_save, step, last_step, head, manager.disk_saved
-                )
+                result = self._checkpoints.save(step, last_step, lambda: manager.disk_saved(head))
             except (CheckpointException, OSError) as error:
-                self._failed(step, error, last_step)
+                self._failed(port, step, error, last_step)
                 if last_step:
                     raise
                 return False
-        if (upload := getattr(self._checkpointer, "save_future", None)) is not None:
+        if (upload := port.upload()) is not None:
             upload.add_done_callback(
-                lambda ended: ended.exception() and self._failed(step, ended.exception(), False)
+                lambda ended: (error := ended.exception()) and self._failed(port, step, error, False)
             )
         manager.events.emit("saved", step=step, last=last_step)
         return result
 
     def save_before_leaving(self, step: int, head: Head) -> None:
-        """Write a checkpoint unless it was due anyway, or another group that leaves has begun the same."""
-        if not self._checkpointer.enable or getattr(self._checkpointer, "load_only", False):
-            reason = "load_only is true" if self._checkpointer.enable else "enable is false"
-            text = f"no checkpoint is written before leaving, because checkpoint.{reason}"
+        """Write a checkpoint, unless it was due anyway or another leaving group has started to write it."""
+        context, port = self._context, self._context.port.checkpoints
+        if port is None or port.load_only:
+            reason = "checkpoints are not enabled" if port is None else "checkpoint.load_only is true"
+            text = f"no checkpoint is written before leaving, because {reason}"
             logger.warning("step %d: %s", step, text)
-            if dist.get_rank() == 0:
-                self._trainer.manager.events.emit("warning", text=text)
+            context.warn(text)
             return
-        with self._trainer.manager.busy("saving"):
-            if not self._checkpointer._should_save(step) and by_leader(
-                lambda: self._claim(step), self._trainer.device
+        with context.manager.busy("saving"):
+            if not port.is_due(step, False) and by_leader(
+                lambda: self._claim(port.path_of(step)), context.port.device
             ):
-                self._checkpointer.interval = 1
+                port.make_due()
                 self.save(step, False, head)
-            self._await_upload()
+            self._await_upload(port)
 
-    def _claim(self, step: int) -> bool:
-        if "://" in self._path(step):
-            return self._trainer.manager.participating_rank() == 0
+    def _claim(self, path: str) -> bool:
+        if "://" in path:
+            return self._context.manager.participating_rank() == 0
         with contextlib.suppress(OSError):
-            os.makedirs(self._path(step))
+            os.makedirs(path)
             return True
-        return not os.path.exists(self._path(step))  # Saving will then fail too, and report why.
+        return not os.path.exists(path)  # Saving will then fail too, and report why.
 
-    def _await_upload(self) -> None:
+    def _await_upload(self, port: CheckpointPort) -> None:
         """Wait for an asynchronous save and clear it, since torchtitan would raise its failure again in every later save."""
-        upload = getattr(self._checkpointer, "save_future", None)
-        if upload is not None:
-            upload.exception(self._trainer.plugin.fault_tolerance.busy_timeout_ms / 1000)
-            self._checkpointer.save_future = None
+        if (upload := port.upload()) is not None:
+            upload.exception(self._context.plugin.fault_tolerance.busy_timeout_ms / 1000)
+            port.upload(forget=True)
 
-    def _failed(self, step: int, error: BaseException, last_step: bool) -> None:
+    def _failed(self, port: CheckpointPort, step: int, error: BaseException, last_step: bool) -> None:
         text = f"a checkpoint could not be written ({_cause(error)})"
         logger.error("step %d: %s", step, text)
         if dist.get_rank() == 0:
-            self._trainer.manager.events.emit("not_saved", step=step, last=last_step, text=text)
+            self._context.manager.events.emit("not_saved", step=step, last=last_step, text=text)
             # A partial checkpoint would use disk space and count among the newest ones that are kept.
-            shutil.rmtree(self._path(step), ignore_errors=True)
-
-    def _path(self, step: int) -> str:
-        return self._checkpointer._create_checkpoint_id(step)
+            shutil.rmtree(port.path_of(step), ignore_errors=True)
 
 
 def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
@@ -176,6 +160,6 @@ def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
 def _cause(error: BaseException) -> str:
     if isinstance(error, CheckpointException):
         error = next(iter(error.failures.values()))[0]
-    if isinstance(error.__context__, OSError):  # torch's writer hides a full disk behind an error of its own.
+    if isinstance(error.__context__, OSError):  # torch's writer hides a full disk behind its own error.
         error = error.__context__
     return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"

@@ -14,34 +14,45 @@ replayed or not, then adds it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 
 from torchft_plus.communicators.base import Communicator
+from torchft_plus.manager.manager import Manager
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.reduction import AttachedReduction, Posted
+from torchft_plus.titan.training.port import Optimizers
 
-_BUFFERS = (("tokens_per_expert", "expert_bias"), ("tokens_per_expert_E", "expert_bias_E"))
-"""The names of the count and bias buffers in torchtitan 0.2 and 0.3."""
+_BUFFERS = (
+    ("tokens_per_expert", "expert_bias"),
+    ("tokens_per_expert_E", "expert_bias_E"),
+    ("router.quantile_balancer.required_bias_histogram_EB", "expert_bias_E"),
+    ("router.tokens_per_expert_E", "expert_bias_E"),
+)
+"""The names of the count and bias buffers in torchtitan 0.2, 0.3 and (twice) 0.4. A module uses its first match.
+
+Quantile balancing keeps its own hook, which reads the summed histogram. Joiners replay that hook in lock-step.
+"""
 
 
 class ExpertBalance:
     """The ``AttachedReduction`` of one rank's token counts: a plain sum over the groups whose weight is not 0.
 
     Args:
-        model_parts: of this rank, with their buffers initialised.
+        model_parts: This rank's model parts, with their buffers initialized.
     """
 
     def __init__(self, model_parts: Iterable[torch.nn.Module]) -> None:
         self._counts: list[torch.Tensor] = []
         self._biases: list[torch.Tensor] = []
         for module in (module for part in model_parts for module in part.modules()):
-            buffers = dict(module.named_buffers(recurse=False))
+            buffers = dict(module.named_buffers())
             for counts, bias in _BUFFERS:
                 if counts in buffers and bias in buffers:
-                    self._counts.append(local_part(buffers[counts]))
+                    self._counts.append(local_part(buffers[counts]).view(-1))
                     self._biases.append(local_part(buffers[bias]))
+                    break
         self._moves = [torch.zeros_like(bias) for bias in self._biases]
         self._stock_hook: Callable[[], None] | None = None
         self._predecessor: AttachedReduction | None = None
@@ -50,7 +61,7 @@ class ExpertBalance:
         self._posted = Posted(())
         self._sums = torch.empty(0)
 
-    def join(self, manager: Any, optimizers: Any) -> None:
+    def join(self, manager: Manager, optimizers: Optimizers) -> None:
         """Attach to each step after the gradients, and replace torchtitan's hook in the container ``optimizers``.
 
         Does nothing on a rank without load-balanced experts.
@@ -58,7 +69,7 @@ class ExpertBalance:
         if not self._counts:
             return
         manager.attach(self)
-        hooks = optimizers._optimizer_step_pre_hooks
+        hooks = cast(Any, optimizers)._optimizer_step_pre_hooks
         for key, hook in hooks.items():
             if "moe_load_balancing" in getattr(hook, "__qualname__", ""):
                 self._stock_hook, hooks[key] = hook, self._add_moves
@@ -145,7 +156,7 @@ class ExpertBalance:
         return ()
 
     def reduced_buffers(self) -> Sequence[torch.Tensor]:
-        """Return the buffers that a replayed step reads: the counts if a user's hook replaces torchtitan's, else the moves."""
+        """Return the buffers that a replayed step reads: the moves if the hook was replaced, else the counts."""
         return self._counts if self._stock_hook is None else self._moves
 
     def memory_bytes(self) -> dict[str, int]:

@@ -8,7 +8,7 @@ from itertools import groupby
 from torchft_plus.config.strict_table import ConfigError
 
 WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.")
-"""What torch.compile and activation checkpointing put into names."""
+"""The prefixes that torch.compile and activation checkpointing add to parameter names."""
 
 
 def plain_name(name: str) -> str:
@@ -41,8 +41,8 @@ def split(
     units = [tuple(unit) for _, unit in groupby(names, _units(names).__getitem__)]
     if len(units) < fragments:
         raise ConfigError(
-            f"fault_tolerance.num_fragments is {fragments}, but this model has {len(units)} parts to share out"
-            " (its layers, what comes before and what comes after them): lower it."
+            f"fault_tolerance.num_fragments is {fragments}, but this model has {len(units)} parts to distribute"
+            " (each layer, the modules before the layers, and those after them): lower num_fragments."
         )
     share, more = divmod(len(units), fragments)
     result: list[tuple[str, ...]] = []
@@ -76,7 +76,7 @@ def _by_modules(names: Sequence[str], modules: Sequence[Sequence[str]]) -> list[
     result: list[list[str]] = [[] for _ in modules]
     used: set[str] = set()
     for name in names:
-        # The innermost module that is named counts.
+        # The innermost listed module decides.
         prefixes = [name.rsplit(".", cut)[0] for cut in range(name.count(".") + 1)]
         owner = next((prefix for prefix in prefixes if prefix in owners), None)
         if owner is None:

@@ -26,12 +26,12 @@ class OuterState:
             _make_momentum(fragment)
 
     def state_dict(self) -> dict[str, Any]:
-        """``global`` and ``momentum``, each by the name of the parameter."""
+        """Return ``global`` and ``momentum``, each keyed by parameter name."""
         return {"global": self._global(), "momentum": self._momentum()}
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Inverse of ``state_dict``; torch may have loaded into these very tensors."""
+        """Inverse of ``state_dict``; torch may have loaded into the same tensors in place."""
         for kind, own in (("global", self._global()), ("momentum", self._momentum())):
             for name, tensor in own.items():
                 loaded = state_dict[kind][name]

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
 from torchft_plus.manager.core.control_blocks import NOTE_PREFIX
+from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.sentinel.ranks import Copy, RankComparison, differ_in_every_group, differences, replicas_of
 
@@ -30,7 +31,7 @@ class ReplicaCheck:
 
     def __init__(
         self,
-        manager: Any,
+        manager: Manager,
         parameters: Iterable[tuple[str, torch.Tensor]],
         plain_are_replicated: bool,
         device: torch.device,
@@ -47,7 +48,7 @@ class ReplicaCheck:
     def step_begins(self) -> None:
         """Digest the parameters that are due."""
         if self._copies:
-            core = self._manager._loop.core
+            core = self._manager._loop.core  # pyright: ignore[reportPrivateUsage]
             self._comparison.step_begins(None if core.catching_up else core.head.step, core.digest_slices)
 
     def scalars(self) -> dict[str, float]:
@@ -65,7 +66,7 @@ class ReplicaCheck:
             step, names = outcome.head.step - 1, sorted({name for some in found.values() for name in some})
             reason = (
                 f"after step {step} the ranks of a group differ in {len(names)} replicated parameters, such as "
-                f"{names[0]!r}: check that they are initialized and updated alike on every rank"
+                f"{names[0]!r}: check that they are initialized and updated identically on every rank"
             )
             logger.warning("%s", reason)
             self._manager.events.emit(

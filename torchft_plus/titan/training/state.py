@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
+from torch.distributed.checkpoint.stateful import Stateful
 
 
 class TrainingState:
@@ -16,10 +16,10 @@ class TrainingState:
         schedulers: torchtitan's container of learning rate schedulers.
     """
 
-    def __init__(self, schedulers: Any) -> None:
+    def __init__(self, schedulers: Stateful) -> None:
         self._schedulers = schedulers
         self.tokens = 0
-        """Tokens that all groups committed, divided by the ranks of one group: torchtitan's ``ntokens_seen``."""
+        """The tokens that all groups committed, divided by the ranks per group. This is torchtitan's ``ntokens_seen``."""
 
     def get(self) -> dict[str, Any]:
         """Return the values for the state registry."""
@@ -29,23 +29,3 @@ class TrainingState:
         """Load a donor's values."""
         self.tokens = int(values["tokens"])
         self._schedulers.load_state_dict(values["schedulers"])
-
-
-def align(schedulers: Any, step: int) -> None:
-    """Set the schedulers and learning rates to their values after ``step`` steps.
-
-    Args:
-        schedulers: torchtitan's container, whose schedules are functions of the step (``LambdaLR``).
-        step: The number of completed steps.
-    """
-    for scheduler in schedulers.schedulers:
-        scheduler.last_epoch, scheduler._step_count = step, step + 1
-        rates = [
-            base * factor(step) for base, factor in zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
-        ]
-        for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
-            if isinstance(group["lr"], torch.Tensor):
-                group["lr"].fill_(rate)
-            else:
-                group["lr"] = rate
-        scheduler._last_lr = rates

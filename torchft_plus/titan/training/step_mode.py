@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
@@ -14,18 +14,20 @@ from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.state.joiner.collective import CheckedContainer
 from torchft_plus.titan.seam import gradient_reducer
+from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.experts import ExpertBalance
-from torchft_plus.titan.training.gradients import IGNORE_INDEX, lay_out_gradient, may_change_after_hooks
+from torchft_plus.titan.training.gradients import lay_out_gradient
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
+from torchft_plus.titan.training.reader import ShareReader
 from torchft_plus.titan.training.replicas import ReplicaCheck
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
 from torchft_plus.titan.training.state import TrainingState
 
 
 class StepMode(Protocol):
-    """Coordinates a trainer's steps. ``FaultTolerantMixin`` calls these methods in this order, on the training thread."""
+    """Coordinates a trainer's steps. ``Session`` calls these methods in this order, on the training thread."""
 
     steps_per_commit: int
     """The number of torchtitan steps per committed protocol step."""
@@ -37,12 +39,12 @@ class StepMode(Protocol):
         """Called after the trainer is built and before any checkpoint is loaded."""
         ...
 
-    def join(self, manager: Any) -> None:
+    def join(self) -> None:
         """Register with the Manager. Called after any checkpoint has been loaded."""
         ...
 
-    def start(self) -> None:
-        """Start a torchtitan step: set the trainer's step number and data position."""
+    def start(self) -> int:
+        """Start a torchtitan step: set the data position, and return the step's number."""
         ...
 
     @property
@@ -58,16 +60,16 @@ class StepMode(Protocol):
         """Called after the last micro-batch of the step."""
         ...
 
-    def step_optimizers(self, step: Callable[[], Any]) -> None:
+    def step_optimizers(self, step: Callable[[], object]) -> None:
         """Called instead of the optimizers' ``step``."""
         ...
 
-    def step_schedulers(self, step: Callable[[], Any]) -> None:
+    def step_schedulers(self, step: Callable[[], object]) -> None:
         """Called instead of the schedulers' ``step``. This is the last state change in a step."""
         ...
 
     def end(self) -> None:
-        """Set the trainer's ``step`` and ``ntokens_seen``. Called when the step ends, even after an error."""
+        """Set the trainer's step and token counts. Called when the step ends, even after an error."""
         ...
 
     @property
@@ -91,26 +93,31 @@ class StepMode(Protocol):
         """Called after the last step."""
         ...
 
+    def close(self) -> None:
+        """Release the dataloaders that this mode has opened."""
+        ...
+
 
 class GradientSteps:
     """The ``StepMode`` that averages gradients and commits every step. A refused step changes nothing.
 
     Args:
-        trainer: The ``FaultTolerantMixin``.
+        context: The rank's context.
+        reader: The reader of this group's share.
     """
 
     steps_per_commit = 1
 
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
+    def __init__(self, context: Context, reader: ShareReader) -> None:
+        self._context, self._port, self._reader = context, context.port, reader
         self._outcome: StepOutcome | None = None
         self._catching_up = False
         self._head = Head()
-        self._state = TrainingState(trainer.lr_schedulers)
-        self._experts = ExpertBalance(trainer.model_parts)
-        self.metrics = FaultToleranceMetrics(trainer)
-        self.shares: int = trainer.share.size
-        self._options = trainer.plugin.fault_tolerance.batching
+        self._state = TrainingState(context.port.schedulers)
+        self._experts = ExpertBalance(context.port.model_parts)
+        self.metrics = FaultToleranceMetrics(context)
+        self.shares: int = context.share.size
+        self._options = context.plugin.fault_tolerance.batching
         self._budget: TokenBudget | None = None
         self._replicas: ReplicaCheck
         self._schedule_steps = 1
@@ -119,38 +126,36 @@ class GradientSteps:
     def prepare(self) -> None:
         """See ``StepMode``."""
 
-    def join(self, manager: Any) -> None:
+    def join(self) -> None:
         """See ``StepMode``."""
-        trainer = self._trainer
-        self._state.tokens = trainer.ntokens_seen
+        port, manager = self._port, self._context.manager
+        self._state.tokens = port.tokens
         parameters: list[tuple[str, torch.nn.Parameter]] = []
-        for index, part in enumerate(trainer.model_parts):
+        for index, part in enumerate(port.model_parts):
             manager.state.register_module(f"model_{index}", part)
             parameters += [(f"{index}.{n}", p) for n, p in part.named_parameters() if p.requires_grad]
         for _, parameter in parameters:
             parameter.register_post_accumulate_grad_hook(lay_out_gradient)  # before the reducer's hooks
-        for index, optimizer in enumerate(trainer.optimizers):
+        for index, optimizer in enumerate(port.optimizers):
             manager.state.register_optimizer(f"optimizer_{index}", optimizer)
         manager.state.register_values("titan", self._state.get, self._state.set)
-        manager.attach(gradient_reducer(parameters, may_change_after_hooks(trainer)))
-        only_replicates = 1 < trainer.parallel_dims.dp_replicate == dist.get_world_size()
-        self._replicas = ReplicaCheck(manager, parameters, only_replicates, trainer.device)
-        self._experts.join(manager, trainer.optimizers)
-        manager.state.steps_are_collective = container_may_be_collective(trainer.optimizers)
-        self._join_data(manager)
+        manager.attach(gradient_reducer(parameters, port.gradients_change_late()))
+        only_replicates = 1 < port.layout.dp_replicate == dist.get_world_size()
+        self._replicas = ReplicaCheck(manager, parameters, only_replicates, port.device)
+        self._experts.join(manager, port.optimizers)
+        manager.state.steps_are_collective = container_may_be_collective(port.optimizers)
+        self._join_data()
         if self._options.budget == "tokens":
-            training = trainer.training_config
-            rows = self.shares * trainer.gradient_accumulation_steps * training.local_batch_size
-            labels = torch.empty(rows, training.seq_len, device="meta")
-            self._budget = TokenBudget(training.steps, trainer.tokens_of(labels))
-            self._add_tokens(0, trainer.step)
+            step_tokens = self.shares * port.accumulation_steps * port.micro_batch_tokens
+            self._budget = TokenBudget(port.total_steps, step_tokens)
+            self._add_tokens(0, port.completed_steps)
 
-    def _join_data(self, manager: Any) -> None:
-        manager.add_reader(self._trainer.reader)
+    def _join_data(self) -> None:
+        self._context.manager.add_reader(self._reader)
 
-    def start(self) -> None:
+    def start(self) -> int:
         """See ``StepMode``."""
-        trainer, manager = self._trainer, self._trainer.manager
+        manager = self._context.manager
         self._outcome = None
         plan = self._start_step()
         self._catching_up = plan.catching_up
@@ -158,26 +163,28 @@ class GradientSteps:
         if plan.caught_up:
             self._head = manager.head()
         self.metrics.started(plan.catching_up, time.monotonic())
-        trainer.step = manager.current_step() + 1
+        return manager.current_step() + 1
 
     def _start_step(self) -> StepPlan:
-        manager = self._trainer.manager
+        manager = self._context.manager
         if not self._catching_up:
             self._weigh()
         plan = manager.start_step()
         if plan.caught_up and self._weigh():
             plan = manager.start_step()  # restart the step, since its batches are known only now
         if not plan.catching_up:
-            self._trainer.reader.seek()
+            self._reader.seek()
         return plan
 
     def _weigh(self) -> bool:
         """Weight this group's gradient by its token count, if configured. Returns whether it did."""
-        trainer = self._trainer
-        if trainer.plugin.fault_tolerance.weighting != "tokens":
+        context = self._context
+        if context.plugin.fault_tolerance.weighting != "tokens":
             return False
-        trainer.reader.seek()
-        trainer.manager.set_weight(valid_tokens(trainer, trainer.batches.prefetch(trainer.batches_per_step)))
+        self._reader.seek()
+        context.manager.set_weight(
+            context.valid_tokens_of(self._reader.batches.prefetch(context.batches_per_step))
+        )
         return True
 
     @property
@@ -187,10 +194,15 @@ class GradientSteps:
 
     def stand_ins(self) -> Iterator[Batch] | None:
         """See ``StepMode``."""
-        return self._trainer.batches.stand_ins() if self._catching_up else None
+        return self._reader.batches.stand_ins() if self._catching_up else None
 
     def backward_ended(self) -> None:
         """Average gradients across groups, vote, and record the outcome."""
+        if self._outcome is not None:
+            raise ConfigError(
+                "the trainer finished its backward twice in one step: its train_step must pass all micro-batches to one"
+                " call of engine.forward_backward."
+            )
         outcome = self._outcome = self._finish_step()
         self._replicas.step_finished(outcome)
         if not outcome.refused:
@@ -198,52 +210,51 @@ class GradientSteps:
             self._head, self._catching_up = outcome.head, outcome.catching_up
         # All ranks of all groups advance by the same amount, which includes the tokens of every group.
         self._add_tokens(round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size()), outcome.head.step)
-        self.metrics.finished(outcome, self._trainer.manager.quorum_id())
+        self.metrics.finished(outcome, self._context.manager.quorum_id())
 
     def _finish_step(self) -> StepOutcome:
-        trainer = self._trainer
+        context, batches = self._context, self._reader.batches
         if self._catching_up:
-            return trainer.manager.finish_step(scalars=self._scalars((), {}), positions={})
-        positions = {trainer.position_name: trainer.batches.position}
+            return context.manager.finish_step(scalars=self._scalars((), {}), positions={})
+        positions = {self._reader.name: batches.position}
         # Reading the loss waits for the device, which the metrics count as computing.
-        scalars = {"loss": rank_loss(trainer, trainer.losses)} | self._scalars(
-            trainer.batches.given, positions
-        )
-        outcome = trainer.manager.finish_step(scalars=scalars, positions=positions)
+        scalars = {"loss": context.rank_loss(context.losses)} | self._scalars(batches.given, positions)
+        outcome = context.manager.finish_step(scalars=scalars, positions=positions)
         if not outcome.refused:
-            trainer.batches.commit()
+            batches.commit()
         return outcome
 
     def _scalars(self, batches: Sequence[Batch], positions: Mapping[str, int]) -> dict[str, float]:
-        tokens = float(sum(self._trainer.tokens_of(labels) for _, labels in batches))
+        tokens = float(self._context.tokens_of(batches))
         return self.metrics.with_report({"tokens": tokens}, positions) | self._replicas.scalars()
 
     def _add_tokens(self, tokens: int, step: int) -> None:
         """Add to the token count. With a token budget, also move torchtitan's final step to match the tokens left."""
         before = self._state.tokens
-        self._trainer.ntokens_seen = self._state.tokens = before + tokens
+        self._port.tokens = self._state.tokens = before + tokens
         if self._budget is not None:
             left = self._budget.steps_left(before + tokens)
             self._schedule_steps = self._budget.steps_left(before) - left
-            self._trainer.training_config.steps = step + left
+            self._port.total_steps = step + left
 
-    def step_optimizers(self, step: Callable[[], Any]) -> None:
+    def step_optimizers(self, step: Callable[[], object]) -> None:
         """See ``StepMode``."""
         if self._outcome is None:
             raise ConfigError(
-                "the trainer steps its optimizers before the groups have voted: its train_step must call"
-                " forward_backward_step gradient_accumulation_steps times first."
+                "the trainer steps its optimizers before the groups have voted: its train_step must first call"
+                " forward_backward_step gradient_accumulation_steps times (with torchtitan 0.4,"
+                " engine.forward_backward once)."
             )
         if self._outcome.applied:
             self._experts.find_moves()
-            optimizers = list(self._trainer.optimizers)
+            optimizers = list(self._port.optimizers)
             share = (self._outcome.micro_batches or self._outcome.contributors) / self.shares
             with scaled_rates(optimizers, self._options.lr_factor(share)):
                 # Replay the container's stock step with its hooks, because its ``step`` attribute would call this
                 # method.
-                self._trainer.manager.record_or_step(optimizers, step, CheckedContainer(step))
+                self._context.manager.record_or_step(optimizers, step, cast(Any, CheckedContainer(step)))
 
-    def step_schedulers(self, step: Callable[[], Any]) -> None:
+    def step_schedulers(self, step: Callable[[], object]) -> None:
         """See ``StepMode``."""
         if self._outcome is not None and self._outcome.applied:
             for _ in range(self._schedule_steps):
@@ -251,8 +262,8 @@ class GradientSteps:
 
     def end(self) -> None:
         """See ``StepMode``."""
-        self._trainer.step = self._trainer.manager.current_step()
-        self._trainer.ntokens_seen = self._state.tokens
+        self._port.completed_steps = self._context.manager.current_step()
+        self._port.tokens = self._state.tokens
 
     @property
     def counts(self) -> bool:
@@ -260,7 +271,7 @@ class GradientSteps:
         return self._outcome is not None and not self._outcome.refused
 
     def mean_loss(self, own: float) -> float:
-        """Mean over the groups that contributed."""
+        """Return the mean over the groups that contributed."""
         outcome = self._outcome
         if outcome is None or not outcome.contributors or "loss" not in outcome.scalars:
             return own
@@ -268,7 +279,7 @@ class GradientSteps:
 
     def head_to_save(self) -> Head | None:
         """See ``StepMode``."""
-        if not self.counts or self._catching_up or self._trainer.manager.participating_rank() != 0:
+        if not self.counts or self._catching_up or self._context.manager.participating_rank() != 0:
             return None
         return self.head()
 
@@ -279,23 +290,7 @@ class GradientSteps:
     def end_of_training(self) -> None:
         """Let a joiner that is still catching up load the state that it has fetched."""
         if self._catching_up:
-            self._catching_up = self._trainer.manager.start_step().catching_up
+            self._catching_up = self._context.manager.start_step().catching_up
 
-
-def valid_tokens(trainer: Any, batches: Sequence[Batch]) -> float:
-    """The tokens that count in the loss, summed over the data-parallel ranks of the group. Collective."""
-    tokens = torch.stack([(labels != IGNORE_INDEX).sum() for _, labels in batches]).sum().to(trainer.device)
-    if trainer.parallel_dims.dp_enabled:
-        dist.all_reduce(tokens, group=trainer.parallel_dims.get_mesh("batch").get_group())
-    return float(tokens)
-
-
-def loss_share(trainer: Any) -> float:
-    """Return the weight of this rank's loss in its group's. Tensor-parallel ranks hold the same loss."""
-    dims = trainer.parallel_dims
-    return 0.0 if dims.pp_enabled and not trainer.pp_has_last_stage else 1 / dims.tp
-
-
-def rank_loss(trainer: Any, losses: Sequence[torch.Tensor]) -> float:
-    """What this rank adds to its group's mean loss."""
-    return float(torch.sum(torch.stack(list(losses)))) * loss_share(trainer) if losses else 0.0
+    def close(self) -> None:
+        """Do nothing, because the trainer closes its own dataloader."""

@@ -17,8 +17,8 @@ from torchtitan.distributed import utils as dist_utils
 
 from torchft_plus.config.strict_table import ConfigError, respell
 from torchft_plus.titan.config import TitanConfig
-from torchft_plus.titan.training.joiner import without_drawing_weights
-from torchft_plus.titan.training.mixin import FaultTolerantMixin
+from torchft_plus.titan.conversion import torchtitan_validation
+from torchft_plus.titan.stock.mixin import FaultTolerantMixin, without_drawing_weights
 from torchft_plus.titan.v02.config import job_config
 
 
@@ -40,7 +40,7 @@ class FaultTolerantTrainer(FaultTolerantMixin, stock.Trainer):
         )
 
     def tokens_of(self, labels: torch.Tensor) -> int:
-        """0.2 counts the labels as they come from the dataloader."""
+        """Count the labels as they come from the dataloader, as torchtitan 0.2 does."""
         return labels.numel()
 
     @property
@@ -56,19 +56,18 @@ class FaultTolerantTrainer(FaultTolerantMixin, stock.Trainer):
 
 
 def settings(config: TitanConfig) -> Any:
-    """torchtitan's own config.
+    """Build torchtitan's config.
 
     Raises:
-        ConfigError: torchtitan refused a value.
+        ConfigError: torchtitan rejected a value.
     """
     try:
-        result = job_config(config)
-        _check_model(result)
-        return result
-    except ConfigError:
-        raise
-    except (ValueError, AssertionError, ImportError) as error:
-        raise ConfigError(f"torchtitan refuses the run file: {' '.join(str(error).split())}") from error
+        with torchtitan_validation():
+            result = job_config(config)
+            _check_model(result)
+            return result
+    except ImportError as error:
+        raise ConfigError(f"torchtitan cannot import a module that the run file names: {error}") from error
 
 
 def _check_model(settings: Any) -> None:
@@ -87,7 +86,7 @@ def _check_model(settings: Any) -> None:
 
 
 def train(config: TitanConfig, settings: Any) -> None:
-    """Train with the stock entry point, with the stock trainer if fault tolerance is off."""
+    """Train with the stock entry point. If fault tolerance is off, use the stock trainer."""
 
     class ConfigManager:
         def parse_args(self) -> Any:

@@ -14,8 +14,8 @@ from torchtitan.trainer import Trainer
 
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig
-from torchft_plus.titan.training.joiner import without_drawing_weights
-from torchft_plus.titan.training.mixin import FaultTolerantMixin
+from torchft_plus.titan.conversion import torchtitan_validation
+from torchft_plus.titan.stock.mixin import FaultTolerantMixin, without_drawing_weights
 from torchft_plus.titan.v03.config import trainer_config
 from torchft_plus.titan.v03.function import with_trainer
 
@@ -40,7 +40,7 @@ class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
         self.config.dataloader = sharded(self.config.dataloader, self.build_shares)
 
     def tokens_of(self, labels: torch.Tensor) -> int:
-        """0.3 counts the labels that remain on a rank after context parallelism has split them."""
+        """Count the labels that remain on a rank after context parallelism has split them, as torchtitan 0.3 does."""
         return labels.numel() // self.parallel_dims.cp
 
     @property
@@ -74,22 +74,19 @@ def sharded(config: Any, build_shares: Callable[..., Any]) -> Any:
 
 
 def settings(config: TitanConfig) -> Any:
-    """torchtitan's own config, of the fault-tolerant trainer or, if fault tolerance is off, of the stock one.
+    """Build torchtitan's config for the fault-tolerant trainer or, if fault tolerance is off, for the stock one.
 
     Raises:
-        ConfigError: torchtitan refused a value.
+        ConfigError: torchtitan rejected a value.
     """
-    try:
+    with torchtitan_validation():
         made = config.made or trainer_config(config)
         if config.fault_tolerance.enable and not made.training.disable_cuda_graphs:
             raise ConfigError(
-                "training.disable_cuda_graphs is false, but gradient hooks do not run in a graph's replay: leave it out."
+                "training.disable_cuda_graphs is false, but gradient hooks do not run in a CUDA graph replay: remove"
+                " the setting."
             )
         return with_trainer(made, FaultTolerantTrainer) if config.fault_tolerance.enable else made
-    except (ValueError, AssertionError) as error:
-        if isinstance(error, ConfigError):
-            raise
-        raise ConfigError(f"torchtitan refuses the run file: {' '.join(str(error).split())}") from error
 
 
 def train(config: TitanConfig, settings: Any) -> None:

@@ -1,0 +1,128 @@
+"""The parts of the adapter that only torchtitan 0.4 needs, against its real classes."""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+import json
+import signal
+from types import SimpleNamespace
+
+import pytest
+import torch
+from titan_runs import Runs
+
+from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.data.reader_state import from_json, to_json
+from torchft_plus.titan import assets
+from torchft_plus.titan.adapters import complete, load_adapter
+from torchft_plus.titan.config import read
+
+pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4"), pytest.mark.e2e, pytest.mark.timeout(400)]
+DILOCO = ("--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=2")
+
+
+def find(name):
+    load_adapter((0, 4))
+    module, _, member = name.partition(":")
+    return getattr(importlib.import_module(module), member) if member else importlib.import_module(module)
+
+
+def plugin(folder, text="", *arguments):
+    (folder / "run.toml").write_text(f"{text}\n[fault_tolerance]\nenable = true\ngroup_size = 2\n")
+    environment = {"TORCHFT_LIGHTHOUSE": "localhost:1", "REPLICA_ID": "0"}
+    return read(["--job.config_file", str(folder / "run.toml"), *arguments], environment)
+
+
+@pytest.fixture
+def runs(tmp_path):
+    started = Runs(tmp_path)
+    yield started
+    started.close()
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_a_streamed_dataset_resumes_from_a_state_in_json(tmp_path, shuffle):
+    assets.make(tmp_path, count=60)
+    data, states = find("torchtitan.components.data"), find("torchft_plus.titan.v04.loader_state")
+    states.write_cursors_as_json()
+    dataset = find("torchtitan.components.data.text_datasets:DATASETS")["c4"]
+    source = type(dataset.source)(
+        path="json", split="train", load_dataset_kwargs={"data_files": str(tmp_path / "text/data.json")}
+    )
+    packed = data.ConcatThenSplitPackingConfig(dataset=find("dataclasses:replace")(dataset, source=source))
+    tokenizer = find("torchtitan.components.tokenizer:HuggingFaceTokenizer").Config()
+    config = data.GrainDataLoader.Config(dataset=packed, shuffle=shuffle, streaming_shuffle_buffer_size=4)
+    named = {"dp_world_size": 2, "dp_rank": 1, "max_context_length": 64, "num_tokens_per_microbatch": 128}
+    named["tokenizer"] = tokenizer.build(tokenizer_path=str(tmp_path / "tokenizer"))
+    first, second = config.build(**named), config.build(**named)
+    try:
+        list(itertools.islice(first, 7))
+        text = to_json(states.LoaderState(first).state_dict())
+        assert "json_cursor" in text
+        states.LoaderState(second).load_state_dict(from_json(text)[1])
+        for one, other in itertools.islice(zip(first, second, strict=True), 60):
+            assert torch.equal(one.input, other.input)
+    finally:
+        first.close()
+        second.close()
+
+
+def test_qk_clipping_is_refused_unless_groups_may_differ(tmp_path):
+    attention = find("torchtitan.models.kimi_k2_7.qk_clip:QKClipFlexInnerAttention").Config()
+    refuse = find("torchft_plus.titan.v04.hooks:refuse_qk_clip")
+    refuse(plugin(tmp_path, "", *DILOCO), [attention])
+    run = 'run = "torchtitan_recipes.tests.models.llama3:llama3_debugmodel"'
+    config = complete(plugin(tmp_path, run), (0, 4))
+    load_adapter((0, 4)).settings(config)
+    config.made.model.layers[0].attention.inner_attention = attention
+    with pytest.raises(ConfigError, match="register_qk_clip_hook"):
+        load_adapter((0, 4)).settings(config)
+
+
+def test_an_unknown_hook_of_torchtitan_is_refused_by_name_and_a_users_is_not(tmp_path):
+    optim, parts = find("torchtitan.components.optim"), [torch.nn.Linear(2, 2)]
+    adamw = optim.AdamW.Config(pattern=".*", moment_dtype="bfloat16")
+    container = optim.OptimizersContainer.Config(optimizers=[adamw]).build(model_parts=parts)
+    find("torchtitan.models.common.aux_loss:register_aux_loss_zero_hook")(container, parts, SimpleNamespace())
+    container.register_step_post_hook(lambda *_: None)
+    refuse = find("torchft_plus.titan.v04.hooks:refuse_unknown_hooks")
+    refuse(plugin(tmp_path), container)
+    container.register_step_post_hook(find("torchtitan.models.kimi_k2_7.qk_clip:qk_clip"))
+    with pytest.raises(ConfigError, match=r"torchtitan\.models\.kimi_k2_7\.qk_clip\.qk_clip"):
+        refuse(plugin(tmp_path), container)
+
+
+@pytest.mark.long
+def test_diloco_survives_a_window_that_is_not_finite_and_so_does_its_ema(runs):
+    runs.start_lighthouse(expected=1)
+    assert runs.start("group", 8, *DILOCO, TITAN_INFINITE="3", TITAN_EMA="1").wait(200) == 0, runs.tails()
+    assert [event["step"] for event in runs.events("replica_0", "skip")] == [2]
+    assert runs.result("group")["step"] == 8 and runs.result("group")["ema_is_finite"]
+
+
+@pytest.mark.long
+def test_a_death_changes_nothing_with_a_constant_batch_and_auxiliary_losses(runs):
+    """gpt_oss's auxiliary loss reads counts that outlive a micro-batch. The SDC replayer runs too."""
+    arguments = ("--fault_tolerance.batch=constant", "--training.global_batch_size=3", "--model.name=gpt_oss")
+    arguments += ("--debug.deterministic", "--optimizer.eps=1e-3")
+    more = {"TITAN_SAVE": "1", "TITAN_SDC": "1"}
+    runs.start_lighthouse(expected=1)
+    assert runs.start("calm", 3, *arguments, **more).wait(300) == 0, runs.tails()
+    runs.close()
+    runs.start_lighthouse(expected=2)
+    survivor = runs.start("struck", 3, *arguments, groups=2, **more)
+    victim = runs.start("victim", 3, *arguments, groups=2, REPLICA_ID="replica_1", TITAN_DIE_IN_STEP="2")
+    assert [survivor.wait(300), victim.wait(10)] == [0, -signal.SIGKILL], runs.tails()
+    calm, struck = (torch.load(runs.folder / f"{name}.pt") for name in ("calm", "struck"))
+    torch.testing.assert_close(struck, calm, rtol=0, atol=1e-6)
+    assert json.loads((runs.folder / "struck.json").read_text())["tokens"] == 3 * 3 * 32
+
+
+@pytest.mark.long
+def test_a_seed_checkpoint_is_written_without_a_lighthouse_and_then_loaded(runs):
+    seeding = runs.start("seed", 2, "--checkpoint.enable", "--checkpoint.create_seed_checkpoint")
+    assert seeding.wait(200) == 0, runs.tails()
+    runs.start_lighthouse(expected=1)
+    assert runs.start("group", 2, "--checkpoint.enable").wait(200) == 0, runs.tails()
+    assert "step-0" in runs.log("group") and runs.result("group")["step"] == 2

@@ -1,0 +1,1 @@
+"""The parts of the adapters that several torchtitan versions share."""

@@ -1,0 +1,97 @@
+"""The ``CheckpointPort`` for torchtitan's checkpoint managers."""
+
+from __future__ import annotations
+
+import re
+import time
+from concurrent.futures import Future
+from typing import Any
+
+from fsspec.core import url_to_fs
+from torch.distributed.checkpoint.stateful import Stateful
+
+_MARKS = (".metadata", "model.safetensors.index.json")
+"""A checkpoint is complete once it has one of these files."""
+
+
+class StockCheckpoints:
+    """See ``CheckpointPort``.
+
+    torchtitan's dataloader entry is removed from the checkpoints, because it would hold only the reader of the group
+    that writes. The session saves the position of every group instead.
+
+    Args:
+        checkpointer: torchtitan's enabled checkpoint manager, before its methods are intercepted.
+        write_timeout_s: The longest time that a group may take to write a checkpoint.
+    """
+
+    def __init__(self, checkpointer: Any, write_timeout_s: float) -> None:
+        self._checkpointer, self._write_timeout_s = checkpointer, write_timeout_s
+        self._load, self._save = checkpointer.load, checkpointer.save
+        self.folder: str = checkpointer.folder
+        self.load_only: bool = getattr(checkpointer, "load_only", False)
+        self._saving = 0
+        self._unfinished_since: dict[str, float] = {}
+        self.set_entry("dataloader", None)
+        if "dataloader" in (excluded := getattr(checkpointer, "exclude_from_loading", [])):
+            excluded.remove("dataloader")
+        if (queue := getattr(checkpointer, "purge_queue", None)) is not None:
+            put = queue.put
+            queue.put = lambda item: (
+                put(item) if not isinstance(item, str) or self._may_delete(item) else None
+            )
+
+    def _may_delete(self, path: str) -> bool:
+        """Return False for an unfinished checkpoint that another group may still be writing.
+
+        torchtitan assumes that it is the only writer, and offers such a folder for deletion at every save. The age is
+        measured from the first offer, so the storage's clock does not matter.
+        """
+        if self._is_complete(path):
+            return True
+        if (match := re.search(r"step-(\d+)/?$", path)) and int(match[1]) > self._saving:
+            return False  # A crashed run may have left it, and this run will write it again.
+        now = time.monotonic()
+        return now - self._unfinished_since.setdefault(path, now) > self._write_timeout_s
+
+    def _is_complete(self, path: str) -> bool:
+        if hasattr(self._checkpointer, "_is_valid_checkpoint"):  # Each manager of 0.4 has its own marks.
+            return self._checkpointer._is_valid_checkpoint(path)
+        files, folder = url_to_fs(path)
+        return any(files.isfile(f"{folder}/{mark}") for mark in _MARKS)
+
+    # --- CheckpointPort, which documents these -------------------------------------------------------------------------
+
+    def complete_steps(self) -> list[int]:
+        files, folder = url_to_fs(self.folder)
+        paths: list[str] = files.ls(folder, detail=False) if files.isdir(folder) else []
+        steps = {int(match[1]) for path in paths if (match := re.search(r"/step-(\d+)/?$", path))}
+        return sorted((step for step in steps if self._is_complete(self.path_of(step))), reverse=True)
+
+    def path_of(self, step: int) -> str:
+        return self._checkpointer._create_checkpoint_id(step)
+
+    def is_due(self, step: int, last_step: bool) -> bool:
+        return self._checkpointer._should_save(step, last_step)
+
+    def make_due(self) -> None:
+        self._checkpointer.interval = 1
+
+    def set_entry(self, name: str, state: Stateful | None) -> None:
+        if state is None:
+            self._checkpointer.states.pop(name, None)
+        else:
+            self._checkpointer.states[name] = state
+
+    def load(self, step: int) -> bool:
+        return self._load(step)
+
+    def save(self, step: int, last_step: bool) -> bool:
+        self._saving = step
+        return bool(self._save(step, last_step=last_step))
+
+    def upload(self, *, forget: bool = False) -> Future[Any] | None:
+        future = getattr(self._checkpointer, "save_future", None)
+        if forget:
+            self._checkpointer.save_future = None
+        return future

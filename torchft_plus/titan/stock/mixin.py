@@ -1,0 +1,306 @@
+"""The adapter code that torchtitan 0.2 and 0.3 share. In these versions one ``Trainer`` object holds everything.
+
+Each version has a small class whose bases are ``FaultTolerantMixin`` and then the stock ``Trainer``. The mixin reports
+the trainer's events to a ``Session``, and copies no torchtitan method.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, cast
+from unittest import mock
+
+import torch
+from torch.distributed._composable.replicate import DDP
+from torch.distributed.checkpoint.stateful import Stateful
+
+from torchft_plus.manager.manager import Manager
+from torchft_plus.titan.config import TitanConfig
+from torchft_plus.titan.seam import connect
+from torchft_plus.titan.setup_errors import setting_up
+from torchft_plus.titan.stock.loggers import curves_for_loggers
+from torchft_plus.titan.stock.port import StockPort
+from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
+from torchft_plus.titan.training.data import Batch, CommittedBatches, Share
+from torchft_plus.titan.training.port import Events, Loader
+from torchft_plus.titan.training.reader import ShareReader
+from torchft_plus.titan.training.session import Session
+
+_Stock: Any = Any if TYPE_CHECKING else object
+IGNORE_INDEX = -100
+"""The label of a token that does not count in the loss, in torch and in torchtitan."""
+
+
+class FaultTolerantMixin(_Stock):
+    """The trainer of one replica group. Subclasses implement what differs between torchtitan 0.2 and 0.3."""
+
+    plugin: TitanConfig
+    """The validated configuration. Set on the class before the trainer is built."""
+
+    def __init__(self, config: Any) -> None:
+        session = self.ft_session = Session(self.plugin, self.connect)
+        self._trains, self._compiles = not config.checkpoint.create_seed_checkpoint, config.compile.enable
+        self._micro_batches = 0
+        with setting_up(), curves_for_loggers("torchtitan.components.metrics", self.plugin, session.curves):
+            super().__init__(config)
+        session.built(_Port(self))
+
+    # --- where the versions differ -----------------------------------------------------------------------------------
+
+    @abstractmethod
+    def lower_timeouts(self) -> None:
+        """Apply torchtitan's training timeout to the group's collectives after the first step, if the stock loop will not."""
+        ...
+
+    @abstractmethod
+    def tokens_of(self, labels: torch.Tensor) -> int:
+        """Return how much one batch adds to torchtitan's ``ntokens_seen``."""
+        ...
+
+    @property
+    @abstractmethod
+    def training_config(self) -> Any:
+        """The ``training`` table of torchtitan's config."""
+        ...
+
+    # --- for subclasses ----------------------------------------------------------------------------------------------
+
+    def connect(self) -> Manager:
+        """Create the Manager."""
+        return connect(self.plugin)
+
+    @property
+    def manager(self) -> Manager:
+        """The Manager of this rank. Available once training has started."""
+        return self.ft_session.manager
+
+    @property
+    def share(self) -> Share:
+        """This group's part of the data."""
+        return self.ft_session.share
+
+    @property
+    def reader(self) -> ShareReader:
+        """The reader of this group's share."""
+        return self.ft_session.reader
+
+    @property
+    def batches(self) -> CommittedBatches:
+        """The batches of this group's share."""
+        return self.reader.batches
+
+    @property
+    def losses(self) -> list[torch.Tensor]:
+        """The losses of the current step's micro-batches."""
+        return self.ft_session.context.losses
+
+    @property
+    def batches_per_step(self) -> int:
+        """The number of batches that one rank reads per step."""
+        return self.ft_session.context.batches_per_step
+
+    @property
+    def position_name(self) -> str:
+        """The name under which the Manager stores the position of this group's share."""
+        return self.reader.name
+
+    def tokens_given(self) -> int:
+        """Return the tokens of the current step's batches."""
+        return self.ft_session.context.tokens_of(self.batches.given)
+
+    # --- the stock trainer's methods -----------------------------------------------------------------------------------
+
+    def init_distributed(self) -> Any:
+        """See ``Session.groups_formed``."""
+        parallel_dims = super().init_distributed()
+        self.ft_session.groups_formed(self.device, trains=self._trains, compiles=self._compiles)
+        return parallel_dims
+
+    def build_shares(self, build: Callable[..., Any], /, **named: Any) -> Any:
+        """See ``Session.build_shares``."""
+        return self.ft_session.build_shares(build, **named)
+
+    def train_step(self, data_iterator: Iterator[Any]) -> None:
+        """See ``Session.train_step``. ``data_iterator`` is ignored, since the session provides the batches."""
+        self.ft_session.train_step()
+
+    def stock_train_step(self, batches: Iterator[Any]) -> None:
+        """Run the ``train_step`` of the underlying trainer class."""
+        self._micro_batches = 0
+        super().train_step(batches)
+
+    def forward_backward_step(self, **arguments: Any) -> torch.Tensor:
+        """Run one micro-batch. After the last one, finish the step with the other groups."""
+        loss = self.ft_session.forward_backward(lambda: self.compute_micro_batch(**arguments))
+        self._micro_batches += 1
+        if self._micro_batches == self.gradient_accumulation_steps:
+            self.ft_session.backward_ended()
+        return loss
+
+    def compute_micro_batch(self, **arguments: Any) -> torch.Tensor:
+        """Run the ``forward_backward_step`` of the underlying trainer class."""
+        return cast(torch.Tensor, super().forward_backward_step(**arguments))
+
+    def should_continue_training(self) -> bool:
+        """Return True until ``training.steps`` steps are committed."""
+        if super().should_continue_training():
+            return True
+        self.ft_session.training_ended()
+        return False
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return torchtitan's ``train_state`` with the session's entries."""
+        return super().state_dict() | self.ft_session.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Inverse of ``state_dict``."""
+        super().load_state_dict(state_dict)
+        self.ft_session.load_state_dict(state_dict)
+
+    def close(self) -> None:
+        """Leave the run gracefully, then close torchtitan's own components."""
+        self.ft_session.close()
+        super().close()
+
+
+class _Port(StockPort):
+    """The ``TrainerPort`` of 0.2 and 0.3. A batch is a pair of inputs by name and labels."""
+
+    def __init__(self, trainer: FaultTolerantMixin) -> None:
+        # Imported late: torchtitan can be imported only after it was patched for this machine (cpu.py).
+        from torchtitan.components.dataloader import DataloaderExhaustedError  # pyright: ignore[reportMissingImports]
+
+        training, dims = trainer.training_config, trainer.parallel_dims
+        super().__init__(
+            trainer.plugin,
+            trainer,
+            engine=trainer,
+            optim=trainer,
+            dims=dims,
+            data_mesh="batch",
+            training=training,
+            checkpointer=trainer.checkpointer if trainer.checkpointer.enable else None,
+        )
+        self.exhausted = DataloaderExhaustedError
+        self.has_global_batch = training.global_batch_size > 0
+        self.pipeline_batches = getattr(trainer, "num_pipeline_parallel_microbatches", 1)
+        labels = torch.empty(training.local_batch_size, training.seq_len, device="meta")
+        self.micro_batch_tokens = trainer.tokens_of(labels)
+        self.token_copies = trainer.tokens_of(torch.empty(dims.cp)) * dims.tp * dims.pp
+
+    @property
+    def completed_steps(self) -> int:
+        return self._trainer.step
+
+    @completed_steps.setter
+    def completed_steps(self, steps: int) -> None:
+        self._trainer.step = steps
+
+    def timed(self, batches: Iterable[Batch]) -> Iterator[Batch]:
+        return self._trainer.batch_generator(batches)
+
+    def loader_state(self, loader: Loader) -> Stateful:
+        return _LoaderState(loader)
+
+    def loader_format(self) -> int:
+        return getattr(self.loader, "num_workers", 0)
+
+    def close_loader(self, loader: Loader) -> None:
+        """The workers end when the loader is released."""
+
+    def tokens_of(self, batch: Any) -> int:
+        return self._trainer.tokens_of(batch[1])
+
+    def valid_tokens_of(self, batch: Any) -> torch.Tensor:
+        return (batch[1] != IGNORE_INDEX).sum()
+
+    def run_step(self, step: int, batches: Iterator[Any]) -> None:
+        self._trainer.step = step
+        # The inputs are copied, because torchtitan puts device tensors into them.
+        self._trainer.stock_train_step((dict(inputs), labels) for inputs, labels in batches)
+
+    def accumulate(self, batches: Sequence[Any], valid_tokens: float) -> torch.Tensor:
+        def moved(value: Any) -> Any:
+            return value.to(self.device) if isinstance(value, torch.Tensor) else value
+
+        inputs = [{key: moved(value) for key, value in one.items()} for one, _ in batches]
+        labels, pipeline = [moved(one) for _, one in batches], self.layout.pp > 1
+        return self._trainer.compute_micro_batch(
+            input_dict=inputs if pipeline else inputs[0],
+            labels=labels if pipeline else labels[0],
+            global_valid_tokens=torch.tensor(round(valid_tokens), device=self.device),
+        )
+
+    def warm_up(self, batch: Batch) -> None:
+        """Bypass the ``forward_backward_step`` of subclasses, which may expect a Manager."""
+        with mock.patch.object(self._trainer, "forward_backward_step", self._trainer.compute_micro_batch):
+            super().warm_up(batch)
+
+    def gradients_change_late(self) -> bool:
+        """torch's DDP, which 0.2 uses for plain data parallelism, averages within the group at the end of the backward.
+
+        A user's own ``forward_backward_step`` may do anything after the backward.
+        """
+        kinds = type(self._trainer).__mro__
+        owners = [kind.__module__ for kind in kinds if "forward_backward_step" in vars(kind)]
+        foreign = not all(owner.startswith(("torchtitan.train", "torchft_plus.")) for owner in owners)
+        return foreign or any(isinstance(part, DDP) for part in self.model_parts)
+
+    def intercept(self, events: Events) -> None:
+        """The trainer calls ``checkpointer.load`` before its first step, even if checkpoints are disabled."""
+        super().intercept(events)
+
+        def load_then_join(step: int = -1) -> bool:
+            loaded = events.load_checkpoint(step)
+            self._trainer.ft_session.join()
+            return loaded
+
+        self._trainer.checkpointer.load = load_then_join
+
+    def lower_timeouts(self) -> None:
+        self._trainer.lower_timeouts()
+
+
+class _LoaderState:
+    """The state of torchtitan's dataloader as plain values."""
+
+    def __init__(self, loader: Any) -> None:
+        from torchdata.stateful_dataloader import StatefulDataLoader  # pyright: ignore[reportMissingImports]
+        from torchtitan.components.dataloader import ParallelAwareDataloader  # pyright: ignore[reportMissingImports]
+
+        self._loader = loader
+        # torchtitan's class only pickles torchdata's state, and pickles are never sent over the network (P9).
+        pickles = type(loader).state_dict is ParallelAwareDataloader.state_dict
+        self._class: Any = StatefulDataLoader if pickles else type(loader)
+        self._taken = False
+
+    def state_dict(self) -> dict[str, Any]:
+        first, self._taken = not self._taken, True
+        # The first call creates an iterator, which draws a seed.
+        with torch.random.fork_rng(devices=[], enabled=first):
+            return self._class.state_dict(self._loader)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._class.load_state_dict(self._loader, state_dict)
+
+
+def without_drawing_weights(
+    trainer: FaultTolerantMixin, parallelize: Callable[..., Any]
+) -> Callable[..., Any]:
+    """Wrap torchtitan's ``parallelize_fn``, so that on a joiner ``init_weights`` zeroes parameters instead of sampling."""
+
+    def init_with_zeros(model: Any, **named: Any) -> None:
+        del model.init_weights
+        with drawing_zeros():
+            model.init_weights(**named)
+
+    @wraps(parallelize)
+    def parallelize_for_joiner(*arguments: Any, **named: Any) -> Any:
+        model = parallelize(*arguments, **named)
+        if trainer.ft_session.needs_no_weights and are_stock([trainer, *model.modules()]):
+            model.init_weights = partial(init_with_zeros, model)
+        return model
+
+    return parallelize_for_joiner

@@ -1,0 +1,175 @@
+"""The part of ``TrainerPort`` that is the same in all supported versions of torchtitan."""
+
+from __future__ import annotations
+
+import itertools
+from abc import abstractmethod
+from collections.abc import Callable, Iterator
+from typing import Any
+from unittest import mock
+
+import torch
+
+from torchft_plus.manager.manager import Manager
+from torchft_plus.titan.config import TitanConfig
+from torchft_plus.titan.stock.checkpoints import StockCheckpoints
+from torchft_plus.titan.training.data import Batch
+from torchft_plus.titan.training.port import Events, Layout, TrainerPort
+
+
+class StockPort(TrainerPort):
+    """See ``TrainerPort``. Each version's subclass implements the rest.
+
+    Args:
+        plugin: The validated configuration.
+        trainer: torchtitan's trainer, completely built.
+        engine: The object that holds the models, the device and the token count. Before 0.4 it is the trainer.
+        optim: The object that holds the optimizers and schedulers.
+        dims: torchtitan's description of the parallelism.
+        data_mesh: The name of the mesh of ranks that read different data.
+        training: The ``training`` table of torchtitan's config.
+        checkpointer: torchtitan's checkpoint manager, or None if checkpoints are disabled.
+    """
+
+    def __init__(
+        self,
+        plugin: TitanConfig,
+        trainer: Any,
+        *,
+        engine: Any,
+        optim: Any,
+        dims: Any,
+        data_mesh: str,
+        training: Any,
+        checkpointer: Any,
+    ) -> None:
+        self._trainer, self._engine, self._optim, self._training = trainer, engine, optim, training
+        self._checkpointer = checkpointer
+        self.device, self.model_parts, self.loader = engine.device, engine.model_parts, trainer.dataloader
+        self.optimizers, self.schedulers = optim.optimizers, optim.lr_schedulers
+        self.layout = Layout(
+            dp_replicate=dims.dp_replicate,
+            dp_shard=dims.dp_shard,
+            cp=dims.cp,
+            tp=dims.tp,
+            pp=dims.pp,
+            has_loss=not dims.pp_enabled or engine.pp_has_last_stage,
+            data_group=dims.get_mesh(data_mesh).get_group() if dims.dp_enabled else None,
+        )
+        timeout_s = plugin.fault_tolerance.busy_timeout_ms / 1000
+        self.checkpoints = None if checkpointer is None else StockCheckpoints(checkpointer, timeout_s)
+
+    @property
+    def total_steps(self) -> int:
+        return self._training.steps
+
+    @total_steps.setter
+    def total_steps(self, steps: int) -> None:
+        self._training.steps = steps
+
+    @property
+    def tokens(self) -> int:
+        return self._engine.ntokens_seen
+
+    @tokens.setter
+    def tokens(self, tokens: int) -> None:
+        self._engine.ntokens_seen = tokens
+
+    @property
+    def accumulation_steps(self) -> int:
+        return self._trainer.gradient_accumulation_steps
+
+    @accumulation_steps.setter
+    def accumulation_steps(self, steps: int) -> None:
+        self._trainer.gradient_accumulation_steps = steps
+
+    @abstractmethod
+    def run_step(self, step: int, batches: Iterator[Batch]) -> None: ...
+
+    def warm_up(self, batch: Batch) -> None:
+        with (
+            mock.patch.object(self.schedulers, "step", lambda: None),
+            mock.patch.object(self._trainer.metrics_processor, "should_log", lambda step: False),
+        ):
+            self.run_step(1, itertools.repeat(batch))
+        self._optim.optimizers.zero_grad(set_to_none=True)
+        self.completed_steps = self.tokens = 0
+
+    def set_schedule_step(self, steps: int) -> None:
+        """torchtitan's schedules are functions of the step (``LambdaLR``)."""
+        for scheduler in self._optim.lr_schedulers.schedulers:
+            scheduler.last_epoch, scheduler._step_count = steps, steps + 1
+            pairs = zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
+            scheduler._last_lr = rates = [base * factor(steps) for base, factor in pairs]
+            for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
+                if isinstance(group["lr"], torch.Tensor):
+                    group["lr"].fill_(rate)
+                else:
+                    group["lr"] = rate
+
+    def count_throughput(self, tokens: int) -> None:
+        self._trainer.metrics_processor.ntokens_since_last_log += tokens
+
+    def intercept(self, events: Events) -> None:
+        """Instances are patched rather than classes, so no other code is affected."""
+        optimizers, schedulers = self._optim.optimizers, self._optim.lr_schedulers
+        update, step_schedulers = self._update(optimizers.step), schedulers.step
+        optimizers.step = lambda: events.step_optimizers(update)
+        schedulers.step = lambda: events.step_schedulers(step_schedulers)
+        if self._checkpointer is not None:
+            self._checkpointer.load = lambda step=-1: events.load_checkpoint(step)
+            self._checkpointer.save = lambda curr_step, last_step=False: events.save_checkpoint(
+                curr_step, last_step
+            )
+        _intercept_log(self._trainer.metrics_processor, events)
+        if hasattr(self._trainer, "validator"):
+            _intercept_validator(self._trainer.validator, events)
+
+    def _update(self, step_optimizers: Callable[[], object]) -> Callable[[], object]:
+        """Return the function that applies one step's gradients. A joiner replays it for each recorded step."""
+        return step_optimizers
+
+    def register_state(self, manager: Manager) -> None:
+        for owner in {id(one): one for one in (self._trainer, self._engine)}.values():
+            if hasattr(owner, "register_shared_state"):  # A user's subclass may have its own state.
+                owner.register_shared_state(manager.state)
+
+    def release_graphs(self) -> None:
+        """The garbage collector cannot traverse the graphs that an interrupted pipeline holds."""
+        if (schedule := getattr(self._engine, "pp_schedule", None)) is None:
+            return
+        for part in self._engine.model_parts:
+            if hasattr(part, "reset_iter_state"):
+                part.reset_iter_state()
+        stages = getattr(schedule, "_stages", [getattr(schedule, "_stage", None)])
+        for holder in (*filter(None, stages), schedule):  # The schedule has the losses of the micro-batches.
+            vars(holder).clear()
+
+
+def _intercept_log(processor: Any, events: Events) -> None:
+    log = processor.log
+
+    def log_committed(
+        step: int, global_avg_loss: float, global_max_loss: float, *rest: Any, **named: Any
+    ) -> None:
+        if (found := events.values_to_log(global_avg_loss)) is None:
+            return
+        loss, values = found
+        # torchtitan divides by the number of batches read since the last log, which may be zero.
+        if not processor.data_loading_times:
+            processor.data_loading_times.append(0.0)
+        more = {**(named.pop("extra_metrics", None) or {}), **values}
+        log(step, loss, max(loss, global_max_loss), *rest, extra_metrics=more, **named)
+
+    processor.log = log_committed
+
+
+def _intercept_validator(validator: Any, events: Events) -> None:
+    should_validate, validate = validator.should_validate, validator.validate
+
+    def validate_busy(*arguments: Any, **named: Any) -> Any:
+        with events.validating():
+            return validate(*arguments, **named)
+
+    validator.should_validate = lambda step: events.may_validate() and should_validate(step)
+    validator.validate = validate_busy

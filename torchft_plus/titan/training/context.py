@@ -1,0 +1,75 @@
+"""What the parts of a ``Session`` share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+
+import torch
+import torch.distributed as dist
+
+from torchft_plus.manager.manager import Manager
+from torchft_plus.titan.config import TitanConfig
+from torchft_plus.titan.metrics.curve import Curve
+from torchft_plus.titan.setup_errors import setting_up
+from torchft_plus.titan.training.data import Batch, Share
+from torchft_plus.titan.training.port import Loader, TrainerPort
+
+
+@dataclass(slots=True)
+class Context:
+    """The configuration, trainer and Manager of one rank."""
+
+    plugin: TitanConfig
+    port: TrainerPort
+    share: Share
+    build_loader: Callable[[Share], Loader]
+    curves: Sequence[Curve]
+    joined: Manager | None = None
+    """The Manager, or None before training starts."""
+    step: int = 0
+    """The number of the torchtitan step in progress."""
+    losses: list[torch.Tensor] = field(default_factory=list[torch.Tensor])
+    """The losses of the current step's micro-batches."""
+    has_computed: bool = False
+    """Whether this process has started a forward."""
+
+    @property
+    def manager(self) -> Manager:
+        """The Manager of this rank. Available once training has started."""
+        assert self.joined is not None, "the Manager is created when training starts"
+        return self.joined
+
+    @property
+    def batches_per_step(self) -> int:
+        """The number of batches that one rank reads per step."""
+        return self.port.accumulation_steps * self.port.pipeline_batches
+
+    @contextmanager
+    def computing(self) -> Generator[None]:
+        """Wrap a forward and backward. In the first step, an error that a restart would not fix is a ``SetupError``."""
+        self.has_computed = True
+        with nullcontext() if self.step > 1 else setting_up():
+            yield
+
+    def tokens_of(self, batches: Sequence[Batch]) -> int:
+        """Return how much ``batches`` add to torchtitan's ``ntokens_seen``."""
+        return sum(map(self.port.tokens_of, batches))
+
+    def valid_tokens_of(self, batches: Sequence[Batch]) -> float:
+        """Return the tokens that count in the loss, summed over the group's data-parallel ranks. Collective."""
+        port = self.port
+        tokens = torch.stack([port.valid_tokens_of(batch) for batch in batches]).sum().to(port.device)
+        if port.layout.data_group is not None:
+            dist.all_reduce(tokens, group=port.layout.data_group)
+        return float(tokens)
+
+    def rank_loss(self, losses: Sequence[torch.Tensor]) -> float:
+        """Return what this rank adds to its group's mean loss."""
+        return float(torch.sum(torch.stack(list(losses)))) * self.port.layout.loss_share if losses else 0.0
+
+    def warn(self, text: str) -> None:
+        """Write a warning to the group's event log. Only rank 0 does."""
+        if dist.get_rank() == 0:
+            self.manager.events.emit("warning", text=text)

@@ -1,0 +1,219 @@
+"""Everything that a ``Session`` needs from torchtitan's trainer. Each supported version implements it in its adapter."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+from torch.distributed.checkpoint.stateful import Stateful
+
+from torchft_plus.manager.manager import Manager
+from torchft_plus.titan.training.data import Batch
+
+Loader = Iterable[Batch]
+"""One of torchtitan's dataloaders."""
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """The parallelism within one group, as seen by one rank."""
+
+    dp_replicate: int
+    dp_shard: int
+    cp: int
+    tp: int
+    pp: int
+    has_loss: bool
+    """False on a rank that does not hold the last pipeline stage."""
+    data_group: dist.ProcessGroup | None
+    """The ranks that read different data, or None if all read the same."""
+
+    @property
+    def loss_share(self) -> float:
+        """The weight of this rank's loss in its group's. Tensor-parallel ranks hold the same loss."""
+        return 1 / self.tp if self.has_loss else 0.0
+
+
+class Optimizers(Protocol):
+    """torchtitan's container of optimizers. It is an ``Optimizer`` itself, with its own hooks."""
+
+    def __iter__(self) -> Iterator[torch.optim.Optimizer]: ...
+
+
+class CheckpointPort(Protocol):
+    """torchtitan's checkpoint manager. ``load`` and ``save`` are collective."""
+
+    folder: str
+    load_only: bool
+
+    def complete_steps(self) -> list[int]:
+        """Return the steps of the completely written checkpoints, newest first."""
+        ...
+
+    def path_of(self, step: int) -> str:
+        """Return the folder of a step's checkpoint."""
+        ...
+
+    def is_due(self, step: int, last_step: bool) -> bool:
+        """Return whether the configuration asks for a checkpoint of this step."""
+        ...
+
+    def make_due(self) -> None:
+        """Make a checkpoint due at every step from now on."""
+        ...
+
+    def set_entry(self, name: str, state: Stateful | None) -> None:
+        """Add a top-level entry to the checkpoints, or remove it with None."""
+        ...
+
+    def load(self, step: int) -> bool:
+        """Load the checkpoint of ``step``. For -1, load the newest or the initial one. Return False if there is none."""
+        ...
+
+    def save(self, step: int, last_step: bool) -> bool:
+        """Write a checkpoint if one is due."""
+        ...
+
+    def upload(self, *, forget: bool = False) -> Future[Any] | None:
+        """Return the last asynchronous save, if any. With ``forget``, torchtitan no longer waits for it."""
+        ...
+
+
+class Events(Protocol):
+    """The calls of the trainer that a port redirects to its ``Session``, which documents them."""
+
+    def load_checkpoint(self, step: int) -> bool: ...
+    def save_checkpoint(self, step: int, last_step: bool) -> bool: ...
+    def step_optimizers(self, step: Callable[[], object]) -> None: ...
+    def step_schedulers(self, step: Callable[[], object]) -> None: ...
+    def values_to_log(self, own_loss: float) -> tuple[float, Mapping[str, float]] | None: ...
+    def may_validate(self) -> bool: ...
+    def validating(self) -> AbstractContextManager[None]: ...
+
+
+class TrainerPort(Protocol):
+    """A trainer that is completely built."""
+
+    device: torch.device
+    layout: Layout
+    model_parts: Sequence[torch.nn.Module]
+    optimizers: Optimizers
+    schedulers: Stateful
+    checkpoints: CheckpointPort | None
+    """None if checkpoints are disabled."""
+
+    # --- counters, which the session overwrites with the committed values ---
+
+    @property
+    def completed_steps(self) -> int: ...
+    @completed_steps.setter
+    def completed_steps(self, steps: int) -> None: ...
+
+    @property
+    def total_steps(self) -> int: ...
+    @total_steps.setter
+    def total_steps(self, steps: int) -> None: ...
+
+    @property
+    def tokens(self) -> int:
+        """torchtitan's ``ntokens_seen``."""
+        ...
+
+    @tokens.setter
+    def tokens(self, tokens: int) -> None: ...
+
+    # --- data ---
+
+    loader: Loader
+    """The dataloader of this group's share."""
+    exhausted: type[Exception]
+    """The exception that is raised at the end of the data."""
+    has_global_batch: bool
+    """Whether the configuration sets the size of the global batch."""
+    pipeline_batches: int
+    """The number of batches in one micro-batch: several with a pipeline."""
+    micro_batch_tokens: int
+    """The sum of ``tokens_of`` over a full micro-batch."""
+    token_copies: int
+    """The number of ranks in a group whose ``tokens_of`` counts the same token."""
+
+    @property
+    def accumulation_steps(self) -> int:
+        """The number of micro-batches per step."""
+        ...
+
+    @accumulation_steps.setter
+    def accumulation_steps(self, steps: int) -> None: ...
+
+    def timed(self, batches: Iterable[Batch]) -> Iterator[Batch]:
+        """Yield ``batches`` and record their loading times. Raise ``exhausted`` at the end."""
+        ...
+
+    def loader_state(self, loader: Loader) -> Stateful:
+        """Return an object that saves and restores the state of ``loader`` as plain values."""
+        ...
+
+    def loader_format(self) -> int | str:
+        """Return a value that differs between loaders whose states are not interchangeable."""
+        ...
+
+    def close_loader(self, loader: Loader) -> None:
+        """Stop the threads of a loader that is no longer needed."""
+        ...
+
+    def tokens_of(self, batch: Batch) -> int:
+        """Return how much ``batch`` adds to ``tokens``."""
+        ...
+
+    def valid_tokens_of(self, batch: Batch) -> torch.Tensor:
+        """Return the number of tokens in ``batch`` that count in the loss."""
+        ...
+
+    # --- steps ---
+
+    def run_step(self, step: int, batches: Iterator[Batch]) -> None:
+        """Run the trainer's own ``train_step`` as step number ``step``. It must not modify the batches."""
+        ...
+
+    def accumulate(self, batches: Sequence[Batch], valid_tokens: float) -> torch.Tensor:
+        """Add the gradient of one micro-batch's summed loss divided by ``valid_tokens``, and return that quotient."""
+        ...
+
+    def warm_up(self, batch: Batch) -> None:
+        """Run one step on ``batch`` without logging it or advancing any counter. Called before ``intercept``."""
+        ...
+
+    def set_schedule_step(self, steps: int) -> None:
+        """Set the schedulers and learning rates to their values after ``steps`` steps."""
+        ...
+
+    def count_throughput(self, tokens: int) -> None:
+        """Add tokens that this rank did not read to the throughput that is logged next."""
+        ...
+
+    def gradients_change_late(self) -> bool:
+        """Return True if a gradient may change after autograd has accumulated it."""
+        ...
+
+    # --- start and end ---
+
+    def intercept(self, events: Events) -> None:
+        """Redirect the trainer's calls to ``events`` from now on."""
+        ...
+
+    def register_state(self, manager: Manager) -> None:
+        """Register any state other than the models, optimizers and schedulers."""
+        ...
+
+    def lower_timeouts(self) -> None:
+        """Apply torchtitan's training timeout to the group's collectives. Collective."""
+        ...
+
+    def release_graphs(self) -> None:
+        """Free the autograd graphs of an interrupted step. The trainer is unusable afterwards."""
+        ...

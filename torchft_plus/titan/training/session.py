@@ -1,0 +1,352 @@
+"""The version-independent part of the fault-tolerant trainer. Nothing in this package imports torchtitan.
+
+A version's adapter reports the trainer's events to a ``Session``, and the session acts on the trainer only through
+the adapter's ``TrainerPort``. A ``StepMode`` defines how a step is coordinated with the other groups.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import FSDPModule
+
+from lighthouse.common import exit_status
+from lighthouse.common.messages import Head
+from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.data.reader_state import from_stored, to_stored
+from torchft_plus.manager import survivor
+from torchft_plus.manager.manager import Manager
+from torchft_plus.manager.training.outcome import Ended, Left
+from torchft_plus.process import standby
+from torchft_plus.titan.config import TitanConfig
+from torchft_plus.titan.metrics.curve import Curve
+from torchft_plus.titan.seam import connect, peers_hold_state
+from torchft_plus.titan.setup_errors import setting_up
+from torchft_plus.titan.training.checkpoint import KEY, READERS, CommittedCheckpoints, SavedHead
+from torchft_plus.titan.training.constant_batch import ConstantSteps
+from torchft_plus.titan.training.context import Context
+from torchft_plus.titan.training.data import Batch, Share
+from torchft_plus.titan.training.disk import Disk, by_leader
+from torchft_plus.titan.training.port import Loader, TrainerPort
+from torchft_plus.titan.training.reader import ShareReader
+from torchft_plus.titan.training.semi_sync import Windows
+from torchft_plus.titan.training.step_mode import GradientSteps, StepMode
+
+logger = logging.getLogger(__name__)
+
+
+class Session:
+    """One rank's part in a fault-tolerant run.
+
+    An adapter calls these methods, in this order:
+
+    1. While the trainer is built: ``groups_formed``, ``build_shares`` and ``built``.
+    2. Before the first step: ``load_checkpoint`` if checkpoints are enabled, and ``join``.
+    3. For each attempt at a step: ``train_step``. Within it the trainer reaches ``forward_backward`` one or more times,
+       then ``backward_ended``, ``step_optimizers``, ``step_schedulers`` and ``values_to_log``.
+    4. Between steps: ``save_checkpoint``, ``may_validate`` and ``validating``.
+    5. At the end: ``training_ended`` and ``close``.
+
+    Args:
+        plugin: The validated configuration.
+        connect_manager: Creates the Manager. By default it is the one that ``plugin`` describes.
+    """
+
+    def __init__(self, plugin: TitanConfig, connect_manager: Callable[[], Manager] | None = None) -> None:
+        self.plugin = plugin
+        self.share = Share(plugin.replica_index, plugin.group_size)
+        """This group's part of the data."""
+        self.curves: list[Curve] = []
+        """The loggers that replace torchtitan's. The adapter adds them while the trainer is built."""
+        self.build_loader: Callable[[Share], Loader]
+        """Builds a dataloader like torchtitan's for a given share."""
+        self.relies_on_peers = False
+        """Whether other groups hold the state, so that this one reads no checkpoint."""
+        self._connect = connect_manager or (lambda: connect(plugin))
+        self._stand_ins: Iterator[Batch] | None = None
+        self._saved: SavedHead | None = None
+        self._saved_readers: dict[str, Any] = {}
+        self._warms_up = self._timeouts_lowered = False
+
+    # --- set-up ------------------------------------------------------------------------------------------------------
+
+    def groups_formed(self, device: torch.device, *, trains: bool, compiles: bool) -> None:
+        """Check whether peers hold the state. Call after the process groups are created and before the model is.
+
+        Args:
+            device: The device for collectives.
+            trains: False if this process only writes a seed checkpoint.
+            compiles: Whether the configuration asks for ``torch.compile``.
+        """
+        standby.wait_before_building()
+        self.relies_on_peers = standby.was_one() or (
+            trains and by_leader(lambda: peers_hold_state(self.plugin), device)
+        )
+        # The other groups would wait for a joiner's first backward. On a GPU, attention is compiled in any case.
+        slow_start = compiles or device.type != "cpu"
+        self._warms_up = standby.is_waiting() or (self.relies_on_peers and slow_start)
+
+    @property
+    def needs_no_weights(self) -> bool:
+        """Whether the initial weights are never used. A warm-up needs them: zeros would send all tokens to one expert."""
+        return self.relies_on_peers and not self._warms_up
+
+    def build_shares(
+        self, build: Callable[..., Loader], /, *, dp_world_size: int, dp_rank: int, **named: Any
+    ) -> Loader:
+        """Call in place of torchtitan's dataloader ``build``. Return the dataloader for this group's share."""
+
+        def build_loader(share: Share) -> Loader:
+            rank, size = share.shift(dp_rank, dp_world_size)
+            return build(dp_world_size=size, dp_rank=rank, **named)
+
+        self.build_loader = build_loader
+        return build_loader(self.share)
+
+    def built(self, port: TrainerPort) -> None:
+        """Take control of the finished trainer. A waiting standby, or a joiner that must compile, warms up first."""
+        table = self.plugin.fault_tolerance
+        self.port = port
+        self.context = context = Context(
+            self.plugin, port, self.share, lambda share: self.build_loader(share), self.curves
+        )
+        self.reader = ShareReader(context, port.loader, str(self.share.index))
+        self._checkpoints = CommittedCheckpoints(port.checkpoints)
+        self._disk = Disk(context, self._checkpoints)
+        self._mode: StepMode
+        if self.windowed:
+            self._mode = Windows(context, self.reader, self._checkpoints)
+        else:
+            self._mode = (ConstantSteps if table.batching.is_constant else GradientSteps)(
+                context, self.reader
+            )
+        with setting_up():
+            if self._warms_up:
+                self._warm_up()
+            self._mode.prepare()
+        port.intercept(self)
+
+    @property
+    def windowed(self) -> bool:
+        """Whether groups train independently between syncs (DiLoCo or LocalSGD)."""
+        return self.plugin.fault_tolerance.windows.semi_sync_method is not None
+
+    def _warm_up(self) -> None:
+        """Run one step within the group, to compile kernels, map memory and finish lazy imports.
+
+        The state that this group fetches later overwrites the step's effect on parameters, optimizers and buffers.
+        """
+        self.reader.batches.seek(0)
+        (batch,) = self.reader.batches.prefetch(1)
+        with self.context.computing():
+            self.port.warm_up(batch)
+        for optimizer in self.port.optimizers if self.windowed else ():
+            optimizer.state.clear()  # Inner optimizers are not fetched.
+
+    def join(self) -> None:
+        """Create the Manager and register the state. Later calls do nothing."""
+        if self.context.joined is not None:
+            return
+        with setting_up():
+            manager = self.context.joined = self._connect()
+            self._mode.join()
+            self.port.register_state(manager)
+            for text in self._disk.warnings:
+                self.context.warn(text)
+            if self.relies_on_peers:
+                manager.rely_on_peers()
+            if (saved := self._saved) is not None:
+                manager.restore_head(Head(saved.step, saved.quorum_id), saved.positions, self._saved_readers)
+            self._mode.metrics.join({} if saved is None else saved.metrics)
+
+    @property
+    def manager(self) -> Manager:
+        """The Manager of this rank. Available once training has started."""
+        return self.context.manager
+
+    # --- a step ------------------------------------------------------------------------------------------------------
+
+    @property
+    def step(self) -> int:
+        """The number of the torchtitan step in progress, or of the last one that was attempted."""
+        return self.context.step
+
+    @property
+    def counts(self) -> bool:
+        """Whether the last attempt may be logged, checkpointed and validated."""
+        return self._mode.counts
+
+    def train_step(self) -> None:
+        """Run one attempt at a step. A refused step changes nothing, and its batches are used again.
+
+        The data position follows the commits, including those of a previous incarnation.
+        """
+        context = self.context
+        if context.joined is None:
+            raise ConfigError(
+                "the trainer started a step before it joined the run: call checkpointer.load (with torchtitan 0.4,"
+                " engine.load_checkpoint) before the first step, even if checkpoints are disabled."
+            )
+        context.losses.clear()
+        try:
+            try:
+                context.step = self._mode.start()
+                self._stand_ins = self._mode.stand_ins()
+                self.port.run_step(context.step, self._stand_ins or self.reader.batches.step())
+            finally:
+                self._mode.end()
+        except self.port.exhausted:
+            self._end_out_of_data()
+        except Left as left:
+            if left.save or self.plugin.fault_tolerance.checkpoint_on_sigterm:
+                self._save_before_leaving()
+            raise
+        # The first backward may compile for minutes, and a spare or a joiner takes steps without one.
+        if self.counts and context.has_computed and not self._timeouts_lowered:
+            self._timeouts_lowered = True
+            self.port.lower_timeouts()
+
+    def forward_backward(self, compute: Callable[[], torch.Tensor]) -> torch.Tensor:
+        """Call ``compute``, which runs forwards and backwards, unless the trainer was given placeholder batches.
+
+        Returns:
+            The loss, made finite. The protocol excludes a group whose step is not finite, whereas torchtitan would
+            exit the process.
+        """
+        if self._stand_ins is not None:
+            return torch.zeros((), dtype=torch.float32, device=self.port.device)
+        with self.context.computing():
+            loss = compute()
+        self.context.losses.append(loss.detach().clone())
+        return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
+
+    def backward_ended(self) -> None:
+        """Finish the step with the other groups. Call after the last backward and before gradients are clipped."""
+        if self.context.joined is not None:  # A warm-up involves no other group.
+            self._mode.backward_ended()
+
+    def step_optimizers(self, step: Callable[[], object]) -> None:
+        """Call the optimizers' ``step`` if the step was applied, or record it for replay on a joiner."""
+        self._mode.step_optimizers(step)
+
+    def step_schedulers(self, step: Callable[[], object]) -> None:
+        """Call the schedulers' ``step`` if the step was applied. With DiLoCo or LocalSGD, also run a sync that is due."""
+        self._mode.step_schedulers(step)
+
+    def values_to_log(self, own_loss: float) -> tuple[float, Mapping[str, float]] | None:
+        """Return the run's loss and the fault tolerance metrics, or None if this step must not be logged."""
+        if not self.may_validate():
+            return None
+        return self._mode.mean_loss(own_loss), self._mode.metrics.take_values()
+
+    def may_validate(self) -> bool:
+        """Return whether the last step was committed and this group holds its result."""
+        return self.counts and not self._mode.catching_up
+
+    @contextmanager
+    def validating(self) -> Generator[None]:
+        """Wrap a validation, so that the other groups do not wait for it."""
+        with self.manager.busy("validating"):
+            yield
+        # Without a backward, FSDP2 keeps the last layers unsharded. The model would then list those copies as its
+        # parameters, and keep computing with them after its shards have changed.
+        for module in (module for part in self.port.model_parts for module in part.modules()):
+            if isinstance(module, FSDPModule):
+                module.reshard()
+
+    def _end_out_of_data(self) -> NoReturn:
+        """Exit with ``OUT_OF_DATA``. torchtitan would exit with 0, which a launcher cannot distinguish from leaving."""
+        reason = (
+            f"{self.plugin.replica_name} is out of data at step {self.port.completed_steps} of"
+            f" {self.port.total_steps}: lower training.steps, or provide more data"
+        )
+        logger.error("%s", reason)
+        self.manager.events.emit("fatal", reason=reason, status=exit_status.OUT_OF_DATA)
+        raise Ended(reason, exit_status.OUT_OF_DATA)
+
+    # --- checkpoints -------------------------------------------------------------------------------------------------
+
+    def load_checkpoint(self, step: int) -> bool:
+        """Load the checkpoint of ``step`` or, for -1, the newest intact one. Load nothing if peers hold the state."""
+        if self.relies_on_peers:
+            logger.info("other groups hold the state: no checkpoint is read")
+            return False
+        with setting_up():
+            return self._disk.load(step)
+
+    def save_checkpoint(self, step: int, last_step: bool) -> bool:
+        """Write a checkpoint if one is due and this group is the writer."""
+        if self.context.joined is None:  # a seed checkpoint: nothing is trained
+            return self.port.checkpoints is not None and self.port.checkpoints.save(step, last_step)
+        return self._disk.save(step, last_step, self._mode.head_to_save())
+
+    def _save_before_leaving(self) -> None:
+        head = self._mode.head()
+        if head.step and self.manager.is_participating():
+            step = self.port.completed_steps = head.step * self._mode.steps_per_commit
+            self._disk.save_before_leaving(step, head)
+
+    def state_dict(self) -> dict[str, str]:
+        """Return the entries to add to torchtitan's ``train_state``: the head and this rank's reader states."""
+        if not self._checkpoints.expects_head:
+            return {}
+        head, manager = self._mode.head(), self.context.joined
+        self._checkpoints.note_saved()
+        positions = {} if manager is None else dict(manager.positions)
+        saved = SavedHead(head.step, head.quorum_id, self._shares, positions, self._mode.steps_per_commit)
+        state = {KEY: replace(saved, metrics=self._mode.metrics.to_save()).to_text()}
+        if self._checkpoints.expects_readers:
+            readers = {} if manager is None else manager.reader_states
+            state[f"{READERS}{dist.get_rank()}"] = to_stored(self._data_layout, readers)
+        return state
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Inverse of ``state_dict``. Call after the trainer has loaded its own entries."""
+        text, step = state_dict.get(KEY), self.port.completed_steps
+        if text is not None:
+            saved = SavedHead.from_text(text)
+        # The stock trainer wrote this checkpoint, and it reads the same share in the same order.
+        elif self._mode.shares == 1:
+            saved = SavedHead(step, 0, self._shares, {self.reader.name: step * self.context.batches_per_step})
+        else:
+            saved = SavedHead(step, 0)
+        self._saved = saved.for_shares(self._shares).for_steps_per_commit(self._mode.steps_per_commit)
+        layout, readers = from_stored(state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]"))
+        self._saved_readers = readers if layout == self._data_layout and self._saved.positions else {}
+        if layout is not None and layout != self._data_layout and self._saved.positions:
+            logger.warning(
+                "the checkpoint of step %d was written with another parallelism, dataloader or torchtitan version:"
+                " each share skips its saved number of batches, which may not be the same samples",
+                step,
+            )
+
+    @property
+    def _data_layout(self) -> list[int | str]:
+        """The settings that determine which data a rank reads. A reader's state is valid only for the same settings."""
+        layout = self.port.layout
+        degrees = (layout.dp_replicate, layout.dp_shard, layout.cp, layout.tp, layout.pp)
+        return [self._mode.shares, *degrees, self.port.loader_format()]
+
+    @property
+    def _shares(self) -> int:
+        return self._mode.shares * self.port.layout.dp_replicate * self.port.layout.dp_shard
+
+    # --- end ---------------------------------------------------------------------------------------------------------
+
+    def training_ended(self) -> None:
+        """Call after the last step."""
+        self._mode.end_of_training()
+
+    def close(self) -> None:
+        """Leave the run gracefully. Call before the trainer closes its own components."""
+        if survivor.is_unwinding():
+            self.port.release_graphs()
+        elif self.context.joined is not None:
+            self.manager.shutdown()
+        self._mode.close()

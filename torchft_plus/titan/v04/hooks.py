@@ -1,0 +1,55 @@
+"""Refuses the optimizer hooks of torchtitan 0.4 that would make replica groups diverge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.titan.config import TitanConfig
+
+SAFE_HOOKS = (
+    "_register_bfloat16_moment_hooks",
+    "register_aux_loss_zero_hook",
+    "register_moe_load_balancing_hook",
+    "register_moe_quantile_balancing_hook",
+    "register_qk_clip_hook",
+)
+"""The functions whose hooks change the shared state only by inputs that all groups have in common.
+
+The QK clip hook does nothing unless the model has the attention that ``refuse_qk_clip`` refuses.
+"""
+_REMEDY = 'or set fault_tolerance.semi_sync_method = "diloco", with which groups may differ between syncs.'
+
+
+def refuse_qk_clip(plugin: TitanConfig, parts: Iterable[object]) -> None:
+    """Raise ConfigError if one of ``parts``, the modules of a model or their configs, is an attention with QK clipping."""
+    kinds = (kind for part in set(map(type, parts)) for kind in part.__mro__)
+    if _must_stay_equal(plugin) and any(kind.__qualname__.startswith("QKClip") for kind in kinds):
+        raise ConfigError(
+            "this model uses QK clipping (register_qk_clip_hook), which rescales weights by the attention logits of each"
+            f" group's own batch, so the groups would diverge: use an attention without it, {_REMEDY}"
+        )
+
+
+def refuse_unknown_hooks(plugin: TitanConfig, container: Any) -> None:
+    """Raise ConfigError if torchtitan has added a hook to the optimizers that is not in ``SAFE_HOOKS``.
+
+    A user's own hooks are accepted. They are replayed like the optimizer's step.
+    """
+    for optimizer in (container, *container) if _must_stay_equal(plugin) else ():
+        for hook in (
+            *optimizer._optimizer_step_pre_hooks.values(),
+            *optimizer._optimizer_step_post_hooks.values(),
+        ):
+            hook = getattr(hook, "func", hook)
+            module, name = getattr(hook, "__module__", ""), getattr(hook, "__qualname__", type(hook).__name__)
+            if module.startswith("torchtitan.") and name.partition(".")[0] not in SAFE_HOOKS:
+                raise ConfigError(
+                    f"torchtitan added the optimizer hook {module}.{name.partition('.<')[0]}, which is not known to keep"
+                    f" the groups equal: turn off the feature that adds it, {_REMEDY}"
+                )
+
+
+def _must_stay_equal(plugin: TitanConfig) -> bool:
+    return plugin.group_size > 1 and plugin.fault_tolerance.windows.semi_sync_method is None

@@ -1,0 +1,206 @@
+"""The ``TrainerPort`` of torchtitan 0.4. A batch is a ``TrainingMicrobatch``."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import timedelta
+from typing import Any
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch.distributed.checkpoint.stateful import Stateful
+from torchtitan.components.data.loader import DataloaderExhaustedError
+from torchtitan.distributed import utils as dist_utils
+from torchtitan.models.common.aux_loss import AuxLoss
+
+from torchft_plus.manager.manager import Manager
+from torchft_plus.titan.stock.port import StockPort
+from torchft_plus.titan.training.data import Batch
+from torchft_plus.titan.training.port import Events, Loader
+from torchft_plus.titan.training.session import Session
+from torchft_plus.titan.v04.loader_state import LoaderState
+
+
+class Port(StockPort):
+    """See ``TrainerPort``.
+
+    Args:
+        session: The session that will use this port.
+        trainer: The ``FaultTolerantTrainer``, completely built.
+    """
+
+    def __init__(self, session: Session, trainer: Any) -> None:
+        engine, training = trainer.engine, trainer.config.training
+        super().__init__(
+            session.plugin,
+            trainer,
+            engine=engine,
+            optim=engine.optim,
+            dims=engine.parallelism_context,
+            data_mesh="dp",
+            training=training,
+            checkpointer=getattr(engine, "checkpointer", None),
+        )
+        self._session, self._processor = session, trainer.metrics_processor
+        modules = (module for part in self.model_parts for module in part.modules())
+        self._aux_losses: list[Any] = [module for module in modules if isinstance(module, AuxLoss)]
+        self.grad_norm: torch.Tensor | None = None
+        """The last gradient norm, before it was made finite."""
+        self.exhausted = DataloaderExhaustedError
+        self.has_global_batch = training.num_tokens_per_train_step > 0
+        self.pipeline_batches = trainer.num_pp_microbatches
+        self.micro_batch_tokens = self.tokens_of(None) * self.pipeline_batches
+        self.token_copies = self.layout.tp * self.layout.pp
+
+    @property
+    def completed_steps(self) -> int:
+        return self._engine.num_completed_steps
+
+    @completed_steps.setter
+    def completed_steps(self, steps: int) -> None:
+        self._engine.num_completed_steps = steps
+
+    # --- data --------------------------------------------------------------------------------------------------------
+
+    def timed(self, batches: Iterable[Batch]) -> Iterator[Batch]:
+        """Tokens are counted in ``compute`` instead: a step first resets the count, and its batches may be prefetched."""
+        for batch in self._trainer.microbatch_generator(batches):
+            self.count_throughput(-self._training.num_tokens_per_microbatch_per_dp_rank)
+            yield batch
+
+    def loader_state(self, loader: Loader) -> Stateful:
+        return LoaderState(loader)
+
+    def loader_format(self) -> str:
+        return type(self.loader).__name__
+
+    def close_loader(self, loader: Any) -> None:
+        loader.close()
+
+    def tokens_of(self, batch: Batch) -> int:
+        return self._training.num_tokens_per_microbatch_per_dp_rank // self.layout.cp
+
+    def valid_tokens_of(self, batch: Any) -> torch.Tensor:
+        return batch.loss_token_counts.reshape(-1)[0]
+
+    # --- steps -------------------------------------------------------------------------------------------------------
+
+    def run_step(self, step: int, batches: Iterator[Batch]) -> None:
+        self.completed_steps = step - 1
+        # The log divides by the steps since this one, and a DiLoCo window may be repeated.
+        if self._processor.step_last_log is not None:
+            self._processor.step_last_log = min(self._processor.step_last_log, step - 1)
+        for loss in self._aux_losses:  # Only an optimizer step clears them, and a refused step has none.
+            loss._reset_accumulators()
+        self._trainer.stock_train_step(batches)
+
+    def compute(self, *, microbatch_groups: list[list[Any]], **named: Any) -> Any:
+        """Run the ``forward_backward`` of the underlying engine class."""
+        batches = sum(map(len, microbatch_groups))
+        self.count_throughput(batches * self._training.num_tokens_per_microbatch_per_dp_rank)
+        return self._engine.stock_forward_backward(microbatch_groups=microbatch_groups, **named)
+
+    def accumulate(self, batches: Sequence[Any], valid_tokens: float) -> torch.Tensor:
+        """The result must not depend on which other micro-batches this group computes.
+
+        The counts of routed tokens and of further objectives are therefore scaled like the valid tokens, and an
+        auxiliary loss sees the expert counts of this micro-batch only.
+        """
+        losses = torch.stack([batch.loss_token_counts for batch in batches]).sum(0)
+        routed = torch.stack([batch.routing_token_counts for batch in batches]).sum(0)
+        counts = torch.cat([losses.reshape(-1), routed.reshape(-1)]).to(self.device)
+        if self.layout.data_group is not None:
+            dist.all_reduce(counts, group=self.layout.data_group)
+        counts = counts.clamp(min=1).double()
+        scaled = (counts * valid_tokens / counts[0]).float()
+        for loss in self._aux_losses:
+            logged = loss.instance_acc.clone()
+            loss._reset_accumulators()
+            loss.instance_acc.copy_(logged)
+        # The SDC replayer can check only a backward that starts without gradients.
+        first = all(one.grad is None for part in self.model_parts for one in part.parameters())
+        with (
+            mock.patch.object(self._optim, "zero_grad", lambda **_: None),
+            mock.patch.object(self._engine, "sdc_replayer", self._engine.sdc_replayer if first else None),
+        ):
+            return self.compute(
+                microbatch_groups=[list(batches)],
+                global_loss_token_counts=scaled[: losses.numel()].reshape(losses.shape),
+                global_routing_token_counts=scaled[losses.numel() :].reshape(routed.shape),
+            ).loss
+
+    def set_schedule_step(self, steps: int) -> None:
+        super().set_schedule_step(steps)
+        for scheduler in self._optim.lr_schedulers.schedulers:
+            scheduler.host_lrs = list(scheduler._last_lr)  # These are the rates that are logged.
+
+    def gradients_change_late(self) -> bool:
+        """A user's own engine may do anything after the backward."""
+        kinds = type(self._engine).__mro__
+        owners = [kind.__module__ for kind in kinds if any("forward_backward" in name for name in vars(kind))]
+        return not all(owner.startswith(("torchtitan.training_engine", "torchft_plus.")) for owner in owners)
+
+    def intercept(self, events: Events) -> None:
+        super().intercept(events)
+        clipper = self._optim.gradient_clipper
+        clip = clipper.clip_grad_norm_
+
+        def clip_to_finite_norm(*arguments: Any, **named: Any) -> torch.Tensor:
+            # torchtitan exits if the norm is not finite. An infinite norm clips the gradients to zero, and a DiLoCo
+            # sync excludes a window with NaNs. Only a NaN that would reach the shared weights must stop the process.
+            self.grad_norm = norm = clip(*arguments, **named)
+            outcome = self._session.manager.last_outcome
+            shared = not self._session.windowed and outcome is not None and outcome.applied
+            return norm.nan_to_num(nan=math.nan if shared else 0.0)
+
+        clipper.clip_grad_norm_ = clip_to_finite_norm
+
+    def lower_timeouts(self) -> None:
+        seconds = self._trainer.config.comm.train_timeout_seconds
+        dist_utils.set_pg_timeouts(timedelta(seconds=seconds), self._engine.parallelism_context)
+
+    # --- the EMA -----------------------------------------------------------------------------------------------------
+
+    def _update(self, step_optimizers: Callable[[], object]) -> Callable[[], object]:
+        """Move the EMA's step into the update, so that it follows replayed steps and no refused or skipped ones."""
+        if (ema := self._optim.ema) is None:
+            return step_optimizers
+        step_ema = ema.step
+
+        def average(step: int) -> None:
+            step_ema(step)
+            ema._maybe_wait_pending()  # Digests and donors read offloaded copies from host memory.
+
+        if self._session.windowed:
+            # Each group averages its own weights. A sync resets weights that are not finite, but not their average.
+            ema.step = lambda step: (
+                None if self.grad_norm is None or self.grad_norm.isnan() else average(step)
+            )
+            return step_optimizers
+
+        def update() -> None:
+            step_optimizers()
+            average(self._session.manager.current_step())
+
+        ema.step = lambda step: None
+        return update
+
+    def register_state(self, manager: Manager) -> None:
+        if self._engine.sdc_replayer is not None:
+            self._engine.sdc_replayer.reset_schedule()  # A warm-up must not use up the checked steps.
+        if self._optim.ema is not None and self._session.windowed:
+            manager.state.register_tensors("ema", self._ema_tensors, shared=False, changes_in_forward=True)
+        elif self._optim.ema is not None:
+            manager.state.register_tensors("ema", self._ema_tensors, advanced_by_optimizer=True)
+        super().register_state(manager)
+
+    def _ema_tensors(self) -> dict[str, torch.Tensor]:
+        return {
+            f"{index}.{name}.{key}": copy
+            for index, part in enumerate(self._optim.ema.optimizers)
+            for group in part.param_groups
+            for name, tensor in zip(group.get("param_names", ()), group["params"], strict=True)
+            for key, copy in part.state[tensor]["ema_params"].items()
+        }

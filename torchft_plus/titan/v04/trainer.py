@@ -1,0 +1,193 @@
+"""The fault-tolerant trainer for torchtitan 0.4.x. It overrides public methods only."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest import mock
+
+import torch
+import torchtitan.train as entry
+from torchtitan.config import Configurable
+from torchtitan.models.common.aux_loss import AuxLoss
+from torchtitan.trainer import Trainer
+from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
+
+from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.manager.manager import Manager
+from torchft_plus.titan.config import TitanConfig
+from torchft_plus.titan.conversion import torchtitan_validation
+from torchft_plus.titan.setup_errors import setting_up
+from torchft_plus.titan.stock.loggers import curves_for_loggers
+from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
+from torchft_plus.titan.training.session import Session
+from torchft_plus.titan.v04.config import trainer_config
+from torchft_plus.titan.v04.hooks import refuse_qk_clip, refuse_unknown_hooks
+from torchft_plus.titan.v04.loader_state import write_cursors_as_json
+from torchft_plus.titan.v04.port import Port
+
+
+class FaultTolerantEngine(TrainingEngine):
+    """Reports the engine's events to the session. It precedes the trainer's ``engine_cls`` among the engine's bases."""
+
+    ft_session: Session
+    ft_trainer: Trainer
+
+    def __init__(self, config: Any, *arguments: Any, **named: Any) -> None:
+        # Logged auxiliary losses are divided by these counts, which an earlier incarnation in this process has left.
+        AuxLoss._group_counts.clear()  # pyright: ignore[reportPrivateUsage]
+        super().__init__(config, *arguments, **named)
+        compiles = bool(self.model_config.local_compile_regions)
+        self.ft_session.groups_formed(
+            self.device, trains=not config.create_seed_checkpoint, compiles=compiles
+        )
+        # Overrides have been applied by now, and the trainer builds its dataloader next.
+        config.dataloader = _sharded(config.dataloader, self.ft_session)
+
+    def initialize(self, **named: Any) -> None:
+        """Build the model and the optimizers. A joiner skips the random initialization."""
+        parts = (self, self.ft_trainer, *_configs_in(self.model_config))
+        with drawing_zeros() if self.ft_session.needs_no_weights and are_stock(parts) else nullcontext():
+            super().initialize(**named)
+
+    def forward_backward(self, **named: Any) -> ForwardBackwardResult:
+        """Run all micro-batches, or none for placeholders, and then finish the step with the other groups."""
+        results: list[ForwardBackwardResult] = []
+
+        def compute() -> torch.Tensor:
+            results.append(self._ft_port.compute(**named))
+            return results[0].loss
+
+        self.loss = self.ft_session.forward_backward(
+            compute
+        )  # optim_step asserts that this attribute is finite.
+        if not results:  # The stock method would have done these.
+            self.garbage_collector.run(self.num_completed_steps + 1)
+            self.optim.zero_grad()
+        self.ft_session.backward_ended()
+        return results[0]._replace(loss=self.loss) if results else ForwardBackwardResult(self.loss, [])
+
+    def stock_forward_backward(self, **named: Any) -> ForwardBackwardResult:
+        """Run the ``forward_backward`` of the underlying engine class."""
+        return super().forward_backward(**named)
+
+    def optim_step(self) -> torch.Tensor:
+        """Update the weights, and return the gradient norm even if it is not finite."""
+        norm = super().optim_step()
+        return norm if self._ft_port.grad_norm is None else self._ft_port.grad_norm
+
+    def load_checkpoint(self) -> bool:
+        """Load a checkpoint if there is one, and join the run."""
+        loaded = super().load_checkpoint()
+        self.ft_session.join()
+        return loaded
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return torchtitan's ``train_state`` with the session's entries."""
+        return super().state_dict() | self.ft_session.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Inverse of ``state_dict``."""
+        super().load_state_dict(state_dict)
+        self.ft_session.load_state_dict(state_dict)
+
+    @property
+    def _ft_port(self) -> Port:
+        return cast(Port, self.ft_session.port)
+
+
+class FaultTolerantTrainer(Trainer):
+    """The trainer of one replica group. It precedes the recipe's trainer class among the trainer's bases."""
+
+    plugin: TitanConfig
+    """The validated configuration. Set on the class before the trainer is built."""
+
+    def __init__(self, config: Any) -> None:
+        session = self.ft_session = Session(self.plugin)
+        bases, members = (FaultTolerantEngine, self.engine_cls), {"ft_session": session, "ft_trainer": self}
+        self.engine_cls = cast(Any, type(self.engine_cls.__name__, bases, members))
+        write_cursors_as_json()
+        with (
+            setting_up(),
+            curves_for_loggers("torchtitan.observability.metrics", self.plugin, session.curves),
+        ):
+            super().__init__(config)
+        if not isinstance(self.engine, FaultTolerantEngine):
+            raise ConfigError(
+                f"{type(self).__name__} builds its engine directly: set the class attribute engine_cls, and build the"
+                " engine by calling self.engine_cls."
+            )
+        refuse_qk_clip(self.plugin, (module for part in self.engine.model_parts for module in part.modules()))
+        refuse_unknown_hooks(self.plugin, self.engine.optim.optimizers)
+        session.built(Port(session, self))
+
+    @property
+    def manager(self) -> Manager:
+        """The Manager of this rank. Available once training has started."""
+        return self.ft_session.manager
+
+    def train_step(self, data_iterator: Iterator[Any]) -> None:
+        """See ``Session.train_step``. ``data_iterator`` is ignored, since the session provides the batches."""
+        self.ft_session.train_step()
+
+    def stock_train_step(self, batches: Iterator[Any]) -> None:
+        """Run the ``train_step`` of the underlying trainer class."""
+        super().train_step(batches)
+
+    def should_continue_training(self) -> bool:
+        """Return True until ``training.steps`` steps are committed."""
+        if super().should_continue_training():
+            return True
+        self.ft_session.training_ended()
+        return False
+
+    def close(self) -> None:
+        """Leave the run gracefully, then close torchtitan's own components."""
+        self.ft_session.close()
+        super().close()
+
+
+def _configs_in(model: Any) -> list[object]:
+    return [part for _, part, _, _ in model.traverse(Configurable.Config, recurse=True)]
+
+
+def _copy_as(kind: type, config: Any) -> Any:
+    return kind(**{one.name: getattr(config, one.name) for one in dataclasses.fields(config) if one.init})
+
+
+def _sharded(config: Any, session: Session) -> Any:
+    """Return a copy of the dataloader config that builds the loader for one share of the data."""
+
+    def build(_: object, **named: Any) -> Any:
+        return session.build_shares(config.build, **named)
+
+    return _copy_as(type("Config", (type(config),), {"build": build}), config)
+
+
+def settings(config: TitanConfig) -> Any:
+    """Build torchtitan's config for the fault-tolerant trainer or, if fault tolerance is off, for the stock one.
+
+    Raises:
+        ConfigError: torchtitan rejected a value, or a feature cannot be used with fault tolerance.
+    """
+    with torchtitan_validation():
+        made = config.made or trainer_config(config)
+        if not config.fault_tolerance.enable:
+            return made
+        if not made.training.disable_cuda_graphs:
+            raise ConfigError(
+                "training.disable_cuda_graphs is false, but gradient hooks do not run in a CUDA graph replay: remove"
+                " the setting."
+            )
+        refuse_qk_clip(config, _configs_in(made.model))
+        trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
+        return _copy_as(type("Config", (type(made),), {"_owner": trainer}), made)
+
+
+def train(config: TitanConfig, settings: Any) -> None:
+    """Train with the stock entry point."""
+    with mock.patch.object(entry, "ConfigLoader", lambda: SimpleNamespace(load=lambda: settings)):
+        entry.main()
