@@ -1,44 +1,62 @@
 """Quorum-based fault tolerance for PyTorch and TorchTitan.
 
-The public names are loaded on first use: configuration and command line must not pay for torch.
+The public names are loaded on first use, so importing this package does not import torch.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from lighthouse import __version__ as __version__
-from torchft_plus.compat.alias import answer_for
+from lighthouse.common.messages import Head as Head
 from torchft_plus.compat.names import HOMES, look_up
 from torchft_plus.compat.old_names import MOVED
 
+MOVED.install()
+
 if TYPE_CHECKING:
+    from torchft_plus.communicators.errors import CommunicatorError as CommunicatorError
     from torchft_plus.data import CommittedDataLoader as CommittedDataLoader
     from torchft_plus.data import CommittedStream as CommittedStream
+    from torchft_plus.data import EpochDataLoader as EpochDataLoader
     from torchft_plus.data.constant_batch import ConstantBatch as ConstantBatch
+    from torchft_plus.data.epoch_loader import DataLoopError as DataLoopError
+    from torchft_plus.manager.settings import SettingsError as SettingsError
     from torchft_plus.manager.training.outcome import Left as Left
+    from torchft_plus.manager.training.outcome import ManagerError as ManagerError
+    from torchft_plus.manager.training.outcome import RegistrationError as RegistrationError
+    from torchft_plus.state.errors import StateError as StateError
+    from torchft_plus.state.errors import UnsupportedStateError as UnsupportedStateError
+    from torchft_plus.torchft_api.checkpointing import HTTPTransport as HTTPTransport
+    from torchft_plus.torchft_api.checkpointing import PGTransport as PGTransport
+    from torchft_plus.torchft_api.coordination import LighthouseClient as LighthouseClient
+    from torchft_plus.torchft_api.coordination import LighthouseServer as LighthouseServer
     from torchft_plus.torchft_api.data import DistributedSampler as DistributedSampler
     from torchft_plus.torchft_api.ddp import DistributedDataParallel as DistributedDataParallel
     from torchft_plus.torchft_api.local_sgd import DiLoCo as DiLoCo
     from torchft_plus.torchft_api.local_sgd import LocalSGD as LocalSGD
+    from torchft_plus.torchft_api.manager import TIMEOUT_SEC_ENV as TIMEOUT_SEC_ENV
+    from torchft_plus.torchft_api.manager import GracefulExit as GracefulExit
     from torchft_plus.torchft_api.manager import Manager as Manager
+    from torchft_plus.torchft_api.manager import WorldSizeMode as WorldSizeMode
     from torchft_plus.torchft_api.optim import Optimizer as Optimizer
     from torchft_plus.torchft_api.otel import setup_logger as setup_logger
+    from torchft_plus.torchft_api.preparation import prepare as prepare
     from torchft_plus.torchft_api.process_group import (
         ErrorSwallowingProcessGroupWrapper as ErrorSwallowingProcessGroupWrapper,
     )
     from torchft_plus.torchft_api.process_group import FakeProcessGroupWrapper as FakeProcessGroupWrapper
     from torchft_plus.torchft_api.process_group import ManagedProcessGroup as ManagedProcessGroup
     from torchft_plus.torchft_api.process_group import ProcessGroup as ProcessGroup
+    from torchft_plus.torchft_api.process_group import ProcessGroupBabyNCCL as ProcessGroupBabyNCCL
+    from torchft_plus.torchft_api.process_group import ProcessGroupBabyXCCL as ProcessGroupBabyXCCL
     from torchft_plus.torchft_api.process_group import ProcessGroupDummy as ProcessGroupDummy
     from torchft_plus.torchft_api.process_group import ProcessGroupGloo as ProcessGroupGloo
     from torchft_plus.torchft_api.process_group import ProcessGroupNCCL as ProcessGroupNCCL
+    from torchft_plus.torchft_api.process_group import ProcessGroupXCCL as ProcessGroupXCCL
+    from torchft_plus.torchft_api.step_notes import UnsupportedLoopError as UnsupportedLoopError
+else:
+    __all__ = [*HOMES, "Head", "__version__"]
 
-__all__ = [*HOMES, "__version__"]  # pyright: ignore[reportUnsupportedDunderAll]
-
-answer_for(__name__)
-MOVED.install()
-
-
-def __getattr__(name: str) -> Any:
-    return look_up(__name__, name)
+    def __getattr__(name: str) -> object:
+        return look_up(__name__, name)

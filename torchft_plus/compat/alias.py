@@ -1,4 +1,4 @@
-"""The import hook behind ``names.py``: always for ``torchft_plus.local_sgd`` and its like, on demand for ``torchft``."""
+"""The opt-in import hook that makes ``torchft`` and its submodules resolve to ``torchft_plus``."""
 
 from __future__ import annotations
 
@@ -10,18 +10,16 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-from torchft_plus.compat.names import real_module
-
 THEIRS = "torchft"
 OURS = "torchft_plus"
 
 
 class AliasError(ImportError):
-    """The alias came too late."""
+    """The real torchft was imported before the alias was installed."""
 
 
 class _Loader(Loader):
-    """Hands out a module of ours under torchft's name, unchanged: both names are one module."""
+    """Returns one of our modules unchanged, so that both names refer to the same module object."""
 
     def __init__(self, target: str) -> None:
         self._target = target
@@ -34,21 +32,19 @@ class _Loader(Loader):
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        module.__spec__ = self._spec  # the import machinery has put the alias's there
+        module.__spec__ = self._spec  # The import system has replaced it with the alias's spec.
 
 
 class _Finder(MetaPathFinder):
-    def __init__(self, package: str) -> None:
-        self.package = package
-
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         del path, target
-        if fullname.partition(".")[0] != self.package:
+        package, dot, rest = fullname.partition(".")
+        if package != THEIRS:
             return None
-        ours = real_module(fullname)
-        found = None if ours == fullname else importlib.util.find_spec(ours)
+        ours = OURS + dot + ("coordination" if rest == "_torchft" else rest)
+        found = importlib.util.find_spec(ours)
         if found is None:
             return None
         is_package = found.submodule_search_locations is not None
@@ -56,21 +52,16 @@ class _Finder(MetaPathFinder):
 
 
 def install() -> None:
-    """From now on ``torchft`` and its submodules are ours, in this process. Repeatable; an installed torchft is hidden.
+    """Make ``torchft`` resolve to this package in the current process, even if torchft is installed. Idempotent.
 
     Raises:
-        AliasError: torchft itself was imported before.
+        AliasError: the real torchft has already been imported.
     """
     loaded = sys.modules.get(THEIRS)
     if loaded is not None and loaded is not sys.modules.get(OURS):
         raise AliasError(
             "torchft is imported already: import torchft_plus.compat.install before anything that uses it"
         )
-    answer_for(THEIRS)
-
-
-def answer_for(package: str) -> None:
-    """Resolve imports below ``package`` by the table. Repeatable."""
-    if not any(isinstance(finder, _Finder) and finder.package == package for finder in sys.meta_path):
-        # It goes first: Python's own finder would load a second copy of the submodules of an aliased package.
-        sys.meta_path.insert(0, _Finder(package))
+    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
+        # It must come first: Python's own finder would load a second copy of each submodule.
+        sys.meta_path.insert(0, _Finder())

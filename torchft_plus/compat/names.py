@@ -1,6 +1,6 @@
-"""The one table of what scripts import from ``torchft_plus`` (or ``torchft``), and where that really lives.
+"""The names that ``torchft_plus`` and ``torchft_plus.manager`` export, and the modules that define them.
 
-Everything is loaded on first use, so that the configuration and the command line do not pay for torch.
+They are loaded on first use, so that reading a run file or running a command does not import torch.
 """
 
 from __future__ import annotations
@@ -23,39 +23,38 @@ MODULES = {
     " ProcessGroupBabyNCCL ProcessGroupBabyXCCL ProcessGroupDummy ProcessGroupGloo ProcessGroupNCCL ProcessGroupXCCL",
     "work": "",
 }
-"""torchft's modules, which lie in ``torchft_api``, each with those of its names that the top package offers too."""
-
-_ROOMS = ("data", "manager")
-"""Rooms of ours have these names. They stay what they are, and offer the names of their row by ``look_up``."""
+"""The public modules that torchft has too, each with those of its names that the top package also exports."""
 
 HOMES = {
     **{name: f"torchft_api.{module}" for module, names in MODULES.items() for name in names.split()},
     "CommittedDataLoader": "data",
     "CommittedStream": "data",
+    "CommunicatorError": "communicators.errors",
     "ConstantBatch": "data.constant_batch",
+    "DataLoopError": "data.epoch_loader",
+    "EpochDataLoader": "data",
+    "GracefulExit": "torchft_api.manager",
     "Left": "manager.training.outcome",
+    "ManagerError": "manager.training.outcome",
+    "RegistrationError": "manager.training.outcome",
+    "SettingsError": "manager.settings",
+    "StateError": "state.errors",
+    "UnsupportedLoopError": "torchft_api.step_notes",
+    "UnsupportedStateError": "state.errors",
+    "prepare": "torchft_api.preparation",
 }
-
-
-def real_module(name: str) -> str:
-    """The module that is meant by ``name``, which begins with ``torchft`` or ``torchft_plus``."""
-    path = name.split(".")[1:]
-    if path == ["_torchft"]:
-        path = ["coordination"]
-    if path and path[0] in MODULES and path[0] not in _ROOMS:
-        path.insert(0, "torchft_api")
-    return ".".join(["torchft_plus", *path])
+"""The module below ``torchft_plus`` that provides each name."""
 
 
 def look_up(package: str, name: str) -> Any:
-    """The ``__getattr__`` of the top package, or of a room that has the name of one of torchft's modules.
+    """Implement ``__getattr__`` for ``torchft_plus`` or ``torchft_plus.manager``.
 
     Raises:
-        AttributeError: the table has no such name there.
+        AttributeError: ``package`` does not export ``name``.
     """
-    room = package.partition(".")[2]
-    if not room and name in MODULES:
+    module = package.partition(".")[2]
+    if not module and name in MODULES:
         return importlib.import_module(f"{package}.{name}")
-    if name not in (MODULES[room].split() if room else HOMES):
+    if name not in (MODULES[module].split() if module else HOMES):
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
     return getattr(importlib.import_module(f"torchft_plus.{HOMES[name]}"), name)

@@ -24,6 +24,7 @@ T = TypeVar("T", bound=type)
 
 _HOMES = {
     "batch_options": "config.batch",
+    "checkpointing.portable": "torchft_api.checkpointing.portable",
     "chaos_options": "config.chaos",
     "cluster_options": "config.cluster",
     "fault_orders": "process.fault_orders",
@@ -42,7 +43,11 @@ _HOMES = {
     "process_group.backends": "communicators.backends",
     "process_group.gloo": "communicators.gloo",
     "process_group.lane": "communicators.base communicators.errors",
+    "process_group.managed": "torchft_api.process_group.managed",
+    "process_group.nested": "torchft_api.process_group.nested",
+    "process_group.registered": "torchft_api.process_group.registered",
     "process_group.works": "communicators.works",
+    "process_group.wrappers": "torchft_api.process_group.wrappers",
     "reduce.ddp": "torchft_api.ddp",
     "semi_sync.diloco": "torchft_api.local_sgd",
     "semi_sync.local_sgd": "torchft_api.local_sgd",

@@ -1,15 +1,8 @@
-"""Data loading for replica groups. Each sample is committed once, across failures and restarts (docs/pytorch.md)."""
+"""Data loading for replica groups, with positions that follow committed steps (docs/pytorch.md)."""
 
-from __future__ import annotations
-
-from typing import Any
-
-from torchft_plus.compat.names import look_up
+from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.data.loader import CommittedDataLoader
+from torchft_plus.data.sampler import DistributedSampler
 from torchft_plus.data.stream import CommittedStream
 
-__all__ = ["CommittedDataLoader", "CommittedStream"]
-
-
-def __getattr__(name: str) -> Any:
-    return look_up(__name__, name)
+__all__ = ["CommittedDataLoader", "CommittedStream", "DistributedSampler", "EpochDataLoader"]

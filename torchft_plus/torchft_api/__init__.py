@@ -1,4 +1,4 @@
-"""torchft's modules, classes and arguments, built on the native Manager. No lower-level package imports this one.
+"""The implementation of the public API, which follows torchft's, on top of the native Manager.
 
-``compat/names.py`` lists the shorter names under which scripts import them.
+Scripts import it from ``torchft_plus``, or from the short modules beside this package, such as ``torchft_plus.ddp``.
 """

@@ -29,6 +29,7 @@ _TORCH_OPTIONS = {
     "device_ids",
     "dim",
     "find_unused_parameters",
+    "forward_sync_buffers",
     "gradient_as_bucket_view",
     "init_sync",
     "output_device",
@@ -49,12 +50,28 @@ class _Forward:
         """Whether a backward through the outputs has accumulated gradients."""
 
 
-class DistributedDataParallel(nn.Module):
+class _Reducer(GradientReducer):
+    """Adds the methods of torch's reducer that pipeline stages and Lightning call on a DDP model."""
+
+    forwards: WeakSet[_Forward]
+
+    def prepare_for_backward(self, outputs: object) -> None:
+        """Let the next backward outside ``no_sync()`` end the step, even if its forward ran within ``no_sync()``."""
+        for forward in self.forwards:
+            forward.synchronised = True
+
+    def _rebuild_buckets(self) -> bool:
+        return False
+
+
+class DistributedDataParallel(nn.parallel.DistributedDataParallel):
     """Average the gradients of ``module`` over the quorum's groups, and over the ranks of a group that hold replicas.
 
     Gradients are sent while the backward computes them. ``.grad`` holds the averages when ``backward()`` returns,
     whatever type the forward returned. As in torch and torchft, the inner module is ``.module``, and the keys of
-    ``state_dict`` start with "module.".
+    ``state_dict`` start with "module.". The class derives from torch's, so libraries recognise and unwrap it, but it
+    shares none of its machinery. ``module`` is registered with ``manager.state`` at the first step, unless the script
+    has registered it.
 
     A step begins with ``Optimizer.zero_grad``, a forward that may need gradients, or a gradient. It ends, for all
     wrapped models of the Manager together, with the first backward outside ``no_sync()`` that accumulates gradients.
@@ -104,7 +121,7 @@ class DistributedDataParallel(nn.Module):
         error_feedback: bool = False,
         **ignored: Any,
     ) -> None:
-        super().__init__()
+        nn.Module.__init__(self)  # torch's constructor would need a job-wide process group.
         unknown = sorted(ignored.keys() - _TORCH_OPTIONS)
         if unknown:
             raise TypeError(f"DistributedDataParallel has no argument {unknown[0]!r}")
@@ -114,7 +131,7 @@ class DistributedDataParallel(nn.Module):
             raise ValueError(f"bucket_cap_mb is {bucket_cap_mb}: it must be above 0")
         self.module = module
         persistent = persistent_buffers(module)
-        self.reducer = GradientReducer(
+        self.reducer: _Reducer = _Reducer(  # pyright: ignore[reportIncompatibleVariableOverride]
             list(module.named_parameters()),
             bucket_bytes=max(1, round(bucket_cap_mb * MEBIBYTE)),
             first_bucket_bytes=FIRST_BUCKET_BYTES,
@@ -133,9 +150,11 @@ class DistributedDataParallel(nn.Module):
         self.dim = 0
         self.broadcast_buffers = buffers == "reduce"
         self.find_unused_parameters = self.static_graph = self.gradient_as_bucket_view = False
+        self.require_forward_param_sync = True
+        self.parameters_to_ignore = set[str]()
         self._manager = manager
         self._watch = manager.training_loop.backward
-        self._forwards: WeakSet[_Forward] = WeakSet()
+        self._forwards = self.reducer.forwards = WeakSet[_Forward]()
         self._depth = 0
         """Number of forwards in progress."""
         self._last_synchronised = True
@@ -147,6 +166,7 @@ class DistributedDataParallel(nn.Module):
         """Identity and version of each gradient after such a task, by parameter index."""
         manager.attach(self.reducer)
         manager.training_loop.models.append(self)
+        manager.script_state.adopt_model(module, [one.name for one in persistent if buffers == "local"])
 
     # --- torch's interface -------------------------------------------------------------------------------------------
 
@@ -200,6 +220,10 @@ class DistributedDataParallel(nn.Module):
             "register_comm_hook() is not offered: a hook would bypass the vote; to send fewer bytes pass codec= to "
             "DistributedDataParallel"
         )
+
+    def join_hook(self, **named: Any) -> NoReturn:
+        """Not supported. See ``join``."""
+        self.join()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> DetachedCopy:
         """Return a copy of the model that has the same keys and takes part in no step. ``AveragedModel`` needs this."""

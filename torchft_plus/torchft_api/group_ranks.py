@@ -137,7 +137,7 @@ class GroupRanks:
         """Compare what the ranks hold, and copy rank 0's values where they are replicas. All state is registered."""
         if self._ranks == 1:
             return
-        self._group = group = self._connect()
+        self._group = group = self._connect(self._patience_ms())
         members = self._members()
         self._trained = [one.shared for one in members if one.trained]
         local = self._sort(members)
@@ -247,7 +247,21 @@ class GroupRanks:
 
     # --- the start -------------------------------------------------------------------------------------------------------
 
-    def _connect(self) -> WithinGroup:
+    def exchange(self, topic: str, value: object, timeout_ms: int | None = None) -> list[Any]:
+        """Return the JSON values of all ranks. Each ``topic`` may be used once. This also works before the first step.
+
+        Raises:
+            ManagerError: a rank did not make the call within ``timeout_ms``, by default ``busy_timeout`` + ``timeout``.
+        """
+        if self._ranks == 1:
+            return [value]
+        return self._connect(timeout_ms or self._patience_ms()).exchange(topic, value)
+
+    def _patience_ms(self) -> int:
+        settings = self._runtime.settings
+        return settings.busy_timeout_ms + settings.timeouts.timeout_ms  # One rank alone may be busy saving.
+
+    def _connect(self, timeout_ms: int) -> WithinGroup:
         settings = self._runtime.settings
         host, port = parse_address(settings.store_address)
         timeout = timedelta(milliseconds=settings.timeouts.timeout_ms)
@@ -259,7 +273,7 @@ class GroupRanks:
             self._rank,
             self._ranks,
             settings.bind_host,
-            settings.busy_timeout_ms + settings.timeouts.timeout_ms,  # One rank alone may be busy saving.
+            timeout_ms,
             self._check_alive,
         )
 
@@ -309,6 +323,8 @@ class GroupRanks:
         has_plain = not all(isinstance(one.parameter, DTensor) for one in members)
         for ddp in instances_of(TorchDDP) if has_plain and dist.is_initialized() else ():
             wrapper: Any = ddp
+            if not hasattr(wrapper, "process_group"):
+                continue  # This is our own wrapper.
             peers = str(dist.get_process_group_ranks(wrapper.process_group))
             for name, parameter in wrapper.module.named_parameters():
                 if name in wrapper.parameters_to_ignore:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from enum import Enum
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.distributed import ReduceOp
 
@@ -18,22 +20,25 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
+from torchft_plus.data.place import group_in_run
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
-from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
+from torchft_plus.manager.training.outcome import Left, ManagerError, StepOutcome, StepPlan
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.process.heap import instances_of
 from torchft_plus.reduce.codec import Int8Codec
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
-from torchft_plus.state.formats import check_version, versioned
+from torchft_plus.state.formats import VERSION_KEY, check_version, versioned
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.torchft_api.futures import future_timeout
 from torchft_plus.torchft_api.group_ranks import GroupRanks
+from torchft_plus.torchft_api.job_checkpoint import RankFiles
 from torchft_plus.torchft_api.loop_checks import OutsideReductions, SameData
-from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup
+from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL
 from torchft_plus.torchft_api.script_state import LoadState, SaveState, ScriptState
-from torchft_plus.torchft_api.step_notes import split_notes, with_notes
+from torchft_plus.torchft_api.step_iterator import iterate_steps
+from torchft_plus.torchft_api.step_notes import UnsupportedLoopError, split_notes, with_notes
 from torchft_plus.torchft_api.step_votes import OpenedBy
 from torchft_plus.torchft_api.training_loop import TrainingLoop
 
@@ -41,6 +46,8 @@ logger = logging.getLogger(__name__)
 
 TIMEOUT_SEC_ENV = "TORCHFT_TIMEOUT_SEC"
 STATE_DICT_FORMAT = 1
+GracefulExit = Left
+"""The standard spelling of ``Left``."""
 
 
 class WorldSizeMode(Enum):
@@ -64,8 +71,7 @@ class Manager(NativeManager):
 
     Example::
 
-        manager = Manager(ProcessGroupGloo(), min_replica_size=2)
-        manager.state.register_module("model", model)
+        manager = Manager(min_replica_size=2)
         model = DistributedDataParallel(manager, model)
         optimizer = Optimizer(manager, torch.optim.AdamW(model.parameters()))
         for batch in loader:
@@ -75,7 +81,8 @@ class Manager(NativeManager):
         manager.shutdown()
 
     Args:
-        pg: process group between replicas, for example ``ProcessGroupGloo()``.
+        pg: process group between replicas, for example ``ProcessGroupGloo()``. Default: NCCL if the default process
+            group uses it or, without one, if CUDA is initialised; otherwise gloo. Call ``torch.cuda.set_device`` first.
         load_state_dict, state_dict: callables that load and save user state (nested tensors and plain values), as in
             torchft. State can also be registered with ``manager.state``.
         min_replica_size: minimum number of replica groups needed to train.
@@ -100,7 +107,7 @@ class Manager(NativeManager):
             value overrides it.
         busy_timeout: how long a group may be ``busy``, or hang, while others wait for it. The group then exits with
             status 75. Default: 30 min.
-        handle_sigterm: on SIGTERM or SIGHUP, finish the step or interrupt the wait, and raise ``Left``.
+        handle_sigterm: on SIGTERM or SIGHUP, finish the step or interrupt the wait, and raise ``GracefulExit``.
         security: token and TLS settings of the run. Default: ``TORCHFT_PLUS_TOKEN``, ``TORCHFT_PLUS_TLS_CERT`` and so
             on.
         options: any field of ``torchft_plus.config.options.Options`` (``job_id``, ``digest_every``, ``catch_up_max_mb``, ...).
@@ -112,7 +119,7 @@ class Manager(NativeManager):
 
     def __init__(
         self,
-        pg: ProcessGroup,
+        pg: ProcessGroup | None = None,
         load_state_dict: Callable[[Any], None] | None = None,
         state_dict: Callable[[], Any] | None = None,
         min_replica_size: int = 1,
@@ -161,6 +168,7 @@ class Manager(NativeManager):
             security=security,
             **options,
         )
+        pg = _default_process_group() if pg is None else pg
         try:
             backend = pg.backend()
         except ValueError as error:
@@ -171,6 +179,13 @@ class Manager(NativeManager):
         self._error: Exception | None = None
         self._early_abstention: str | None = None
         """Why this group abstains from the step that ``zero_grad`` has requested, or None."""
+        self._writer_group: bool | None = None
+        """Whether this group was the writer in its last step; None before the first step."""
+        self._scalars: dict[str, list[Any]] = {}
+        self.scalar_averages: dict[str, float] = {}
+        """The results of ``average_scalars`` in the last finished step. Empty if that step was not committed."""
+        self._postponed_saves: list[tuple[RankFiles, int | None]] = []
+        self._checkpoint_calls = 0
         self.script_state = ScriptState(self)
         super().__init__(backend, settings, handle_sigterm)
         self.training_loop = TrainingLoop(self, self._open_step, self._runtime.recorded, max_retries)
@@ -200,6 +215,52 @@ class Manager(NativeManager):
         del allow_heal, shrink_only
         self._early_abstention = None
         self._open_step(OpenedBy.CALL, None if timeout is None else timeout.total_seconds())
+
+    def ensure_step(self) -> None:
+        """Start a step unless one is running. A restarted group then knows the run's step and data position."""
+        if not self.in_step:
+            self.start_step()
+
+    def steps(self, stop: int | None = None, *, start: int = 0, reseed: bool = True) -> Iterator[int]:
+        """Yield the number of committed steps, in place of ``range(stop)``. Each iteration begins a step and must finish it.
+
+        The numbers are the same in all groups, and a restarted group continues at the run's current one.
+
+        Example::
+
+            for step in manager.steps(10_000):
+                optimizer.zero_grad()
+                loss_fn(model(random_batch())).backward()
+                optimizer.step()
+
+        Args:
+            stop: the number of steps of the whole run, or None for no end.
+            start: the first step, if the script has loaded a checkpoint of its own without ``load_progress``.
+            reseed: in each step, seed the global generators of torch, NumPy and Python from their current seeds, the
+                group's name and the step. Groups then draw different batches, and a restarted group does not repeat its
+                earlier ones. Pass False if all groups must draw the same numbers, as for stochastic rounding.
+
+        Raises:
+            UnsupportedLoopError: an iteration did not finish its step, or the script uses DiLoCo or LocalSGD.
+        """
+        return iterate_steps(self, stop, start, reseed)
+
+    def average_scalars(self, scalars: Mapping[str, float | torch.Tensor]) -> None:
+        """Average numbers over all ranks of the contributing groups, together with the running or else the next step.
+
+        When that step has finished, ``scalar_averages`` holds the same results in every group, including one that is
+        catching up. Ranks may pass different names, or none, and a name that is passed several times counts each time.
+        With a wrapped model the backward finishes the step, so pass a training loss before it.
+
+        Example::
+
+            manager.average_scalars({"loss": loss})
+            loss.backward()
+            print(manager.scalar_averages.get("loss"))
+        """
+        for name, value in scalars.items():
+            number = value.detach().clone() if isinstance(value, torch.Tensor) else float(value)
+            self._scalars.setdefault(name, []).append(number)
 
     def wait_quorum(self) -> None:
         """Check that there is a quorum, and return at once.
@@ -312,6 +373,137 @@ class Manager(NativeManager):
 
         return future_timeout(fut, limit).then(take)
 
+    # --- this process's role in the job ---
+
+    def data_rank(self) -> int:
+        """Return this process's rank among the ranks of all groups, for seeding and sharding. A restart keeps it.
+
+        Raises:
+            ValueError: ``NUM_REPLICA_GROUPS`` is not set, or the replica id does not end in the group's index.
+        """
+        settings = self._runtime.settings
+        group, _ = group_in_run(None, None, settings.replica_id)
+        return group * settings.group_world_size + settings.group_rank
+
+    def data_world_size(self) -> int:
+        """Return the number of ranks of all groups, including groups that are down. Raises like ``data_rank``."""
+        return group_in_run(0, None, self.replica_id())[1] * self._runtime.settings.group_world_size
+
+    def is_writer(self) -> bool:
+        """Return whether this process should write logs and checkpoints: it is rank 0 of the writer group.
+
+        The role moves when that group dies, so ask each time. See ``is_writer_group``.
+        """
+        return self._runtime.settings.group_rank == 0 and self.is_writer_group()
+
+    def is_writer_group(self) -> bool:
+        """Return whether this group is the writer. The answer is the same on all its ranks, as a sharded save needs.
+
+        Each committed step elects one group that holds the state. The answer holds until the next step finishes, or
+        for good after ``shutdown``. Before the first step, the writer is the group whose replica id ends in the index 0.
+        """
+        if self._writer_group is None:
+            return re.search(r"(?<!\d)0+$", self.replica_id()) is not None
+        return self._writer_group
+
+    # --- checkpoints of the whole job ---
+
+    def save_checkpoint(
+        self, folder: str | os.PathLike[str], *, keep: int | None = 2, every_group: bool = False
+    ) -> None:
+        """Save all registered state, the step and the data positions. Call it on every rank; only the writer group writes.
+
+        Call it after the optimizers and schedulers have stepped. If the step's update is still outstanding, the state is
+        saved when the next step begins, or in ``shutdown``. The other groups wait for at most ``timeout``, so put a longer
+        save into ``busy``.
+
+        Args:
+            folder: where the checkpoints are kept, as one safetensors file per rank.
+            keep: how many checkpoints to keep, or None for all.
+            every_group: let every group that holds the state write. Use it for local disks, and for a run's last
+                checkpoint, which no later one replaces if the writer dies.
+
+        Raises:
+            ManagerError: another rank of this group did not make the call.
+            UnsupportedLoopError: the script uses DiLoCo or LocalSGD.
+        """
+        if keep is not None and keep < 1:
+            raise ValueError(f"keep is {keep}: it must be at least 1, or None to keep all checkpoints")
+        self._refuse_windows("save_checkpoint")
+        last = self.last_outcome
+        if last is None or last.refused or last.catching_up or not (every_group or self._writer_group):
+            return
+        self._postponed_saves.append((RankFiles(folder, self._runtime.settings.group_rank), keep))
+        if not self._unapplied:
+            self._save_postponed()
+
+    def load_checkpoint(self, folder: str | os.PathLike[str]) -> bool:
+        """Resume from the newest complete checkpoint of ``save_checkpoint``, and return whether there was one.
+
+        Call it on every rank at every start, once the model, optimizers, schedulers and loaders exist, and before the first step.
+        If other groups are further ahead, this group then catches up with them.
+
+        Raises:
+            StateError: the checkpoint is damaged, or was saved with other state or another number of ranks per group.
+            ManagerError: the first step has already begun.
+        """
+        if self.started:
+            raise ManagerError(
+                "load_checkpoint() was called after the first step: call it before training starts"
+            )
+        self._refuse_windows("load_checkpoint")
+        files = RankFiles(folder, self._runtime.settings.group_rank)
+        own = [(head.quorum_id, head.step) for head in files.heads()]
+        found = [set(map(tuple, heads)) for heads in self._exchange(own)]
+        complete: set[tuple[int, ...]] = found[0].intersection(*found)
+        if not complete:
+            # The first save may have been interrupted, but files from another layout must not be ignored.
+            for quorum_id, step in own[-1:]:
+                files.check_layout(self.state, Head(step, quorum_id))
+            return False
+        quorum_id, step = max(complete)
+        self.script_state.register()
+        files.load(self.state, Head(step, quorum_id))
+        self.restore_head(Head(step, quorum_id), self.positions, self.reader_states)
+        logger.info("resuming from the checkpoint of step %d in %s", step, folder)
+        return True
+
+    def progress(self) -> dict[str, Any]:
+        """Return the committed step and data positions as JSON values, to be stored in a checkpoint of your own."""
+        state = {**self.state_dict(), "positions": self.positions, "reader_states": self.reader_states}
+        return state | {VERSION_KEY: STATE_DICT_FORMAT}
+
+    def load_progress(self, progress: Mapping[str, Any]) -> None:
+        """Load the result of ``progress`` before the first step, together with the state that was saved with it."""
+        self.load_state_dict(dict(progress))
+        self.restore_head(self.head(), progress["positions"], progress["reader_states"])
+
+    def _save_postponed(self) -> None:
+        while self._postponed_saves:
+            (files, keep), head = self._postponed_saves.pop(0), self.head()
+            try:
+                self._exchange(None, None if self._activity else self.timeout_ms() // 2)
+            except ManagerError as error:
+                raise ManagerError(
+                    f"{error}. Call save_checkpoint on every rank, not only where is_writer() is True"
+                ) from error
+            files.write(self.state, head)
+            self._exchange(None)
+            if not self._shut:
+                self.disk_saved(head)
+            if keep is not None:
+                files.prune(head, keep)
+
+    def _exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]:
+        self._checkpoint_calls += 1
+        return self.ranks.exchange(f"checkpoint {self._checkpoint_calls}", value, timeout_ms)
+
+    def _refuse_windows(self, method: str) -> None:
+        if self.windowed:
+            raise UnsupportedLoopError(
+                f"{method}() does not support DiLoCo and LocalSGD: save their state_dict() with manager.progress()"
+            )
+
     # --- state -----------------------------------------------------------------------------------------------------
 
     def set_state_dict_fns(self, load_state_dict: LoadState, state_dict: SaveState) -> None:
@@ -367,6 +559,37 @@ class Manager(NativeManager):
         """Return the number of contributors, summed over all committed steps of the run."""
         return self._data.batches
 
+    # --- standard spellings of the native Manager's names, which keep working ---
+
+    def last_commit(self) -> Head:
+        """Return this group's last committed step, with the id of the quorum that committed it. Same as ``head``."""
+        return self.head()
+
+    def restore_commit(
+        self,
+        commit: Head,
+        positions: Mapping[str, int] | None = None,
+        reader_states: Mapping[str, Sequence[Any]] | None = None,
+    ) -> None:
+        """Declare, before the first step, that the state of ``commit`` was loaded from disk. Same as ``restore_head``."""
+        self.restore_head(commit, positions, reader_states)
+
+    def exit_if_requested(self) -> None:
+        """Between two inner steps of DiLoCo, raise ``GracefulExit`` if SIGTERM has arrived. Same as ``leave_if_told``."""
+        self.leave_if_told()
+
+    def decision_log(self) -> list[str]:
+        """Return the recent decisions of this group's rank 0, for debugging. Same as ``story``."""
+        return self.story()
+
+    def uncommitted_steps(self) -> int:
+        """Return how many steps of this process were not committed. Same as ``refusals``."""
+        return self.refusals()
+
+    def require_state_from_peers(self) -> None:
+        """Declare, before the first step, that this group has no usable state of its own. Same as ``rely_on_peers``."""
+        self.rely_on_peers()
+
     # --- unreduced gradients -----------------------------------------------------------------------------------------
 
     def expect_reductions(self) -> None:
@@ -413,11 +636,20 @@ class Manager(NativeManager):
         self, scalars: Mapping[str, float] | None = None, positions: Mapping[str, int] | None = None
     ) -> StepOutcome:
         notes = self.ranks.notes() | self._same_data.notes() | self._outside.notes()
+        for name, values in self._scalars.items():
+            notes |= {f"sum {name}": sum(map(float, values)), f"count {name}": len(values)}
         outcome = super().finish_step(with_notes(scalars or {}, notes), positions)
         if outcome.top_up:
             return outcome
         self.training_loop.votes.finished()
         sums, notes = split_notes(outcome.scalars)
+        self._scalars = {}
+        self.scalar_averages = {
+            name[4:]: total / notes[f"count {name[4:]}"]
+            for name, total in notes.items()
+            if name.startswith("sum ")
+        }
+        self._writer_group = not outcome.refused and self.participating_rank() == 0
         if notes:
             outcome = self.last_outcome = replace(outcome, scalars=sums)
         if outcome.applied:
@@ -437,6 +669,7 @@ class Manager(NativeManager):
 
     def shutdown(self, wait: bool = True) -> None:
         if not self._shut:
+            self._save_postponed()
             super().shutdown(wait)
             self.ranks.close(wait)
             self._pg.shutdown()
@@ -448,7 +681,11 @@ class Manager(NativeManager):
             self._pg.shutdown()
 
     def _open_step(self, opened_by: OpenedBy, first_quorum_timeout_s: float | None = None) -> StepPlan:
+        self._save_postponed()
         plan = self._start_step(opened_by is OpenedBy.GRADIENT, first_quorum_timeout_s)
+        if self._writer_group is None:
+            # A restarted or resumed group writes only after a commit: its loop may still be skipping epochs.
+            self._writer_group = plan.step == 1 and self.participating_rank() == 0
         self.training_loop.step_began(opened_by)
         self.ranks.step_begins(opened_by is not OpenedBy.GRADIENT, plan.catching_up or plan.caught_up)
         # Only errors reported since the step was requested make it fail.
@@ -489,6 +726,13 @@ class Manager(NativeManager):
         # Until a wrapped optimizer has applied its update, the state lags behind the head.
         if not (self._unapplied and self.script_state.optimizers):
             super()._compare_last_state()
+
+
+def _default_process_group() -> ProcessGroup:
+    on_gpu = torch.cuda.is_initialized()
+    if dist.is_initialized():
+        on_gpu = torch.cuda.is_available() and dist.get_backend() != "gloo"
+    return ProcessGroupNCCL() if on_gpu else ProcessGroupGloo()
 
 
 def _timeout_of(argument: timedelta | None) -> timedelta | None:

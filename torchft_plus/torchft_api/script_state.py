@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any
 
 import torch
+from torch import nn
 
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.reduce.backward import current_task
+from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.state.model.schedulers import register_schedulers
 
 LoadState = Callable[[Any], None]
@@ -24,6 +28,22 @@ class ScriptState:
         self.callables: dict[str, tuple[LoadState, SaveState]] = {}
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self._wrappers: list[torch.optim.Optimizer] = []
+        self._models: list[tuple[nn.Module, list[str]]] = []
+        self._names: set[str] = set()
+        """Names that ``unused_name`` has returned."""
+        self._registered_optimizers: set[str] = set()
+        self._registered_callables: set[str] = set()
+
+    def unused_name(self, name: str) -> str:
+        """Reserve and return ``name``, with a number appended if it is taken."""
+        taken = {*self._names, *self._manager.state.sources, *self.optimizers, *self.callables}
+        name = _first_free(name, taken)
+        self._names.add(name)
+        return name
+
+    def adopt_model(self, module: nn.Module, local_buffers: list[str]) -> None:
+        """Add a wrapped model. It is registered unless the script registers some of its parameters itself."""
+        self._models.append((module, local_buffers))
 
     def adopt_optimizer(
         self, name: str, optimizer: torch.optim.Optimizer, *wrappers: torch.optim.Optimizer
@@ -40,17 +60,23 @@ class ScriptState:
         """
         if self._manager.started:
             raise ManagerError("an optimizer is wrapped after the first step: do it before training starts")
-        names = itertools.chain([name], (f"{name}_{number}" for number in itertools.count(1)))
-        self.optimizers[next(one for one in names if one not in self.optimizers)] = optimizer
+        self.optimizers[_first_free(name, {*self.optimizers, *self._names})] = optimizer
         self._wrappers += wrappers
 
     def register(self) -> None:
-        """Register the collected state, the schedulers, and any optimizer parameters that are not registered yet."""
+        """Register the collected state, the schedulers, and any optimizer parameters that are not registered yet.
+
+        A second call registers only what has been added since.
+        """
         state = self._manager.state
-        if not self._manager.windowed:
-            for name, optimizer in self.optimizers.items():
+        for name, optimizer in () if self._manager.windowed else self.optimizers.items():
+            if name not in self._registered_optimizers:
                 state.register_optimizer(name, optimizer)
+                self._registered_optimizers.add(name)
         for key, (load, save) in self.callables.items():
+            if key in self._registered_callables:
+                continue
+            self._registered_callables.add(key)
             # Between two syncs the model and the inner optimizers are each group's own.
             state.register_state_dict(
                 key,
@@ -62,6 +88,7 @@ class ScriptState:
             )
         if self._manager.windowed:
             return
+        self._register_models()
         register_schedulers(state, [*state.optimizers(), *self._wrappers])
         parameters = [
             parameter
@@ -73,7 +100,18 @@ class ScriptState:
         missing = set(state.missing(named))
         held = {name: parameter for name, parameter in named if name in missing}
         if held:
-            state.register_tensors("parameters", lambda: held, advanced_by_optimizer=True)
+            state.register_tensors(self.unused_name("parameters"), lambda: held, advanced_by_optimizer=True)
+
+    def _register_models(self) -> None:
+        state, models, self._models = self._manager.state, self._models, []
+        for module, local_buffers in models:
+            if any(hasattr(one, "reshard") for one in module.modules()):
+                if current_task() != -1:
+                    continue  # Within a backward, FSDP2 holds gathered parameters in place of the shards.
+                reshard_all()  # It also does after an evaluation.
+            parameters = [(name, one) for name, one in module.named_parameters() if local_part(one).numel()]
+            if parameters and len(state.missing(parameters)) == len(parameters):
+                state.register_module(self.unused_name("model"), module, local_buffers)
 
     def _local_buffers(self) -> list[torch.Tensor]:
         """Return the buffers of models wrapped with ``buffers="local"``. A callable cannot declare them as local itself."""
@@ -83,3 +121,8 @@ class ScriptState:
             if not part.reduced_buffers()
             for one in part.kept_buffers()
         ]
+
+
+def _first_free(name: str, taken: Container[str]) -> str:
+    names = itertools.chain([name], (f"{name}_{number}" for number in itertools.count(1)))
+    return next(one for one in names if one not in taken)

@@ -20,6 +20,7 @@ from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.recorded import RecordedOperations
 from torchft_plus.torchft_api.coverage import Coverage
 from torchft_plus.torchft_api.loop_checks import UpdatesInBackward
+from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
 from torchft_plus.torchft_api.step_votes import OpenedBy, StepVotes
 
 
@@ -78,11 +79,14 @@ class TrainingLoop:
         self.votes = StepVotes()
         self._early: StepOutcome | None = None
         """Outcome of a finished step that the script has not asked for yet, or None."""
+        self._overtaken = False
+        """The running step began before an optimizer followed the last vote, and nothing has been computed in it."""
         self._refused_in_a_row = 0
         self._parameter_counts: dict[int, int] = {}
 
     def step_began(self, opened_by: OpenedBy) -> None:
         """Reset the per-step state."""
+        self._overtaken = self._early is not None and opened_by is OpenedBy.CALL and bool(self.models)
         self._early = None
         self.votes.opens(opened_by)
         self.coverage.begin()
@@ -127,6 +131,7 @@ class TrainingLoop:
             ManagerError: no step is running, and a forward that bypassed the wrapper may have changed the previous
                 step's buffers.
         """
+        self._overtaken = False
         if self._early is not None:
             return False
         if not self._manager.in_step:
@@ -163,6 +168,7 @@ class TrainingLoop:
         Args:
             follower: the ``Optimizer``.
         """
+        self._overtaken = False
         self.votes.forgo(id(follower))
         if self._manager.in_step:
             for reduction in self._manager.attached:
@@ -184,7 +190,15 @@ class TrainingLoop:
 
         Returns:
             None if no step has begun since this optimizer's last vote.
+
+        Raises:
+            UnsupportedLoopError: the gradients belong to the previous step.
         """
+        if self._overtaken and self._manager.in_step and not self._has_inputs() and self._has_old_gradients():
+            raise UnsupportedLoopError(
+                "the next step began between loss.backward() and optimizer.step(): draw the next batch, or call "
+                "start_quorum(), only after optimizer.step()"
+            )
         waits = self.votes.may_follow(id(follower))
         if self._manager.in_step or self._early is not None or (self.votes.wanted and not waits):
             if not self._manager.in_step or self._has_inputs() or not waits:
@@ -230,6 +244,9 @@ class TrainingLoop:
                 f"{self._refused_in_a_row} steps in a row were not committed, more than max_retries={self._max_retries}"
             )
         return outcome
+
+    def _has_old_gradients(self) -> bool:
+        return not all(model.has_dropped_gradients() for model in self.models)
 
     def _has_inputs(self) -> bool:
         return not self._recorded.is_empty() or any(one.has_inputs() for one in self._manager.attached)

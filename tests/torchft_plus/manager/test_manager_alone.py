@@ -38,8 +38,10 @@ def test_one_replica_alone_is_plain_training_bit_for_bit(manager: Manager) -> No
     assert manager.current_step() == 5
 
 
-def test_averaged_but_unregistered_parameters_are_refused(manager: Manager) -> None:
-    DistributedDataParallel(manager, model_of())
+def test_a_partly_registered_model_is_refused(manager: Manager) -> None:
+    model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1))
+    manager.state.register_module("first layer", model[0])
+    DistributedDataParallel(manager, model)
     with pytest.raises(ManagerError, match="register_module"):
         manager.start_quorum()
 

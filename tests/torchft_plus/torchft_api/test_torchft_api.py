@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 import torchft_names
 
+from torchft_plus.compat.names import MODULES
+
 ROOT = Path(__file__).resolve().parents[3]
 OWN_PYTHON = ROOT / ".venv-torchft" / "bin" / "python"
 TORCHFT_PYTHON = os.environ.get("TORCHFT_PYTHON") or (str(OWN_PYTHON) if OWN_PYTHON.exists() else None)
@@ -130,10 +132,15 @@ def test_under_the_alias_both_names_are_one_module() -> None:
     assert said == "-"
 
 
-def test_a_short_name_is_the_module_itself_and_no_copy() -> None:
-    for name in ("local_sgd", "checkpointing.http_transport"):
+def test_public_modules_are_files_that_export_every_class_and_function_of_their_implementation() -> None:
+    for name in [*MODULES.keys() - {"manager"}, "checkpointing.http_transport"]:
         module = importlib.import_module(f"torchft_plus.{name}")
-        assert module is sys.modules[f"torchft_plus.torchft_api.{name}"]
+        path = ROOT.joinpath("torchft_plus", *name.split("."))
+        assert Path(module.__file__).resolve() in (path.with_suffix(".py"), path / "__init__.py")
+        home = importlib.import_module(f"torchft_plus.torchft_api.{name}")
+        for key, value in vars(home).items():
+            if not key.startswith("_") and getattr(value, "__module__", "").startswith(home.__name__):
+                assert getattr(module, key) is value
     assert ours("torchft.manager.Manager") is ours("torchft.Manager")
 
 

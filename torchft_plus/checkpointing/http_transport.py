@@ -1,0 +1,5 @@
+"""Sends a state dict over HTTP."""
+
+from torchft_plus.torchft_api.checkpointing.http_transport import HTTPTransport, T
+
+__all__ = ["HTTPTransport", "T"]

@@ -1,0 +1,56 @@
+"""Undoes what a script's per-epoch code does to registered values while its loop skips ahead.
+
+A restarted group receives the run's schedulers and counters. Its loop then passes through the end of an epoch that the
+run has left, or the start of one that the run has begun, where a ``scheduler.step()`` would be one too many.
+"""
+
+from __future__ import annotations
+
+from weakref import WeakKeyDictionary
+
+from torchft_plus.manager.manager import Manager
+from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.sources import OptimizerSource, ValuesSource
+from torchft_plus.state.model.values import Json
+
+
+class HeldValues:
+    """A copy of the shared plain values and optimizer options. All loaders of a Manager share one."""
+
+    def __init__(self) -> None:
+        self.begun: dict[str, int] = {}
+        """By loader, the last epoch whose opening code the values include. It is sent and saved with them."""
+        self._values: dict[str, Json] = {}
+
+    def hold(self, state: StateRegistry) -> None:
+        """Remember the current values."""
+        self._values = _values(state)
+
+    def restore(self, state: StateRegistry) -> None:
+        """Restore the remembered values, if any."""
+        now = _values(state) if self._values else {}
+        if changed := {name: value for name, value in self._values.items() if now[name] != value}:
+            state.apply_values(changed)
+
+    def release(self) -> None:
+        """Forget the remembered values."""
+        self._values = {}
+
+
+_by_manager: WeakKeyDictionary[Manager, HeldValues] = WeakKeyDictionary()
+
+
+def held_values_of(manager: Manager) -> HeldValues:
+    """Return the Manager's ``HeldValues``, which the first call creates and registers."""
+    if manager not in _by_manager:
+        held = _by_manager[manager] = HeldValues()
+        manager.state.register_values("torchft_plus_epochs", held.begun.copy, held.begun.update, shared=False)
+    return _by_manager[manager]
+
+
+def _values(state: StateRegistry) -> dict[str, Json]:
+    return {
+        name: source.capture().values
+        for name, source in state.sources.items()
+        if source.shared and isinstance(source, OptimizerSource | ValuesSource)
+    }

@@ -1,0 +1,41 @@
+"""Process groups between replica groups."""
+
+from torchft_plus.torchft_api.process_group import (
+    ErrorSwallowingProcessGroupWrapper,
+    FakeProcessGroupWrapper,
+    ManagedProcessGroup,
+    ProcessGroup,
+    ProcessGroupBaby,
+    ProcessGroupBabyGloo,
+    ProcessGroupBabyNCCL,
+    ProcessGroupBabyXCCL,
+    ProcessGroupDummy,
+    ProcessGroupGloo,
+    ProcessGroupNCCL,
+    ProcessGroupWrapper,
+    ProcessGroupXCCL,
+    SwallowingWork,
+    _ErrorSwallowingWork,
+    create_store_client,
+    trigger_nccl_fr_trace_through_pipe,
+)
+
+__all__ = [
+    "ErrorSwallowingProcessGroupWrapper",
+    "FakeProcessGroupWrapper",
+    "ManagedProcessGroup",
+    "ProcessGroup",
+    "ProcessGroupBaby",
+    "ProcessGroupBabyGloo",
+    "ProcessGroupBabyNCCL",
+    "ProcessGroupBabyXCCL",
+    "ProcessGroupDummy",
+    "ProcessGroupGloo",
+    "ProcessGroupNCCL",
+    "ProcessGroupWrapper",
+    "ProcessGroupXCCL",
+    "SwallowingWork",
+    "_ErrorSwallowingWork",
+    "create_store_client",
+    "trigger_nccl_fr_trace_through_pipe",
+]

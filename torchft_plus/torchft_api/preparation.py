@@ -1,0 +1,58 @@
+"""One call that wraps or registers the objects of a training script."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
+
+from torchft_plus.data.epoch_loader import EpochDataLoader
+from torchft_plus.torchft_api.ddp import DistributedDataParallel
+from torchft_plus.torchft_api.manager import Manager
+from torchft_plus.torchft_api.optim import Optimizer
+
+
+def prepare(manager: Manager, *objects: Any, accumulate: int = 1) -> Any:
+    """Make a script's objects fault tolerant, and return them in the same order. One object is returned bare.
+
+    A model becomes a ``DistributedDataParallel``, an optimizer an ``Optimizer``, and a training ``DataLoader`` an
+    ``EpochDataLoader``. Any other object with ``state_dict`` and ``load_state_dict``, such as a ``GradScaler``, is
+    registered as plain values and returned unchanged.
+
+    Example::
+
+        model, optimizer, loader, scaler = prepare(manager, model, optimizer, loader, scaler)
+
+    Args:
+        manager: this rank's Manager, before its first step.
+        objects: what training changes or consumes. Do not pass an evaluation loader or a frozen model.
+        accumulate: batches per step, for the loaders.
+
+    Raises:
+        TypeError: an object is none of these.
+    """
+    prepared = [_prepare(manager, one, accumulate) for one in objects]
+    return prepared[0] if len(prepared) == 1 else tuple(prepared)
+
+
+def _prepare(manager: Manager, thing: Any, accumulate: int) -> Any:
+    if isinstance(thing, DistributedDataParallel | Optimizer | EpochDataLoader | LRScheduler):
+        return thing  # Schedulers are registered with their optimizer.
+    if isinstance(thing, nn.Module):
+        return DistributedDataParallel(manager, thing)
+    if isinstance(thing, torch.optim.Optimizer):
+        return Optimizer(manager, thing)
+    if isinstance(thing, DataLoader):
+        name = manager.script_state.unused_name("data")
+        return EpochDataLoader.from_loader(manager, thing, accumulate=accumulate, name=name)
+    if hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict"):
+        name = manager.script_state.unused_name(type(thing).__name__)
+        manager.state.register_values(name, thing.state_dict, thing.load_state_dict)
+        return thing
+    raise TypeError(
+        f"prepare() cannot handle a {type(thing).__name__}: pass modules, optimizers, DataLoaders, or objects with "
+        "state_dict() and load_state_dict()"
+    )

@@ -1,0 +1,62 @@
+"""The iterator behind ``Manager.steps``."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+
+import numpy as np
+import torch
+import xxhash
+
+from lighthouse.common.messages import Head
+from torchft_plus.manager.manager import Manager
+from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
+
+
+def iterate_steps(manager: Manager, stop: int | None, start: int, reseed: bool) -> Iterator[int]:
+    """See ``Manager.steps``."""
+    if manager.windowed:
+        raise UnsupportedLoopError(
+            "manager.steps() cannot count the inner steps of DiLoCo or LocalSGD: loop on manager.current_step(), which "
+            "counts syncs"
+        )
+    if start > manager.current_step():
+        if manager.started:
+            raise ValueError(
+                f"start is {start}, but training has begun and is at step {manager.current_step()}"
+            )
+        manager.restore_head(Head(start), manager.positions, manager.reader_states)
+    seed = _seeder(manager.replica_id()) if reseed else None
+    while stop is None or manager.current_step() < stop:
+        if not manager.in_step:
+            manager.start_step()  # A group that is catching up jumps to the run's step here.
+        step, before = manager.current_step(), manager.last_outcome
+        if stop is not None and step >= stop:
+            return
+        if seed is not None:
+            seed(step)
+        yield step
+        if manager.last_outcome is before:
+            raise UnsupportedLoopError(
+                f"iteration {step} of manager.steps() did not finish its step. Every iteration needs a backward outside "
+                "no_sync(): accumulate gradients in an inner loop, and call manager.report_error() instead of `continue`"
+            )
+
+
+def _seeder(group: str) -> Callable[[int], None]:
+    """Return a function that seeds the global generators for a step. Ranks whose generators were equal stay equal."""
+    generators = [torch.default_generator]
+    if torch.cuda.is_initialized():
+        generators.append(torch.cuda.default_generators[torch.cuda.current_device()])
+    setters: list[tuple[int, Callable[[int], object]]] = [
+        (random.getrandbits(64), random.seed),
+        (int(np.random.randint(2**31)), lambda seed: np.random.seed([seed >> 32, seed % 2**32])),
+        *((one.initial_seed(), one.manual_seed) for one in generators),
+    ]
+
+    def seed(step: int) -> None:
+        for base, set_seed in setters:
+            set_seed(xxhash.xxh3_64_intdigest(f"{base} {group} {step}".encode()))
+
+    return seed
