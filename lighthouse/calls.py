@@ -1,4 +1,4 @@
-"""The calls that launchers and tools make to a Lighthouse. Its address has any form of ``candidates``."""
+"""Unary calls from launchers and tools to a Lighthouse. Addresses may have any form that ``candidates`` accepts."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ _PAUSE_S = 0.1
 
 
 class LighthouseUnreachable(ConnectionError):
-    """The Lighthouse did not answer a call in time; the text says which one and why."""
+    """The Lighthouse did not answer a call in time."""
 
 
 class LighthouseRefused(RuntimeError):
-    """The Lighthouse is there, but token, TLS settings or version do not fit: trying again cannot help; the text says what does."""
+    """The Lighthouse rejected the token, TLS settings or version. Retrying cannot help; the message gives the fix."""
 
 
 def fetch_status(
@@ -39,11 +39,11 @@ def fetch_status(
     security: Security | None = None,
     wait: bool = True,
 ) -> pb.StatusReply:
-    """Ask the Lighthouse what it knows, of one job or of all. ``wait``: also for one that is not there yet.
+    """Return the status of one job, or of all jobs. With ``wait``, wait for the Lighthouse to start.
 
     Raises:
         ValueError: bad address.
-        LighthouseRefused: token or TLS do not fit.
+        LighthouseRefused: the token or TLS settings do not match.
         LighthouseUnreachable: no answer within ``timeout_s``.
     """
     request = pb.StatusRequest(job_id=job_id or "").SerializeToString()
@@ -60,16 +60,16 @@ def report_exit(
     security: Security | None = None,
     wait: bool = True,
 ) -> bool:
-    """Tell the Lighthouse that ``process`` will never act again: its exit (or PF_EXITING) was seen.
+    """Report that ``process`` is certainly dead, because its exit (or PF_EXITING) was observed.
 
-    An empty incarnation means whichever is in the last quorum (an operator's decision). ``wait``: as for ``fetch_status``.
+    An empty incarnation means the one in the last quorum. ``wait`` is as for ``fetch_status``.
 
     Returns:
         True if the job knows the process.
 
     Raises:
         ValueError: bad address, or the Lighthouse refused the request.
-        LighthouseRefused: token or TLS do not fit.
+        LighthouseRefused: the token or TLS settings do not match.
         LighthouseUnreachable: no answer within ``timeout_s``.
     """
     request = pb.ReportExitRequest(job_id=job_id, process=wire.process_out(process))
@@ -80,7 +80,7 @@ def report_exit(
 def tell_events(
     address: str, job_id: str, lines: Sequence[bytes], *, timeout_s: float, security: Security | None = None
 ) -> None:
-    """Give the Lighthouse lines of a launcher's event log. Raises as ``report_exit``."""
+    """Send lines of a launcher's event log to the Lighthouse. Raises the same errors as ``report_exit``."""
     events = wire.Events(0, tuple((0, line) for line in lines))
     tell_events_of(None, address, job_id, events, timeout_s=timeout_s, security=security)
 
@@ -94,7 +94,7 @@ def tell_events_of(
     timeout_s: float,
     security: Security | None = None,
 ) -> None:
-    """Send the events of a group whose stream has ended, or with None a launcher's. Raises as ``report_exit``."""
+    """Send the events of a group whose stream has ended, or of a launcher if ``process`` is None."""
     sender, number = process and wire.process_out(process), events.first_line
     left = deque(one for one in events.lines if len(one[1]) <= wire.MAX_EVENT_BYTES)
     while batch := wire.take_batch(left):
@@ -108,7 +108,7 @@ def tell_events_of(
 
 
 def fetch_report(address: str, job_id: str = "", *, security: Security | None = None) -> dict[str, Any]:
-    """The report (docs/monitoring.md) of a job, or of the one that the Lighthouse has. Raises as ``report_exit``."""
+    """Return a job's report (docs/monitoring.md). ``job_id`` may be empty if the Lighthouse has only one job."""
     request = pb.StatusRequest(job_id=job_id).SerializeToString()
     reply = _call(address, REPORT, request, 10.0, security or Security(), wait=False)
     return json.loads(zlib.decompress(pb.ReportReply.FromString(reply).deflated_json))
@@ -117,7 +117,7 @@ def fetch_report(address: str, job_id: str = "", *, security: Security | None = 
 def give_order(
     address: str, job_id: str, order: str, replica_id: str, *, security: Security | None = None
 ) -> str:
-    """Have "drain" sent to one group, or "stop" to all. Returns a sentence. Raises as ``report_exit``."""
+    """Send "drain" to one group or "stop" to all, and return the Lighthouse's confirmation message."""
     request = pb.ActRequest(job_id=job_id, action=order, replica_id=replica_id).SerializeToString()
     return pb.ActReply.FromString(
         _call(address, ACT, request, 5.0, security or Security(), wait=False)
@@ -127,7 +127,7 @@ def give_order(
 def _call(
     address: str, method: str, request: bytes, timeout_s: float, security: Security, wait: bool = True
 ) -> bytes:
-    """Ask the addresses in turn."""
+    """Try each address in turn, and return the first reply."""
     end_s = time.monotonic() + timeout_s
     while True:
         try:
@@ -161,16 +161,16 @@ def _call_one(
         except (grpc.RpcError, Unproved) as error:
             if isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.INVALID_ARGUMENT:
                 raise ValueError(error.details()) from error
-            sentence = refusal(address, error, security)
-            if sentence:
-                raise LighthouseRefused(sentence) from error
+            message = refusal(address, error, security)
+            if message:
+                raise LighthouseRefused(message) from error
             raise LighthouseUnreachable(
                 f"the Lighthouse at {address} did not answer: {_diagnosis(address, timeout_s) or why(error)}"
             ) from error
 
 
 def refusal(address: str, error: Exception, security: Security) -> str | None:
-    """The sentence, if an error comes from token, TLS or version. May ask the Lighthouse's port, and block for that."""
+    """Return a message if the token, TLS settings or version caused ``error``. May block to probe the port."""
     code = error.code() if isinstance(error, grpc.Call) else None
     reason = None
     if code is grpc.StatusCode.UNAUTHENTICATED or isinstance(error, Unproved):
@@ -181,12 +181,12 @@ def refusal(address: str, error: Exception, security: Security) -> str | None:
 
 
 def _diagnosis(address: str, timeout_s: float) -> str | None:
-    """Why there is no connection; gRPC says "Deadline Exceeded" for every cause."""
+    """Return why a connection fails, since gRPC reports "Deadline Exceeded" for every cause."""
     host, port = parse_address(address)
     try:
         socket.create_connection((host, port), min(1.0, timeout_s)).close()
     except socket.gaierror:
-        return f"the name {host!r} is not known"
+        return f"the host name {host!r} cannot be resolved"
     except ConnectionRefusedError:
         return f"nothing listens on port {port}"
     except OSError as error:
@@ -195,7 +195,7 @@ def _diagnosis(address: str, timeout_s: float) -> str | None:
 
 
 def why(error: Exception) -> str:
-    """What an error of a call or a stream says."""
+    """Return the message of a failed call or stream."""
     if isinstance(error, grpc.Call):
         return error.details() or str(error.code())
-    return str(error) or "it is silent"
+    return str(error) or "no response"

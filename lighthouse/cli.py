@@ -48,7 +48,7 @@ MEMORY, OFF = "memory", "off"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command line; returns the exit status (0 good, 1 failed, 2 wrong use)."""
+    """Run the command line; returns the exit status (0 success, 1 failure, 2 usage error)."""
     return guarded(lambda: dispatch(list(sys.argv[1:] if argv is None else argv)))
 
 
@@ -60,12 +60,12 @@ def dispatch(words: list[str]) -> int:
     name, *rest = words if words and not words[0].startswith("-") else ["lighthouse", *words]
     if name not in COMMANDS:
         near = hint(name, COMMANDS) or f"; see {called('lighthouse')} --help"
-        raise BadUse(f"{name!r} is no command{near}")
+        raise BadUse(f"{name!r} is not a command{near}")
     return COMMANDS[name].run(COMMANDS[name].parser().read(rest))
 
 
 def guarded(command: Callable[[], int]) -> int:
-    """Run ``command``. What it raises about its input or a server becomes one line and an exit status."""
+    """Run ``command``, and turn input and server errors into a one-line message and an exit status."""
     if os.getpid() == 1:  # In a container. The kernel drops signals for which PID 1 has no handler.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     try:
@@ -74,7 +74,7 @@ def guarded(command: Callable[[], int]) -> int:
         return end.code if isinstance(end.code, int) else BAD_USE
     except (ValueError, LighthouseRefused) as error:
         return complain(error, BAD_USE)
-    except BrokenPipeError:  # Whoever read the output has had enough.
+    except BrokenPipeError:  # The reader of the output has exited.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         return FAILED
     except (OSError, BindError, StorageError, Superseded) as error:
@@ -86,29 +86,43 @@ def guarded(command: Callable[[], int]) -> int:
 # --- serve ------------------------------------------------------------------------------------------------------
 
 _NUMBERS: list[tuple[str, int | None, str]] = [
-    ("min_replicas", 1, "no quorum has fewer members"),
-    ("expected_replicas", None, "the first quorum forms at once when so many have asked"),
-    ("join_timeout_ms", 60_000, "how long a round waits for those who are there and have not asked"),
-    ("restart_timeout_ms", 60_000, "after the loss of all replicas: how long to wait for all to restart"),
-    ("timeout_ms", DEFAULT_TIMEOUT_MS, "how long a healthy member may let the others wait"),
-    ("heartbeat_timeout_ms", None, "silence after which a process is lost (default: timeout_ms / 12)"),
-    ("quorum_tick_ms", DEFAULT_TICK_MS, "at most so long between two looks at the clock"),
-    ("outage_limit_ms", 3_600_000, "how long members train on without a Lighthouse"),
+    ("min_replicas", 1, "minimum number of replica groups in a quorum"),
+    ("expected_replicas", None, "form the first quorum as soon as this many groups are ready"),
+    ("join_timeout_ms", 60_000, "how long a new quorum waits for connected groups that are not ready"),
+    ("restart_timeout_ms", 60_000, "how long to wait for all groups to restart after all have failed"),
+    ("timeout_ms", DEFAULT_TIMEOUT_MS, "how long a group may stall the others before it is evicted"),
+    (
+        "heartbeat_timeout_ms",
+        None,
+        "time without a heartbeat after which a group is evicted (default: timeout_ms / 12)",
+    ),
+    ("quorum_tick_ms", DEFAULT_TICK_MS, "maximum interval between timeout checks"),
+    ("outage_limit_ms", 3_600_000, "how long members keep training without a Lighthouse"),
 ]
 
 
 _DESCRIPTION = """\
-Run a Lighthouse, which decides which replica groups train together, and serves their page and metrics.
+Run a Lighthouse, which decides which replica groups train together, and serves the dashboard and metrics.
 Managers of torchft 0.2.0 can use it too, as a job of their own (`torchft`), unless a token is set.
-In the place of flags it takes the commands status, page, drain, gone and stop."""
+Subcommands for a running Lighthouse: status, dashboard, drain, mark-dead and stop."""
 
 
 def _serve_parser() -> Parser:
     variables = f"Every flag has an environment variable: {PREFIX}MIN_REPLICAS, {PREFIX}BIND, ..."
     parser = Parser("lighthouse", _DESCRIPTION, f"{variables}\n{SECURITY}\n\n{STATUSES}")
     bind = f"[::]:{DEFAULT_PORT}"
-    _add(parser, "bind", bind, f"host:port to listen on, IPv4 and IPv6; port 0 chooses one (default: {bind})")
-    _add(parser, "http_bind", "", f"host:port of the page and /metrics, or `{OFF}` (default: the next port)")
+    _add(
+        parser,
+        "bind",
+        bind,
+        f"host:port to listen on, IPv4 and IPv6; port 0 picks a free port (default: {bind})",
+    )
+    _add(
+        parser,
+        "http_bind",
+        "",
+        f"host:port of the dashboard and /metrics, or `{OFF}` (default: the next port)",
+    )
     for name, default, text in _NUMBERS:
         _add(
             parser, name, default, text if default is None else f"{text} (default: {default})", is_number=True
@@ -117,21 +131,22 @@ def _serve_parser() -> Parser:
         parser,
         "store",
         None,
-        f"SQLite file for the last quorum, or `{MEMORY}` (default: by port, XDG state). Of several with the same"
-        " etcd://HOST:PORT,.../NAME or kubernetes://NAME one serves, and the others stand by",
+        f"SQLite file for the last quorum, or `{MEMORY}` (default: a file per port in $XDG_STATE_HOME)."
+        " If several Lighthouses share"
+        " etcd://HOST:PORT,.../NAME or kubernetes://NAME, one serves and the others stand by",
     )
     parser.add_argument(
         "--insecure",
         action="store_true",
         default=os.environ.get(f"{PREFIX}INSECURE") == "1",
-        help="listen beyond loopback without token or TLS: whoever reaches the port can take over the run",
+        help="listen beyond loopback without token or TLS: anyone who can reach the port can take over the run",
     )
     _add(parser, "log_level", "INFO", "DEBUG, INFO, WARNING or ERROR (default: INFO)")
     return parser
 
 
 def _add(parser: Parser, name: str, default: str | int | None, text: str, is_number: bool = False) -> None:
-    # argparse applies `type` to defaults that are strings, so a bad variable gets the same sentence.
+    # argparse applies `type` to defaults that are strings, so a bad variable gets the same error.
     value = os.environ.get(PREFIX + name.upper(), default)
     parser.add_argument(
         f"--{name.replace('_', '-')}", default=value, type=whole if is_number else str, help=text
@@ -158,7 +173,9 @@ def _serve(options: argparse.Namespace) -> int:
         require_guard(options.http_bind, security, options.insecure)
     logging.basicConfig(level=level, format="%(asctime)s %(levelname)s lighthouse: %(message)s")
     for name in sorted(name for name in os.environ if name.startswith(PREFIX)):
-        logging.getLogger(__name__).warning("%s=%s holds where no flag is given", name, os.environ[name])
+        logging.getLogger(__name__).warning(
+            "using %s=%s from the environment, unless a flag overrides it", name, os.environ[name]
+        )
     raise_descriptor_limit()
     storage = _open_store(options.store, port)
     events = EventLog.from_environment("lighthouse", "lighthouse")
@@ -204,7 +221,7 @@ async def _run(
 
 
 def _open_door(daemon: LighthouseDaemon, options: argparse.Namespace, security: Security) -> Door | None:
-    """The page is no reason to do without a Lighthouse, also not when it restarts and finds that port taken."""
+    """Start the dashboard. If its port is taken, warn and continue, so that a restart of the Lighthouse cannot fail."""
     if options.http_bind == OFF:
         return None
     host, port = parse_address(options.bind)
@@ -213,11 +230,11 @@ def _open_door(daemon: LighthouseDaemon, options: argparse.Namespace, security: 
         door = Door(bind, daemon, security)
     except OSError as error:
         logging.getLogger(__name__).warning(
-            "there is no page at %s (%s): give another --http-bind", bind, error
+            "cannot serve the dashboard at %s (%s): pass another --http-bind", bind, error
         )
         return None
     daemon.http_port = door.port
     return door
 
 
-COMMANDS = {"lighthouse": Command("run a Lighthouse by itself", _serve_parser, _serve), **tools.COMMANDS}
+COMMANDS = {"lighthouse": Command("run a standalone Lighthouse", _serve_parser, _serve), **tools.COMMANDS}

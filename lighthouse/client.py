@@ -32,9 +32,9 @@ __getattr__ = client_attribute
 FIRST_BACKOFF_MS = 20
 MAX_BACKOFF_MS = 1_000
 STABLE_SESSION_MS = 1_000
-"""A session that lasted this long was a good one: after it the backoff starts anew."""
+"""A session that lasts this long resets the reconnect backoff."""
 ANSWER_EVERY = 2
-"""So many heartbeats to an answer. Five fit into the limit, so that two answers at least may be late before it is over."""
+"""Heartbeats per answer. Five heartbeats fit into the timeout, so it covers at least two answers."""
 MIN_SILENCE_MS = 1_000
 """A Lighthouse that is silent for less than this may just be busy."""
 
@@ -57,11 +57,11 @@ class _Stream:
         self._reader.start()
 
     def send(self, data: bytes) -> None:
-        """Send a message, or lose it with the stream."""
+        """Queue a message. It is lost if the stream breaks."""
         self._to_send.put(data)
 
     async def receive(self) -> bytes:
-        """The next message. Raises the error that ended the stream."""
+        """Return the next message, or raise the error that ended the stream."""
         item = await self._received.get()
         if isinstance(item, Exception):
             raise item
@@ -94,10 +94,10 @@ class _Stream:
 
 
 class Dialer:
-    """The ports of a client: streams to a Lighthouse, the clock and chance. The simulator brings its own.
+    """Provides a client's streams, clock and randomness. The simulator substitutes its own.
 
     Raises:
-        ValueError: bad address.
+        ValueError: If the address is invalid.
     """
 
     now_s = staticmethod(time.monotonic)
@@ -113,7 +113,7 @@ class Dialer:
         """The address of the last stream."""
 
     def open(self, name: str) -> _Stream:
-        """A new stream to the next of the addresses; it takes messages at once. ``name`` is that of its thread.
+        """Open a stream to the next address. It accepts messages immediately. ``name`` names its reader thread.
 
         Raises:
             OSError: the file with the address cannot be read, or holds none.
@@ -128,23 +128,24 @@ class Dialer:
 
 
 class LighthouseClient:
-    """Keeps one stream to the Lighthouse for as long as :meth:`run` runs, and reconnects for ever.
+    """Maintains one stream to the Lighthouse while :meth:`run` is running, and reconnects indefinitely.
 
-    Everything happens in the event loop of :meth:`run`: the callbacks are called there, and :meth:`send`
-    and :meth:`close` must be.
+    The callbacks run in the event loop of :meth:`run`. Call :meth:`send` and :meth:`close` from that loop.
 
     Args:
-        address: in any form of ``candidates``; it is looked up anew for each stream. A bad one raises ValueError.
-        job_id: the job; several share one Lighthouse.
-        process: who speaks.
-        greet: called at each (re)connection; returns the whole state, a Hello and, if one stands, a QuorumRequest.
-        on_message: called with each message of the Lighthouse, in order.
-        on_connected: called with True when the Lighthouse answered a new stream, with False when it ended.
-        progress: called for each heartbeat.
-        timeouts: heartbeat interval and limit, until the Lighthouse has said its own.
-        security: token and certificate of this process.
-        on_limits: called with the Lighthouse's numbers at the beginning of each stream.
-        dialer: makes the streams.
+        address: Any form that ``candidates`` accepts; resolved again for each stream. Raises ValueError if
+            invalid.
+        job_id: The job to join. Several jobs can share a Lighthouse.
+        process: This group's name and incarnation.
+        greet: Called on each connection. Returns a Hello, and the pending QuorumRequest if there is one.
+        on_message: Called with each message from the Lighthouse, in order.
+        on_connected: Called with True when the Lighthouse answers a new stream, and with False when the stream
+            ends.
+        progress: Returns the progress to send with each heartbeat.
+        timeouts: The heartbeat interval and timeout to use until the Lighthouse sends its own.
+        security: This process's token and certificate.
+        on_limits: Called with the Lighthouse's settings at the start of each stream.
+        dialer: Creates the streams.
     """
 
     def __init__(
@@ -166,10 +167,13 @@ class LighthouseClient:
         self.address = address
         self.connected = False
         self.last_heard = self._dialer.now_s()
-        """Monotonic time of the last message from the Lighthouse; at first, of the creation."""
+        """Monotonic time of the last message from the Lighthouse; initially the creation time."""
         self.last_answered = self.last_heard
-        """Monotonic time when the newest message was sent that the Lighthouse has answered: until then at least it has
-        heard this process (rule M8). The answer itself may have lain in a socket for as long as this process was paused."""
+        """Monotonic send time of the newest message that the Lighthouse has answered (rule M8).
+
+        The answer's arrival time proves nothing, because it may have waited in a socket while this process was
+        paused.
+        """
         self._unanswered: deque[float] = deque()
         self._job_id = job_id
         self._process = process
@@ -187,10 +191,10 @@ class LighthouseClient:
         self._stream: _Stream | None = None
         self._running: asyncio.Task[None] | None = None
         self._closed = False
-        self._complained = False
+        self._warned = False
 
     async def run(self) -> None:
-        """Connect, stay connected, reconnect, until :meth:`close`. Exceptions of callbacks come out here.
+        """Connect, stay connected, reconnect, until :meth:`close`. Exceptions from callbacks propagate.
 
         Raises:
             LighthouseRefused: the token, TLS settings or protocol version do not match. Once this process has been
@@ -205,7 +209,7 @@ class LighthouseClient:
                 raise
 
     def send(self, message: Up) -> None:
-        """Send a message on the current stream. Without one it is dropped: the next greeting says it again."""
+        """Send a message on the current stream. Without one it is dropped: the next greeting repeats the state."""
         if self._stream is not None:
             self._stream.send(wire.encode_up(self._stamp(message)))
 
@@ -232,14 +236,14 @@ class LighthouseClient:
                 await self._one_session()
             except (grpc.RpcError, TimeoutError, wire.WireError, OSError) as error:
                 if isinstance(error, grpc.RpcError | Unproved) and not self._was_connected:
-                    sentence = await asyncio.to_thread(refusal, self._dialer.dialled, error, self._security)
-                    if sentence:
-                        raise LighthouseRefused(sentence) from error
-                self._complain(error)
+                    message = await asyncio.to_thread(refusal, self._dialer.dialled, error, self._security)
+                    if message:
+                        raise LighthouseRefused(message) from error
+                self._warn_unreachable(error)
             lasted_ms = (self._dialer.now_s() - started) * 1000
             stable = lasted_ms >= STABLE_SESSION_MS and self.last_heard >= started
             backoff_ms = FIRST_BACKOFF_MS if stable else min(2 * backoff_ms, MAX_BACKOFF_MS)
-            # Each of several addresses is to be tried as often as a single one would.
+            # Retry each of several addresses as often as a single address.
             await asyncio.sleep(
                 backoff_ms * self._dialer.uniform(0.5, 1.0) / 1000 / (1 + self.address.count(","))
             )
@@ -284,8 +288,8 @@ class LighthouseClient:
             if not self.connected:
                 self.connected = self._was_connected = True
                 self._greeted.set()
-                self._complained = False
-                # By it the Lighthouse knows that this stream is in use.
+                self._warned = False
+                # This heartbeat completes the handshake.
                 self.send(Heartbeat(self._progress(), quiet=True))
                 logger.info("connected to the Lighthouse at %s", self.address)
                 self._on_connected(True)
@@ -298,7 +302,7 @@ class LighthouseClient:
                 case _:
                     self._on_message(message)
                     if isinstance(message, Retired) and message.left:
-                        self._closed = True  # The end of this stream is no outage.
+                        self._closed = True  # The end of this stream is not an outage.
 
     async def _heartbeat(self) -> None:
         await self._greeted.wait()
@@ -316,8 +320,8 @@ class LighthouseClient:
             return wire.Open(self._job_id, self._process, self._session_number, hello)
         return message
 
-    def _complain(self, error: Exception) -> None:
-        """Say once per outage that the Lighthouse is away; training goes on without it."""
-        if not self._complained and not self._closed:
-            self._complained = True
-            logger.warning("no Lighthouse at %s, trying again: %s", self.address, why(error))
+    def _warn_unreachable(self, error: Exception) -> None:
+        """Warn once per outage that the Lighthouse is unreachable. Training continues without it."""
+        if not self._warned and not self._closed:
+            self._warned = True
+            logger.warning("no Lighthouse at %s, retrying: %s", self.address, why(error))

@@ -1,4 +1,4 @@
-"""What Lighthouse and clients have in common about gRPC: method names, channel options, addresses."""
+"""gRPC code shared by the Lighthouse and its clients: method names, channel options and login."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ DEFAULT_PORT = 29510
 _SIZES = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-    # It would send a ping with nearly every heartbeat, to measure a bandwidth that nobody needs: a third of their cost.
+    # Bandwidth probing would add a ping to nearly every heartbeat, which is a third of their cost.
     ("grpc.http2.bdp_probe", 0),
 ]
 CHANNEL_OPTIONS: list[tuple[str, int]] = [
     *_SIZES,
-    # A Lighthouse is a neighbour: a proxy meant for the internet must not come between.
+    # The Lighthouse is inside the cluster, so ignore HTTP proxy settings.
     ("grpc.enable_http_proxy", 0),
     # A new channel means a new connection at once, not one that shares another channel's backoff.
     ("grpc.use_local_subchannel_pool", 1),
@@ -41,7 +41,7 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
     *_SIZES,
     # Two Lighthouses on one port would each get half of the replicas.
     ("grpc.so_reuseport", 0),
-    # Who connects and says nothing must not keep a descriptor for long.
+    # A client that connects and sends nothing must not hold a file descriptor for long.
     ("grpc.server_handshake_timeout_ms", int(1000 * HANDSHAKE_DEADLINE_S)),
 ]
 
@@ -61,7 +61,7 @@ def open_channel(target: str, security: Security) -> grpc.Channel:
 
 
 def server_credentials(tls: Tls) -> grpc.ServerCredentials:
-    """Asks callers for a certificate of the run's authority."""
+    """Return server credentials that require a client certificate from the run's CA."""
     pair = (tls.key.read_bytes(), tls.certificate.read_bytes())
     return grpc.ssl_server_credentials(
         [pair], root_certificates=tls.authority.read_bytes(), require_client_auth=True
@@ -69,7 +69,7 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
 
 
 class Unproved(ConnectionError):
-    """Whoever answers at the Lighthouse's address has not the run's token."""
+    """The server at the Lighthouse's address did not prove that it has the run's token."""
 
 
 class TooOld(Unproved):
@@ -77,19 +77,19 @@ class TooOld(Unproved):
 
 
 class Login:
-    """The client's side of the handshake for one call. Without a token or a ``protocol`` it does nothing.
+    """The client's side of the handshake for one call. Does nothing without a token or a ``protocol``.
 
     Args:
-        channel: to the Lighthouse.
-        security: of this process.
-        timeout_s: for the challenge.
-        wait: also for a Lighthouse that is not there yet.
-        service: who is called, if it is not the Lighthouse.
-        protocol: the oldest protocol that the Lighthouse may speak.
+        channel: The channel to the server.
+        security: This process's credentials.
+        timeout_s: The deadline for receiving the challenge, in seconds.
+        wait: Whether to wait for a server that is not listening yet.
+        service: The gRPC service being called.
+        protocol: The oldest acceptable protocol version of the Lighthouse.
 
     Raises:
-        grpc.RpcError: no challenge came.
-        Unproved: what came is none, or (``TooOld``) it came from an older Lighthouse.
+        grpc.RpcError: If no challenge arrived.
+        Unproved: If the reply is not a challenge, or (``TooOld``) comes from an older Lighthouse.
     """
 
     def __init__(
@@ -103,14 +103,14 @@ class Login:
     ) -> None:
         self._response: Response | None = None
         self.metadata: tuple[tuple[str, str], ...] = ()
-        """To go with the call."""
+        """The metadata to send with the call."""
         if not (security.token or protocol):
             return
         try:
             data = channel.unary_unary(f"/{service}/Challenge")(b"", timeout=timeout_s, wait_for_ready=wait)
             reply = pb.ChallengeReply.FromString(data)
         except DecodeError as error:
-            raise Unproved("whatever answers there is not a torchft-plus server") from error
+            raise Unproved("the server at this address is not a torchft-plus server") from error
         except grpc.RpcError as error:
             # Protocol 1 has no such method, and with a token it refuses every method.
             absent = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAUTHENTICATED)
@@ -124,7 +124,7 @@ class Login:
             self.metadata = (("authorization", self._response.text),)
 
     def check(self, call: Any) -> None:
-        """Before anything is believed that ``call`` has brought. Raises Unproved."""
+        """Verify the server's proof of the token. Call this before using any reply. Raises Unproved."""
         if self._response is not None:
             if not self._response.is_proved_by(dict(call.initial_metadata() or ()).get("proof", "")):
                 raise Unproved(WRONG_TOKEN)
@@ -132,7 +132,7 @@ class Login:
 
 
 def is_loopback(host: str) -> bool:
-    """Nobody on another machine can reach it."""
+    """Return whether ``host`` is reachable only from this machine."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

@@ -1,4 +1,4 @@
-"""Why no TLS connection to a gRPC server comes about: gRPC itself only says that there is none."""
+"""Diagnoses failed TLS connections to a gRPC server, for which gRPC itself gives no reason."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def tls_mismatch(address: str, security: Security, timeout_s: float = 2.0) -> st
     """Find out whether the TLS settings of the two sides do not fit together. Blocks up to a few ``timeout_s``.
 
     Returns:
-        One sentence, only if that is certain; None if all is well, nobody is there, or it stays unknown.
+        An error message if there is certainly a mismatch. None if there is none, no server, or no clear result.
     """
     host, port = parse_address(address)
     try:
@@ -36,10 +36,10 @@ def tls_mismatch(address: str, security: Security, timeout_s: float = 2.0) -> st
         for _ in range(_TRIES):
             if _answers_tls(host, port, security.tls, timeout_s):
                 return None
-            time.sleep(_PAUSE_S)  # one that is just being killed is not there the next time
-        # It has shown a good certificate and hung up without a word, again and again.
+            time.sleep(_PAUSE_S)  # A server that is being killed is gone by the next try.
+        # The server presented a valid certificate, but closed every connection without replying.
         return (
-            f"it does not accept this process's certificate: the one in {VARIABLES['tls_cert']} must come from the "
+            f"the server does not accept this process's certificate: the one in {VARIABLES['tls_cert']} must come from the "
             f"authority that the Lighthouse has in {VARIABLES['tls_ca']}"
         )
     except ssl.SSLError as error:
@@ -59,7 +59,7 @@ def _wants_tls(host: str, port: int, timeout_s: float) -> str | None:
     context.check_hostname, context.verify_mode = (
         False,
         ssl.CERT_NONE,
-    )  # nothing is said to it: only who it is matters
+    )  # No data is sent; this only detects whether the server uses TLS.
     with (
         socket.create_connection((host, port), timeout_s) as connection,
         context.wrap_socket(connection, do_handshake_on_connect=False) as wrapped,

@@ -1,4 +1,4 @@
-"""The commands by which an operator asks a Lighthouse, or tells it something."""
+"""The operator's commands for a running Lighthouse: status, dashboard, drain, mark-dead and stop."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from google.protobuf.json_format import MessageToDict
@@ -26,15 +26,15 @@ from lighthouse.server.status import describe
 
 ADDRESS_VARIABLE = "TORCHFT_LIGHTHOUSE"
 ADDRESS_FILE, TOKEN_FILE = "lighthouse.address", "token"
-"""In the folder of a run that has a launcher."""
+"""The names of the files that a launcher writes into the run folder."""
 SECURITY = """\
-Token and TLS come from the environment, here and in members and launchers alike: TORCHFT_PLUS_TOKEN or
-TORCHFT_PLUS_TOKEN_FILE; TORCHFT_PLUS_TLS_CERT, _KEY and _CA. The token of a run folder is found by itself."""
+Token and TLS settings come from the environment, as for trainers and launchers: TORCHFT_PLUS_TOKEN or
+TORCHFT_PLUS_TOKEN_FILE; TORCHFT_PLUS_TLS_CERT, _KEY and _CA. A run folder's token is used automatically."""
 
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One command of the command line."""
+    """A subcommand: its one-line help, its parser and its implementation."""
 
     summary: str
     parser: Callable[[], Parser]
@@ -42,7 +42,7 @@ class Command:
 
 
 def locate(where: str) -> tuple[str, Security]:
-    """The address of the Lighthouse and what it is shown, from an address, a run folder, or else the environment."""
+    """Return the Lighthouse's address and credentials for an address or run folder. Defaults to the environment."""
     where = where or os.environ.get(ADDRESS_VARIABLE) or f"localhost:{DEFAULT_PORT}"
     folder = Path(where)
     if not folder.is_dir():
@@ -51,7 +51,7 @@ def locate(where: str) -> tuple[str, Security]:
         return where, Security.resolve()
     if not (folder / ADDRESS_FILE).exists():
         raise BadUse(
-            f"the run in {folder} has no Lighthouse any more: torchft-plus report {folder} tells what happened"
+            f"the run in {folder} has no Lighthouse any more: torchft-plus report {folder} shows what happened"
         )
     has_own = (folder / TOKEN_FILE).exists()
     environment = {k: v for k, v in os.environ.items() if not (has_own and k == TOKEN_VARIABLE)}
@@ -60,7 +60,7 @@ def locate(where: str) -> tuple[str, Security]:
 
 
 def add_place(parser: Parser, positional: bool = True) -> None:
-    """The arguments for ``locate``, as ``where``, and ``job_id``."""
+    """Add the arguments that select a Lighthouse (``where``, for ``locate``) and a job (``job_id``)."""
     text = f"a run folder, or host:port of the Lighthouse (default: ${ADDRESS_VARIABLE}, or localhost:{DEFAULT_PORT})"
     if positional:
         parser.add_argument(
@@ -71,7 +71,7 @@ def add_place(parser: Parser, positional: bool = True) -> None:
         dest="where",
         default="",
         metavar="FOLDER|ADDRESS",
-        help="the same" if positional else text,
+        help="same as the positional argument" if positional else text,
     )
     parser.add_argument(
         "--job-id", type=identifier, default="", help="needed if the Lighthouse has several jobs"
@@ -85,11 +85,24 @@ def _parser(command: str, description: str, positional: bool = True) -> Parser:
 
 
 def _status_parser() -> Parser:
-    parser = _parser("status", "Show the quorum, each process, and for whom the Lighthouse waits.")
-    parser.add_argument("--story", action="store_true", help="also its last decisions")
-    parser.add_argument("--json", action="store_true", help="StatusReply of protos/, as one line of JSON")
+    parser = _parser("status", "Show the quorum, each process, and what the Lighthouse is waiting for.")
     parser.add_argument(
-        "--watch", type=seconds, nargs="?", const=2.0, metavar="SECONDS", help="again and again"
+        "--decisions",
+        "--story",
+        dest="story",
+        action="store_true",
+        help="also print the Lighthouse's recent decisions",
+    )
+    parser.add_argument(
+        "--json", action="store_true", help="print the StatusReply message as one line of JSON"
+    )
+    parser.add_argument(
+        "--watch",
+        type=seconds,
+        nargs="?",
+        const=2.0,
+        metavar="SECONDS",
+        help="repeat at this interval (default: 2)",
     )
     return parser
 
@@ -111,12 +124,16 @@ def _status(options: argparse.Namespace) -> int:
         time.sleep(options.watch)
 
 
-def _page_parser() -> Parser:
-    parser = _parser("page", "Print the link to the Lighthouse's page. It holds a token for the page only.")
-    parser.add_argument(
-        "--write", action="store_true", help="with the right to drain, to declare gone and to stop"
+def _page_parser(command: str = "dashboard") -> Parser:
+    parser = _parser(
+        command, "Print the link to the dashboard. Its token gives access to the dashboard only."
     )
-    parser.add_argument("--token", action="store_true", help="print only the token, as Prometheus needs it")
+    parser.add_argument(
+        "--write",
+        action="store_true",
+        help="include the right to drain a group, mark it dead and stop the run",
+    )
+    parser.add_argument("--token", action="store_true", help="print only the token, for Prometheus")
     return parser
 
 
@@ -127,7 +144,9 @@ def _page(options: argparse.Namespace) -> int:
         print(token)
         return GOOD
     if not (port := fetch_status(address, options.job_id, security=security, wait=False).http_port):
-        raise BadUse("this Lighthouse serves no page: its log says why, or start it with another --http-bind")
+        raise BadUse(
+            "this Lighthouse serves no dashboard: check its log, or start it with another --http-bind"
+        )
     place = join_address(parse_address(candidates(address)[0])[0], port)
     print(f"http{'s' * bool(security.tls)}://{place}/" + (f"#token={token}" if token else ""))
     return GOOD
@@ -137,12 +156,12 @@ def _action_parser(command: str, description: str, of_group: bool) -> Parser:
     parser = _parser(command, description, positional=False)
     if of_group:
         parser.add_argument("replica_id", type=identifier, help="the group, such as replica_1")
-    if command == "gone":
+    if command in ("mark-dead", "gone"):
         parser.add_argument("incarnation", nargs="?", default="", help="default: the one in the last quorum")
         parser.add_argument(
             "third_word", nargs="?", default="", help=argparse.SUPPRESS
         )  # See compat/gone.py.
-    parser.add_argument("--yes", "-y", action="store_true", help="do not ask at a terminal")
+    parser.add_argument("--yes", "-y", action="store_true", help="skip the confirmation prompt")
     return parser
 
 
@@ -167,35 +186,45 @@ def _gone(options: argparse.Namespace) -> int:
     jobs = fetch_status(address, options.job_id, security=security, wait=False).jobs
     job_id, words = options.job_id, [options.replica_id, options.incarnation, options.third_word]
     if not job_id and begins_with_job([word for word in words if word], jobs):
-        warn("gone JOB REPLICA", "use gone --job-id JOB REPLICA")
+        warn("gone JOB REPLICA", "use mark-dead --job-id JOB REPLICA")
         job_id = words.pop(0)  # This form never asked for confirmation.
     elif options.third_word:
         raise BadUse("there are too many arguments: give --job-id JOB REPLICA [INCARNATION]")
     elif not job_id and len(jobs) != 1:
-        raise BadUse(f"the Lighthouse has {len(jobs)} open jobs: name one by --job-id")
+        raise BadUse(f"the Lighthouse has {len(jobs)} open jobs: select one with --job-id")
     else:
-        _confirm(options, f"Is {words[0]} certainly dead? One that is only cut off could go on by itself.")
+        _confirm(
+            options,
+            f"Is {words[0]} certainly dead? A group that is only partitioned could keep training on its own.",
+        )
     process = Process(words[0], words[1])
     known = report_exit(address, job_id or jobs[0].job_id, process, security=security, wait=False)
-    print("noted" if known else "no such process is known; noted all the same")
+    print("marked as dead" if known else "no such process is known; marked as dead in case it connects")
     return GOOD
 
 
-_DRAIN = "Have a group leave after its step. A launcher moves it to spare hosts, or goes on without it."
-_STOP = "Have all groups leave after their step. TorchTitan writes a checkpoint first, if it has checkpoints enabled."
-_GONE = "Vouch that a process will never act again, so that nobody waits for the state that it held."
+_DRAIN = (
+    "Make a group leave after its current step. A launcher moves it to spare hosts, or continues without it."
+)
+_STOP = "Stop all groups after their current step. TorchTitan first writes a checkpoint, if checkpoints are enabled."
+_GONE = "Confirm that a group's process is dead, so that the Lighthouse stops waiting for its state."
 COMMANDS = {
-    "status": Command("ask a Lighthouse what it knows, and why it waits", _status_parser, _status),
-    "page": Command("print the link to the page of a run", _page_parser, _page),
+    "status": Command("show the quorum, and what the Lighthouse is waiting for", _status_parser, _status),
+    "dashboard": Command("print the link to a run's dashboard", _page_parser, _page),
     "drain": Command(
         "take a group off its hosts",
         lambda: _action_parser("drain", _DRAIN, of_group=True),
         lambda options: _order(options, "drain", f"Drain {options.replica_id}?"),
     ),
-    "gone": Command("declare a process dead", lambda: _action_parser("gone", _GONE, of_group=True), _gone),
+    "mark-dead": Command(
+        "confirm that a lost group is dead", lambda: _action_parser("mark-dead", _GONE, of_group=True), _gone
+    ),
     "stop": Command(
         "stop a run at a checkpoint",
         lambda: _action_parser("stop", _STOP, of_group=False),
         lambda options: _order(options, "stop", "Stop the run? Without checkpoints its state is lost."),
     ),
 }
+# Earlier names, which keep working but are not listed in --help.
+COMMANDS["page"] = replace(COMMANDS["dashboard"], parser=lambda: _page_parser("page"))
+COMMANDS["gone"] = replace(COMMANDS["mark-dead"], parser=lambda: _action_parser("gone", _GONE, of_group=True))

@@ -1,4 +1,4 @@
-# A death that is got over within minutes wakes nobody.
+# A failure from which the run recovers within minutes raises no alert.
 groups:
   - name: torchft-plus
     rules:
@@ -6,7 +6,7 @@ groups:
         expr: torchft_plus_since_commit_seconds > 600 and torchft_plus_running == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job_id }} has committed no step for ten minutes: torchft-plus status says for whom it waits."
+          summary: "{{ $labels.job_id }} has committed no step for ten minutes: torchft-plus status shows what it is waiting for."
       - alert: TorchftPlusRunFailed
         expr: torchft_plus_exit_code > 0
         for: 10m
@@ -17,18 +17,18 @@ groups:
         expr: increase(torchft_plus_state_losses_total[30m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "No group of {{ $labels.job_id }} held the state, and training has gone back to a checkpoint."
+          summary: "No group of {{ $labels.job_id }} held the state, and training has resumed from a checkpoint."
       - alert: TorchftPlusReplicasDiffered
         expr: increase(torchft_plus_divergences_total[30m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "The replicas of {{ $labels.job_id }} have differed: its summary names the group and the tensor."
+          summary: "The replicas of {{ $labels.job_id }} diverged: the run's summary names the group and the tensor."
       - alert: TorchftPlusLighthouseAway
         expr: up{job="torchft-plus"} == 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer. Without a Lighthouse the next death stops all groups."
+          summary: "{{ $labels.instance }} does not answer. Without a Lighthouse, the next failure stalls all groups."
       - alert: TorchftPlusGroupAway
         expr: torchft_plus_group_training == 0 and on (instance, job_id) torchft_plus_running == 1
         for: 10m
@@ -40,9 +40,9 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "All others wait for {{ $labels.replica_id }} for {{ $value | humanizePercentage }} of their time."
+          summary: "All other groups wait for {{ $labels.replica_id }} for {{ $value | humanizePercentage }} of their time."
       - alert: TorchftPlusHostFailsOften
         expr: increase(torchft_plus_host_failures_total[1h]) >= 3
         labels: {severity: warning}
         annotations:
-          summary: "Three or more failures of {{ $labels.job_id }} have begun on {{ $labels.host }} within an hour."
+          summary: "Three or more failures of {{ $labels.job_id }} started on {{ $labels.host }} within an hour."

@@ -1,5 +1,5 @@
-# Scrapes one Lighthouse (docs/monitoring.md). Beside this file:
-#   torchft-plus page ADDRESS --token > page-token
+# Scrapes one Lighthouse (docs/monitoring.md). First run, in this folder:
+#   torchft-plus dashboard ADDRESS --token > page-token
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -1,1 +1,1 @@
-"""What the Lighthouse and every other room share: messages, timeouts, security, events and addresses."""
+"""Code shared by the Lighthouse and all other packages: messages, timeouts, security, events and addresses."""

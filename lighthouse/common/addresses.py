@@ -1,4 +1,4 @@
-"""The one parser of addresses and the one rule for names, for every room."""
+"""Parses addresses and validates names."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def parse_address(address: str) -> tuple[str, int]:
     """Split "host:port", "http://host:port" (or https) or "[::1]:port" into host (without brackets) and port.
 
     Raises:
-        ValueError: with one sentence, if it is none of them.
+        ValueError: if the address has none of these forms.
     """
     text = address.removeprefix("http://").removeprefix("https://").removesuffix("/")
     host, colon, port = text.rpartition(":")
@@ -45,7 +45,9 @@ def parse_address(address: str) -> tuple[str, int]:
         host and host.isprintable() and not any(c in host for c in "[]/ @") and (bracketed or ":" not in host)
     )
     if not (colon and plain and port.isascii() and port.isdigit() and len(port) < 6 and int(port) < 65536):
-        raise ValueError(f"{address[:120]!r} is no address: give host:port, http://host:port or [ipv6]:port")
+        raise ValueError(
+            f"{address[:120]!r} is not a valid address: use host:port, http://host:port or [ipv6]:port"
+        )
     return host, int(port)
 
 
@@ -60,13 +62,13 @@ def is_wildcard(address: str) -> bool:
 
 
 def candidates(address: str) -> list[str]:
-    """Where a service that may move is to be looked for now.
+    """Return the addresses at which a service may currently be listening.
 
     Args:
-        address: one address, several with commas between them, or "file:PATH" of a file that holds such.
+        address: one address, a comma-separated list, or "file:PATH" for a file that contains either.
 
     Raises:
-        ValueError: one of them is no address.
+        ValueError: an address is invalid.
         OSError: the file cannot be read.
     """
     if address.startswith(IN_FILE) and not is_address(address):
@@ -78,7 +80,7 @@ def candidates(address: str) -> list[str]:
 
 
 def publish(path: Path, address: str) -> None:
-    """Write an address for ``candidates``, whole or not at all. Raises OSError."""
+    """Atomically write an address file for ``candidates``. Raises OSError."""
     partial = path.with_name(f"{path.name}.{os.getpid()}")
     partial.write_text(address + "\n")
     partial.replace(path)

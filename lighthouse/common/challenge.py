@@ -1,8 +1,8 @@
 """Challenge and response: both ends of a connection prove that they have the run's token, and neither sends it.
 
 The server gives a challenge; the client answers with a nonce of its own and an HMAC (RFC 2104) of both; the server checks
-it and proves itself by another HMAC. The client goes first, so that a stranger who calls gets nothing to guess the token
-from. This authenticates the beginning of a connection; against somebody on the path between two processes only TLS helps.
+it and proves itself by another HMAC. The client goes first, so that an unauthenticated caller gets no material for
+guessing the token. This authenticates only the start of a connection; a man in the middle can be stopped only by TLS.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Response:
     """A client's answer to a challenge."""
 
     text: str
-    """To be sent; ASCII without blanks."""
+    """The text to send: ASCII without spaces."""
     expected_proof: str
 
     def is_proved_by(self, proof: str) -> bool:
@@ -35,8 +35,8 @@ def respond(token: str, service: str, challenge: bytes) -> Response:
     """Answer a challenge.
 
     Args:
-        token: the run's.
-        service: whom the client means to talk to. The answer opens no other service.
+        token: the run's token.
+        service: the service being called. The response is valid for no other service.
         challenge: as the server sent it; any bytes.
     """
     nonces = f"{challenge[:128].hex()}.{secrets.token_hex(16)}"
@@ -46,12 +46,12 @@ def respond(token: str, service: str, challenge: bytes) -> Response:
 
 
 class Challenger:
-    """A server's side; for any thread. A challenge carries its own seal, so callers without the token cost no memory.
+    """The server's side. Thread-safe. Challenges are signed, not stored, so unauthenticated callers use no memory.
 
     Args:
-        token: the run's.
-        service: what this server is, as its clients name it to ``respond``.
-        clock: seconds, monotonic.
+        token: the run's token.
+        service: this server's name, which its clients pass to ``respond``.
+        clock: returns monotonic time in seconds.
     """
 
     def __init__(self, token: str, service: str, clock: Callable[[], float] = time.monotonic) -> None:
@@ -61,15 +61,15 @@ class Challenger:
         self._key = secrets.token_hex(32)
         self._lock = threading.Lock()
         self._answered: dict[str, int] = {}
-        """Challenges that have let somebody in, and when they expire."""
+        """The expiry time of each challenge that was already used, to reject replays."""
 
     def challenge(self) -> bytes:
-        """A new challenge, good for one response."""
+        """Return a new challenge, valid for one response."""
         body = f"{int(self._clock()) + LIFETIME_S}-{secrets.token_hex(16)}"
         return f"{body}-{_mac(self._key, body)}".encode()
 
     def verify(self, response: str) -> str | None:
-        """This server's own proof if ``response`` is right; None if it is wrong, late or a replay."""
+        """Return the server's proof if ``response`` is valid, or None if it is wrong, expired or replayed."""
         nonces, _, mac = response.rpartition(".")
         if not _equal(mac, _mac(self._token, "client", self._service, nonces)):
             return None

@@ -1,4 +1,4 @@
-"""What all our commands have in common: dashes, hints at typos, and one line for a mistake."""
+"""Shared command-line behavior: flag spelling, suggestions for typos, and one-line errors."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from lighthouse.common.addresses import NAME_RULE, is_name
 GOOD, FAILED, BAD_USE, INTERRUPTED = 0, 1, 2, 130
 PROGRAM = "torchft-plus"
 _ALONE = f"{PROGRAM}-lighthouse"
-STATUSES = "exit status: 0 done, 1 failed or out of reach, 2 wrong use (nothing was done), 130 Ctrl-C"
+STATUSES = "exit status: 0 success, 1 failed or unreachable, 2 usage error (nothing was done), 130 Ctrl-C"
 
 
 class BadUse(ValueError):
-    """One sentence about a wrong argument."""
+    """A command-line usage error."""
 
 
 class Parser(argparse.ArgumentParser):
-    """Raises BadUse. It takes ``--job_id`` for ``--job-id``, and no abbreviation.
+    """An argument parser that raises BadUse, accepts ``--job_id`` for ``--job-id``, and rejects abbreviations.
 
     Args:
-        command: what follows the program's name.
-        description: for ``--help``, with its own line breaks.
-        epilog: the same.
+        command: The subcommand's name.
+        description: The text above the options in ``--help``. Line breaks are preserved.
+        epilog: The text below the options. Line breaks are preserved.
     """
 
     def __init__(self, command: str, description: str, epilog: str = STATUSES, **more: Any) -> None:
@@ -45,11 +45,11 @@ class Parser(argparse.ArgumentParser):
 
     @property
     def flags(self) -> list[str]:
-        """All of its long options."""
+        """The parser's long options."""
         return [flag for flag in self._option_string_actions if flag.startswith("--")]
 
     def read(self, words: Sequence[str]) -> argparse.Namespace:
-        """As ``parse_args``."""
+        """Parse ``words`` like ``parse_args``, and suggest the nearest flag for an unknown one."""
         words = [self._with_dashes(word) for word in words]
         for word in words:
             flag = word.partition("=")[0]
@@ -68,50 +68,50 @@ class Parser(argparse.ArgumentParser):
 
 
 def called(command: str) -> str:
-    """How this user calls a command. A Lighthouse that is installed alone is a program of its own."""
+    """Return the full command line for ``command``. The standalone Lighthouse has its own program name."""
     if Path(sys.argv[0]).name == _ALONE:
         return _ALONE if command == "lighthouse" else f"{_ALONE} {command}"
     return f"{PROGRAM} {command}".strip()
 
 
 def hint(word: str, known: Iterable[str]) -> str:
-    """The end of a sentence that names the nearest known word, if one is near."""
+    """Return a "did you mean" suffix with the closest known word, or "" if none is close."""
     near = difflib.get_close_matches(word.replace("_", "-"), list(known), n=1, cutoff=0.7)
     return f"; did you mean {near[0]}?" if near else ""
 
 
 def complain(error: object, status: int) -> int:
     """Write one line to standard error. Returns ``status``."""
-    sentence = " ".join(str(error).split())
-    print(f"{PROGRAM}: {sentence}{'' if sentence.endswith(('.', '?')) else '.'}", file=sys.stderr)
+    message = " ".join(str(error).split())
+    print(f"{PROGRAM}: {message}{'' if message.endswith(('.', '?')) else '.'}", file=sys.stderr)
     return status
 
 
 def version() -> str:
-    """For ``--version``."""
+    """Return the text that ``--version`` prints."""
     alone = next(iter(importlib.metadata.distributions(name=_ALONE)), None) is not None
     return f"{_ALONE if alone else PROGRAM} {__version__}"
 
 
 def whole(text: str) -> int:
-    """The type of an option that is a whole number, 0 or more."""
+    """Parse a non-negative integer option."""
     if not text.isascii() or not text.isdigit():
-        raise argparse.ArgumentTypeError(f"{text!r} is no whole number, 0 or more")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number, 0 or more")
     return int(text)
 
 
 def identifier(text: str) -> str:
-    """The type of an argument that names a job or a group, or is empty."""
+    """Validate a job or group name, which may be empty."""
     if text and not is_name(text):
-        raise argparse.ArgumentTypeError(f"{text!r} is no name: give {NAME_RULE}")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a valid name: use {NAME_RULE}")
     return text
 
 
 def seconds(text: str) -> float:
-    """The type of an option that is a finite time of more than 0."""
+    """Parse a positive, finite number of seconds."""
     try:
         if 0 < float(text) < math.inf:
             return float(text)
     except ValueError:
         pass
-    raise argparse.ArgumentTypeError(f"{text!r} is no number of seconds above 0")
+    raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds above 0")

@@ -20,6 +20,7 @@ _LIST = cast("type[object]", list)
 
 RANK_EVENTS: Mapping[str, Fields] = {
     "start": {"pid": int, "group_rank": int, "group_world_size": int, "incarnation": str, "hosts": list},
+    "plan": {"steps_wanted": int, "steps_per_commit": int},
     "quorum": {
         "quorum_id": int,
         "replica_rank": int,
@@ -98,6 +99,7 @@ LIGHTHOUSE_EVENTS: Mapping[str, Fields] = {
         "text": str,
         "cause": str | None,
         "lost_steps": int | None,
+        "lost_quorum_id": int | None,
         "replica_id": str | None,
     },
     "decided": _DECISION,

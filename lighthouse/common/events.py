@@ -5,8 +5,8 @@ A process writes when ``TORCHFT_PLUS_EVENTS`` names a folder; the file is ``{rep
 and ``log_format``; the rest depends on the kind (``event_schema``). Lines are appended and flushed whole, so
 that a reader may follow the file of a process that was killed.
 
-A line that the disk refuses is counted, and goes into the pipe ``overflow`` of the folder if a launcher reads one there: its
-decisions and its verdict do not depend on the disk.
+A line that cannot be written is counted, and sent to the folder's ``overflow`` pipe if a launcher is reading it. The
+launcher's decisions and verdict therefore do not depend on the disk.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ OVERFLOW = "overflow"
 
 
 class EventLog:
-    """Appends events to a file; without a path it swallows them. Nothing here raises."""
+    """Appends events to a file, or discards them if there is no path. Never raises."""
 
     def __init__(self, path: Path | None, process: str, environment: Mapping[str, str] = os.environ) -> None:
         self._process = process
         self._lock = threading.Lock()
         self._file = None if path is None else LogFile(path, limit_of(environment))
         self._dropped = self._unseen = 0
-        """Lines that the file lacks since it last took one, and those of them that no launcher has got."""
+        """The lines dropped since the last successful write, and how many of those did not reach a launcher."""
         self.share: Callable[[bytes], None] | None = None
-        """Is given each line, too, on the thread that emits it. It must not block."""
+        """Also receives each line, on the emitting thread. Must not block."""
 
     @classmethod
     def from_environment(cls, name: str, process: str) -> EventLog:
@@ -50,7 +50,7 @@ class EventLog:
         return events
 
     def open_from_environment(self, name: str) -> None:
-        """Write from now on where ``from_environment`` does."""
+        """Start writing to the file that ``from_environment`` would use."""
         if folder := os.environ.get(ENVIRONMENT_VARIABLE):
             self._file = LogFile(Path(folder) / f"{name}.jsonl", limit_of(os.environ))
 
@@ -92,7 +92,7 @@ class EventLog:
 
 
 def _overflow(path: Path, line: bytes) -> bool:
-    """Hand a line of the log at ``path`` to the launcher, whole and without waiting; False if that cannot be."""
+    """Send a log line to the launcher atomically and without blocking. Return False on failure."""
     data = f"{path.name} ".encode() + line
     try:
         descriptor = os.open(path.with_name(OVERFLOW), os.O_WRONLY | os.O_NONBLOCK)

@@ -1,4 +1,4 @@
-"""How a training process tells its launcher whether another start can help (docs/configuration.md)."""
+"""The exit statuses that tell a launcher whether restarting a trainer can help (docs/configuration.md)."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ import sys
 from typing import NoReturn
 
 REFUSED = 2
-"""Its configuration, token or certificate is wrong: a restart would end the same way."""
+"""The configuration, token or certificate is wrong, so a restart would fail the same way."""
 TRY_AGAIN = 75
-"""Its group cannot go on, and a restart mends that (sysexits' EX_TEMPFAIL)."""
+"""The group cannot continue, but a restart can fix that (EX_TEMPFAIL in sysexits)."""
 REPLICAS_DIFFER = 76
-"""No majority says who is right: a restart would mix their states."""
+"""The replicas diverged and no majority identifies the correct state. A restart would mix their states."""
 NOT_FINITE = 77
 """No group has had finite gradients for too many steps."""
 OUT_OF_DATA = 78
-"""Its share of the data has ended before the run."""
+"""The group ran out of data before the last step."""
 FAILED_AUDIT = 79
-"""Its group has computed another gradient than the majority. If that happens again, its hosts are to be left out."""
+"""The group's gradient differed from the majority's in an audit. If this recurs, its hosts are excluded."""
 NOT_REPRODUCIBLE = 80
-"""After a restart, its updates differ from those of the other groups. They go on; another restart would end the same way."""
+"""The restarted group's updates differ from those of the others, which continue. Another restart would not help."""
 
 
-def end_now(sentence: str, status: int = TRY_AGAIN) -> NoReturn:
-    """Say why, and end the process without unwinding anything: its other threads may hang in a library."""
+def end_now(message: str, status: int = TRY_AGAIN) -> NoReturn:
+    """Print a message and exit without unwinding, because other threads may be stuck in native code."""
     with contextlib.suppress(OSError):
-        print(f"torchft-plus: {sentence}", file=sys.stderr, flush=True)
+        print(f"torchft-plus: {message}", file=sys.stderr, flush=True)
     os._exit(status)

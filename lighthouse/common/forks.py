@@ -1,4 +1,6 @@
-"""A forked child (a data loader's worker) must not keep alive the connection whose end tells of its parent's death."""
+"""Closes inherited connections in forked children, such as data loader workers, so that they cannot hide a parent's
+death.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +13,9 @@ _ports: set[int] = set()
 
 
 def drop_in_children(port: int) -> None:
-    """Children that are forked from now on give up the connections to this port that they inherit.
+    """Make children forked from now on close their inherited connections to ``port``.
 
-    gRPC does not tell its descriptors, so they are known by the port at their other end.
+    gRPC does not expose its file descriptors, so they are identified by their remote port.
     """
     _ports.add(port)
 
@@ -24,7 +26,7 @@ def _drop() -> None:
     with contextlib.suppress(OSError), socket.socket() as unconnected:
         for descriptor in map(int, os.listdir("/dev/fd")):
             if _peer_port(descriptor) in _ports:
-                # The number stays taken: its owner might else write to a file that the child opens later.
+                # Keep the descriptor number in use, or its owner could write to a file that the child opens later.
                 os.dup2(unconnected.fileno(), descriptor, inheritable=False)
 
 

@@ -1,4 +1,4 @@
-"""A log on a disk that may be full: bounded in size, and never a reason for an exception."""
+"""A size-limited log file that never raises, even on a full disk."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ def limit_of(environment: Mapping[str, str]) -> int:
 
 
 class LogFile:
-    """Appends to ``path``; at ``limit_bytes`` that becomes ``path.1``, in place of the one before. For one thread at a time.
+    """Appends to ``path``, and rotates it to ``path.1`` at ``limit_bytes``. Not thread-safe.
 
-    Not ``logging``'s rotating handler, whose buffer keeps what a full disk refused, and tears lines.
+    ``logging``'s rotating handler is unsuitable: on a full disk it keeps failed writes in its buffer, and splits
+    lines.
     """
 
     def __init__(self, path: Path, limit_bytes: int) -> None:
         self.path = path
         self.error = ""
-        """Why the last write failed that did."""
+        """The reason for the most recent failed write."""
         self._limit_bytes = limit_bytes
         self._descriptor: int | None = None
         self._size_bytes = 0
@@ -34,7 +35,7 @@ class LogFile:
         self.append(b"")
 
     def append(self, data: bytes) -> bool:
-        """Write ``data``; False if it did not get into the file, or not all of it."""
+        """Write ``data``. Return False if it was not written completely."""
         data = b" [torn]\n" + data if self._torn else data
         try:
             if self._size_bytes and self._size_bytes + len(data) > self._limit_bytes:

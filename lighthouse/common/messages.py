@@ -14,7 +14,7 @@ from lighthouse.common.versions import PROTOCOL
 
 @dataclass(frozen=True, slots=True, order=True)
 class Process:
-    """One life of a replica group: a stable name and an incarnation that is new at every start."""
+    """One incarnation of a replica group: a stable name, and an ID that changes at every start."""
 
     replica_id: str
     incarnation: str
@@ -25,7 +25,7 @@ class Process:
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """A point of the lineage: ``step`` optimizer steps are committed, the last of them under ``quorum_id``.
+    """A point in training: ``step`` optimizer steps are committed, the last of them under ``quorum_id``.
 
     At step 0 nothing is committed: ``quorum_id`` is 0 and ``digest`` names the initial state (hex). Heads are
     compared as a whole, never by step alone (F5, F13).
@@ -37,13 +37,13 @@ class Head:
 
     @property
     def order(self) -> tuple[int, int]:
-        """Age of the head: the later quorum wins, then the later step (rule L5)."""
+        """Sort key: the head with the later quorum is newer, then the one with the later step (rule L5)."""
         return (self.quorum_id, self.step)
 
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """A yes that may have left this group and whose result it does not know (rule M2)."""
+    """A yes vote that this group may have sent, and whose outcome it does not know (rule M2)."""
 
     step: int
     quorum_id: int
@@ -67,9 +67,9 @@ class Quorum:
     members: tuple[Member, ...]
     base: Head
     reload: bool = False
-    """Total loss: whoever is not at ``base`` loads its disk head or initial state before it fetches (L5)."""
+    """True after a total loss: members that are not at ``base`` first load their checkpoint or initial state (L5)."""
     reason: str = ""
-    """Why it was formed, one sentence for people."""
+    """Why the quorum was formed, for display."""
 
     def rank_of(self, process: Process) -> int | None:
         """Replica rank of ``process``, or None if it is not a member."""
@@ -84,19 +84,19 @@ STANDBY = "standby"
 WAITING_PHASES = frozenset({"start", "reduce"})
 """Values of ``Progress.phase`` in which a training thread waits for a quorum or for other groups.
 
-Whoever stands still in any other phase while somebody waits is *overdue* after ``timeout_ms`` (rule L6).
+A group that stalls in any other phase while another group waits is *overdue* after ``timeout_ms`` (rule L6).
 """
 BUSY = "busy"
 """The phase of a group that saves or validates: it has a limit of its own, and is never overdue (rule M9)."""
 AWAY = "away"
-"""That of a busy group for which others had to wait: quorums are formed without it until it is back."""
+"""The phase of a busy group that kept the others waiting. Quorums form without it until it returns."""
 FINISHED = "finished"
-"""That of a group which takes no more steps."""
+"""The phase of a group that has finished training."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """What a group's leader last saw its training thread do; ``counter`` moves whenever it does anything."""
+    """The last observed progress of a group's training thread. ``counter`` increases with any activity."""
 
     step: int = 0
     phase: str = ""
@@ -105,7 +105,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """Where a member stands: the part that a hello and a quorum request have in common."""
+    """A member's training state, as sent in both a hello and a quorum request."""
 
     fenced_id: int
     """The member will never act again under this quorum id or a lower one (rule M4)."""
@@ -142,16 +142,16 @@ class QuorumRequest:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The sender is alive, and has come so far."""
+    """Reports that the sender is alive, and its progress."""
 
     progress: Progress
     quiet: bool = False
-    """It needs no answer: an answer is nearly as dear for the Lighthouse as the heartbeat itself."""
+    """True if no answer is needed. An answer costs the Lighthouse nearly as much as the heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A failure of ``quorum_id`` that the sender met; ``peer`` is a replica_id where it is known."""
+    """A failure of ``quorum_id`` that the sender observed; ``peer`` is a replica_id where it is known."""
 
     quorum_id: int
     peer: str | None
@@ -174,7 +174,7 @@ Up = Hello | QuorumRequest | Heartbeat | Fault | Probed
 
 @dataclass(frozen=True, slots=True)
 class Revoke:
-    """Promise never to act under ``quorum_id`` again: at once (``now``) or at the next step boundary."""
+    """Orders a member to stop using ``quorum_id``, immediately (``now``) or at the next step boundary."""
 
     quorum_id: int
     now: bool
@@ -190,7 +190,7 @@ class QuorumFormed:
 
 @dataclass(frozen=True, slots=True)
 class Retired:
-    """This process is out: it left in good order (``left``), or it was replaced or refused, and why."""
+    """Removes a process permanently, because it left gracefully (``left``), was replaced or was rejected."""
 
     reason: str
     left: bool = False
@@ -200,7 +200,7 @@ class Retired:
 
 @dataclass(frozen=True, slots=True)
 class Announce:
-    """A sentence that every member's log must show (a total loss with its size, whom we wait for)."""
+    """A message that every member logs, such as a total loss or what a round is waiting for."""
 
     text: str
 

@@ -1,10 +1,11 @@
-"""Who may talk to whom: a run's shared token and its certificates, for the Lighthouse and everything beside it.
+"""Authentication settings for all processes of a run: a shared token and TLS certificates.
 
-One :class:`Security` per process, read from the environment (and, in ``torchft_plus``, from the run file's ``[security]``):
+Each process has one :class:`Security`, read from the environment and, in ``torchft_plus``, the run file's
+``[security]``:
 
-- *token*: a shared secret. It keeps out other runs, old processes and port scanners, and is never sent (``challenge``).
-- *TLS*: mutual. Whoever calls and whoever is called shows a certificate of the run's authority (CA). Addresses of a run
-  change with every restart, so no certificate can name them: the called one must carry the fixed name ``tls_name`` instead.
+- *token*: a shared secret that is never sent (see ``challenge``). It keeps out other runs and port scanners.
+- *TLS*: mutual. Client and server each present a certificate from the run's CA. Addresses change with every
+restart, so the server's certificate must carry the fixed name ``tls_name`` instead of a host name.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ VARIABLES = {
     "tls_ca": "TORCHFT_PLUS_TLS_CA",
     "tls_name": "TORCHFT_PLUS_TLS_NAME",
 }
-"""Environment variable of each key of ``[security]``; the variable goes before the key."""
+"""Environment variable of each key of ``[security]``; the variable overrides the key."""
 DEFAULT_NAME = "torchft-plus"
 HANDSHAKE_DEADLINE_S = 5.0
-"""A caller that says nothing, or never ends its handshake, is cut off after this."""
+"""A client that has not completed its handshake by this time is disconnected."""
 
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/=-]{16,512}")
 
@@ -48,16 +49,16 @@ _SAME_TLS = (
     f"give every process of the run {VARIABLES['tls_cert']}, {VARIABLES['tls_key']} and {VARIABLES['tls_ca']} "
     "(security.tls_cert, tls_key and tls_ca in the run file), or none of them"
 )
-SPEAKS_TLS = f"the other side wants TLS, and this one has no certificate: {_SAME_TLS}"
+SPEAKS_TLS = f"the other side requires TLS, but this process has no certificate: {_SAME_TLS}"
 NO_TLS_ALERT = bytes([21, 3, 1, 0, 2, 2, 70])
 """A TLS record, fatal `protocol_version`: the answer when only one side speaks TLS."""
 TLS_ALERT, TLS_HANDSHAKE = 21, 22
-"""First byte of what a TLS speaker sends first."""
-SPEAKS_NO_TLS = f"this side has a certificate, and the other speaks no TLS: {_SAME_TLS}"
+"""The possible first bytes of a TLS connection."""
+SPEAKS_NO_TLS = f"this process has a certificate, but the other side does not use TLS: {_SAME_TLS}"
 
 
 class SecurityError(ValueError):
-    """A security setting is missing, wrong or readable by everybody; the sentence names it and the mend."""
+    """A security setting is missing, invalid or world-readable. The message names the setting and the fix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +75,7 @@ class Tls:
 @with_old_security_names
 @dataclass(frozen=True, slots=True)
 class Security:
-    """What a process shows, and what it asks of others. Without arguments: nothing."""
+    """A process's credentials, which it also requires of its peers. The default is no authentication."""
 
     token: str = field(default="", repr=False)
     tls: Tls | None = None
@@ -83,13 +84,13 @@ class Security:
     def resolve(
         cls, environment: Mapping[str, str] | None = None, table: Mapping[str, str] | None = None
     ) -> Security:
-        """Read it from ``environment`` (default: the process's) and, where that says nothing, from ``table``.
+        """Read the settings from ``environment`` (default: ``os.environ``), falling back to ``table``.
 
         Args:
             table: the run file's ``[security]``: keys of ``VARIABLES``; an empty string is the same as no key.
 
         Raises:
-            SecurityError: a file is missing, malformed or readable by everybody, or only part of TLS is set.
+            SecurityError: a file is missing, malformed or world-readable, or only part of TLS is set.
         """
         env = os.environ if environment is None else environment
         settings = {key: _setting(key, env, table or {}) for key in VARIABLES}
@@ -108,12 +109,12 @@ class Security:
                 )
         if token and not _TOKEN.fullmatch(token):
             raise SecurityError(
-                f"{where} holds no token: 16 to 512 letters, digits or ._~+/=- are one (openssl rand -hex 32)"
+                f"{where} is not a valid token: use 16 to 512 letters, digits or ._~+/=- (openssl rand -hex 32)"
             )
         return cls(token, _resolve_tls(settings))
 
     def environment(self) -> dict[str, str]:
-        """The variables that give a child the same."""
+        """Return the environment variables that pass these settings to a child process."""
         found = {TOKEN_VARIABLE: self.token} if self.token else {}
         if self.tls is not None:
             files = {"tls_cert": self.tls.certificate, "tls_key": self.tls.key, "tls_ca": self.tls.authority}
@@ -123,7 +124,7 @@ class Security:
 
     @property
     def guarded(self) -> bool:
-        """Not everybody who reaches a port of this process is served."""
+        """True if callers must authenticate with a token or TLS."""
         return bool(self.token) or self.tls is not None
 
     def accepts_bearer(self, header: str) -> bool:
@@ -133,7 +134,7 @@ class Security:
         return right and scheme.lower() == "bearer" and self.tls is not None
 
     def describe(self) -> str:
-        """Which of the two are on, for logs."""
+        """Describe whether the token and TLS are enabled, for logs."""
         token = "token" if self.token else "no token"
         return f"{token}, {'TLS' if self.tls is not None else 'no TLS'}"
 
@@ -146,18 +147,18 @@ def without_security(environment: Mapping[str, str]) -> dict[str, str]:
 
 @functools.lru_cache
 def server_context(tls: Tls) -> ssl.SSLContext:
-    """For whoever is called: asks the caller for a certificate of the authority. TLS 1.2 or newer."""
+    """Return a server context that requires a client certificate from the run's CA, and TLS 1.2 or newer."""
     return fill_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), tls)
 
 
 @functools.lru_cache
 def client_context(tls: Tls) -> ssl.SSLContext:
-    """For whoever calls: the called one must show ``tls.name`` (give it as ``server_hostname``). TLS 1.2 or newer."""
+    """Return a client context for TLS 1.2 or newer. Pass ``tls.name`` as ``server_hostname``."""
     return fill_context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), tls)
 
 
 def fill_context(context: ssl.SSLContext, tls: Tls) -> ssl.SSLContext:
-    """Give a context its files and what is asked of the other side."""
+    """Load the certificate, key and CA into ``context``, and require a certificate from the peer."""
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(tls.authority)
@@ -166,12 +167,12 @@ def fill_context(context: ssl.SSLContext, tls: Tls) -> ssl.SSLContext:
 
 
 def is_mismatch(error: BaseException | None) -> bool:
-    """True if trying again cannot help. A side that just died in the middle of a handshake is no mismatch."""
+    """Return True if retrying cannot help. A peer that died during the handshake is not a mismatch."""
     return isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
 
 
 def describe_tls_error(error: ssl.SSLError) -> str:
-    """One sentence about a failed handshake."""
+    """Return an error message for a failed handshake."""
     reason = str(error.reason).upper()
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
@@ -191,16 +192,16 @@ def describe_tls_error(error: ssl.SSLError) -> str:
             f"a certificate is missing or not accepted ({words}): the one in {VARIABLES['tls_cert']} must come "
             f"from the authority that the other side has in {VARIABLES['tls_ca']}"
         )
-    return f"no TLS connection came about: {error.reason or error}"
+    return f"the TLS handshake failed: {error.reason or error}"
 
 
 def _setting(key: str, environment: Mapping[str, str], table: Mapping[str, str]) -> tuple[str, str]:
-    """(name for sentences, value)."""
+    """Return the setting's name for error messages, and its value."""
     variable = VARIABLES[key]
     value = environment.get(variable, "")
     if value and table.get(key) and Path(value).absolute() != Path(table[key]).absolute():
         logger.warning(
-            "%s=%s in the environment goes before security.%s = %r", variable, value, key, table[key]
+            "%s=%s in the environment overrides security.%s = %r", variable, value, key, table[key]
         )
     return (variable, value) if value else (f"security.{key}", table.get(key, ""))
 
@@ -227,7 +228,7 @@ def _resolve_tls(settings: Mapping[str, tuple[str, str]]) -> Tls | None:
             reason = getattr(error, "reason", error)
             raise SecurityError(
                 f"{settings['tls_cert'][0]}, {settings['tls_key'][0]} and {settings['tls_ca'][0]} do not work {where} "
-                f"({reason}): they must be PEM files, and the key, without a password, that of the certificate"
+                f"({reason}): they must be PEM files, and the key must match the certificate and have no password"
             ) from error
     return tls
 
@@ -238,7 +239,7 @@ def _read(path: Path, name: str) -> str:
     except OSError as error:
         raise SecurityError(f"{name}: {path} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError:
-        raise SecurityError(f"{name}: {path} is no text file") from None
+        raise SecurityError(f"{name}: {path} is not a text file") from None
 
 
 def _read_secret(path: Path, name: str) -> str:

@@ -1,4 +1,4 @@
-"""What callers without the token may cost a process: a share of its descriptors, and a few lines of its log."""
+"""Limits the file descriptors and log lines that unauthenticated callers can use."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ def descriptor_limit() -> int:
 
 
 def raise_descriptor_limit() -> None:
-    """Take the hard limit: the ports of torch and gRPC cannot drop a stranger's connection for a member's."""
+    """Raise the soft limit to the hard limit, because torch and gRPC cannot drop unauthenticated connections."""
     with contextlib.suppress(ValueError, OSError):
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def max_unauthenticated() -> int:
-    """Connections that one port keeps before they have proved themselves; the oldest makes room for the next."""
+    """Return how many unauthenticated connections a port keeps. Beyond that, the oldest is closed."""
     return max(4, min(1024, descriptor_limit() // 16))
 
 
 class Refusals:
-    """Counts refused callers by reason, and logs the 1st, 10th, 100th ... of each. For any thread.
+    """Counts rejected callers by reason, and logs the 1st, 10th, 100th and so on of each. Thread-safe.
 
     Args:
-        logger: where to.
-        caller: what is refused, for the sentence: "a reader of state".
+        logger: The logger to write to.
+        caller: Describes the caller in the message, such as "a reader of state".
     """
 
     def __init__(self, logger: logging.Logger, caller: str) -> None:
@@ -44,7 +44,7 @@ class Refusals:
         self._counts: Counter[str] = Counter()
 
     def add(self, reason: str, address: str = "") -> None:
-        """One more was refused; ``address`` is where it came from, if that is known."""
+        """Count one rejected caller. ``address`` is its address, if known."""
         with self._lock:
             key = reason if reason in self._counts or len(self._counts) < _MAX_REASONS else ""
             self._counts[key] += 1

@@ -1,4 +1,4 @@
-"""One knob, ``timeout_ms``, and every deadline that follows from it (promise P6)."""
+"""The ``timeout_ms`` setting and all deadlines derived from it (promise P6)."""
 
 from __future__ import annotations
 
@@ -7,29 +7,28 @@ from dataclasses import dataclass
 DEFAULT_TIMEOUT_MS = 60_000
 MIN_TIMEOUT_MS = 1_000
 MAX_TIMEOUT_MS = 7 * 86_400_000
-"""Deadlines that follow from a longer one do not fit into the options of a socket."""
+"""A longer timeout would overflow the socket options derived from it."""
 MAX_OUTAGE_MS = 365 * 86_400_000
 DEFAULT_BUSY_TIMEOUT_MS = 1_800_000
 
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    """Deadlines in milliseconds, derived from one knob.
+    """Deadlines in milliseconds, derived from ``timeout_ms``.
 
-    ``timeout_ms`` is how long a healthy member may let the others wait: a training thread that stands still
-    that long while others wait for it is *overdue*. The heartbeat limit is a twelfth of it (5 s at the
-    default of 60 s).
+    A group whose training thread stalls for ``timeout_ms`` while others wait for it is *overdue*, and is evicted.
+    The heartbeat timeout is a twelfth of ``timeout_ms``: 5 s at the default of 60 s.
     """
 
     timeout_ms: int = DEFAULT_TIMEOUT_MS
     outage_limit_ms: int = 3_600_000
     heartbeat_override_ms: int | None = None
-    """Heartbeat limit, if it is not to follow from ``timeout_ms``."""
+    """Overrides the heartbeat timeout that is derived from ``timeout_ms``."""
 
     def __post_init__(self) -> None:
         if self.timeout_ms < MIN_TIMEOUT_MS:
             raise ValueError(
-                f"timeout_ms is {self.timeout_ms}, below the least of {MIN_TIMEOUT_MS}: "
+                f"timeout_ms is {self.timeout_ms}, below the minimum of {MIN_TIMEOUT_MS}: "
                 "raise it to the longest time in which a healthy step makes no progress"
             )
         for name, most in (("timeout_ms", MAX_TIMEOUT_MS), ("outage_limit_ms", MAX_OUTAGE_MS)):
@@ -68,26 +67,26 @@ class Timeouts:
     def heartbeat_interval_ms(self) -> int:
         """Time between heartbeats: five of them fit into the limit.
 
-        They only find who is frozen or cut off; a death shows at once by its broken stream.
+        Heartbeats detect only frozen or partitioned groups. A dead process is detected at once by its broken stream.
         """
         return max(50, self.heartbeat_timeout_ms // 5)
 
     @property
     def configure_ms(self) -> int:
-        """Building the communicators and the leaders' mesh of a new quorum."""
+        """The deadline for building a new quorum's communicators and leader mesh."""
         return self.timeout_ms // 4
 
     @property
     def vote_ms(self) -> int:
-        """From the own yes to the last one of the others."""
+        """The deadline for the other groups' votes, counted from this group's vote."""
         return self.timeout_ms // 4
 
     @property
     def transfer_stall_ms(self) -> int:
-        """A state transfer fails when no byte came for this long, however long the whole takes."""
+        """A state transfer fails if it receives no data for this long. Its total duration is unlimited."""
         return self.timeout_ms // 4
 
     @property
     def shutdown_ms(self) -> int:
-        """Leaving in good order."""
+        """The deadline for a graceful shutdown."""
         return self.timeout_ms // 4

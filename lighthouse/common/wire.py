@@ -1,7 +1,7 @@
 """The messages of ``lighthouse.common.messages`` to protobuf and back.
 
-What comes from the network is checked here and nowhere else: strings and lists are bounded, numbers are sane,
-a quorum names each replica once. A bad message raises :class:`WireError`: one sentence that names the field.
+All network input is validated here: strings and lists are bounded, numbers are sane,
+a quorum names each replica once. A bad message raises :class:`WireError`, which names the field.
 """
 
 from __future__ import annotations
@@ -53,12 +53,12 @@ _NAME = re.compile(r"[^\x00-\x1f\x7f]+")
 
 
 class WireError(ValueError):
-    """A message that breaks the rules of the wire; the text says which field and why."""
+    """A received message is invalid. The error names the field and the problem."""
 
 
 @dataclass(frozen=True, slots=True)
 class Open:
-    """First message of a session: who speaks, and its whole state."""
+    """The first message of a session, with the sender's identity and full state."""
 
     job_id: str
     process: Process
@@ -68,7 +68,7 @@ class Open:
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """To be answered by :class:`Pong` at once."""
+    """A liveness check, which the member answers immediately with :class:`Pong`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +78,12 @@ class Pong:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatAnswer:
-    """The Lighthouse answers ``open`` and each heartbeat that is not quiet, so that a member knows that it is heard."""
+    """Acknowledges ``open``, or a heartbeat that is not quiet."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The numbers that all members take from the Lighthouse; first on every stream."""
+    """The Lighthouse's settings, which all members adopt. Sent first on every stream."""
 
     timeouts: Timeouts
     min_replicas: int
@@ -96,12 +96,12 @@ class Events:
     first_line: int
     lines: tuple[tuple[int, bytes], ...]
     sent_s: float = 0.0
-    """Filled in on the way."""
+    """The sender's Unix time, set during serialization."""
 
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """An operator's: leave after the present step. With ``stop`` all are told, and the state is to be saved first."""
+    """An operator's order to leave after the current step. With ``stop``, all groups get it and checkpoint first."""
 
     stop: bool
 
@@ -173,11 +173,13 @@ def decode_up(data: bytes) -> SessionUp:
         case "events":
             return events_in(up.events)
         case _:
-            raise WireError("a message of a member has no body that this Lighthouse knows: use one version")
+            raise WireError(
+                "a member sent an unknown message type: upgrade the Lighthouse to the trainers' version"
+            )
 
 
 def take_batch(lines: Iterable[tuple[int, bytes]]) -> tuple[tuple[int, bytes], ...]:
-    """So many of the first lines as make a message that holds up no heartbeat behind it."""
+    """Return as many leading lines as fit into one message that is small enough not to delay heartbeats."""
     batch: list[tuple[int, bytes]] = []
     size_bytes = 0
     for entry in lines:
@@ -189,15 +191,15 @@ def take_batch(lines: Iterable[tuple[int, bytes]]) -> tuple[tuple[int, bytes], .
 
 
 def events_out(events: Events) -> pb.Events:
-    """As a message that leaves now."""
+    """Convert events to protobuf, stamped with the current time."""
     ranks, lines = [rank for rank, _ in events.lines], [line for _, line in events.lines]
     return pb.Events(first_line=events.first_line, lines=lines, group_ranks=ranks, sent_s=time.time())
 
 
 def events_in(events: pb.Events) -> Events:
-    """Raises WireError."""
+    """Convert events from protobuf. Raises WireError."""
     if len(events.lines) != len(events.group_ranks):
-        raise WireError("events has not one group rank for each line")
+        raise WireError("events must have exactly one group rank per line")
     return Events(events.first_line, tuple(zip(events.group_ranks, events.lines, strict=True)), events.sent_s)
 
 
@@ -261,7 +263,7 @@ def decode_down(data: bytes) -> SessionDown:
         case "limits":
             return _limits_in(down.limits)
         case _:
-            raise WireError("a message of the Lighthouse has no body that this member knows: use one version")
+            raise WireError("the Lighthouse sent an unknown message type: run the same version on both sides")
 
 
 # --- quorum, also used by the store and the status ----------------------------------------------------------
@@ -310,7 +312,7 @@ def job_id_in(job_id: str) -> str:
 
 
 def shorten(text: str) -> str:
-    """Cut a text for people to what the wire carries."""
+    """Truncate a message to ``MAX_TEXT_CHARS``."""
     return text if len(text) <= MAX_TEXT_CHARS else text[: MAX_TEXT_CHARS - 3] + "..."
 
 
@@ -322,7 +324,7 @@ def _parse(kind: Callable[[], M], data: bytes) -> M:
     try:
         message.ParseFromString(data)
     except DecodeError as error:
-        raise WireError(f"a message is no valid {type(message).__name__}: {error}") from error
+        raise WireError(f"a message is not a valid {type(message).__name__}: {error}") from error
     return message
 
 
@@ -466,7 +468,7 @@ def number_in(value: int, field: str, least: int = 0) -> int:
 
 
 def name_in(value: str, field: str) -> str:
-    """Bound a name that may be one of torchft's managers, which follow no rule; raises WireError."""
+    """Check only a name's length and characters, since torchft's managers use arbitrary names. Raises WireError."""
     if not 0 < len(value) <= MAX_NAME_CHARS or _NAME.fullmatch(value) is None:
         raise WireError(
             f"{field} is {value[:40]!r}: give 1 to {MAX_NAME_CHARS} characters without control characters"

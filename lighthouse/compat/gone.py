@@ -37,6 +37,6 @@ def begins_with_job(words: Sequence[str], jobs: Sequence[pb.JobStatus]) -> bool:
     if is_job == is_replica:
         raise BadUse(
             f"cannot tell whether {first!r} is a job or a replica: "
-            "name the job by --job-id, as in gone --job-id JOB REPLICA [INCARNATION]"
+            "name the job with --job-id, as in mark-dead --job-id JOB REPLICA [INCARNATION]"
         )
     return is_job

@@ -7,7 +7,7 @@ from lighthouse.common.versions import PROTOCOL, UNVERSIONED, lighthouse_too_old
 from lighthouse.core.failure_detector import FailureDetector
 from lighthouse.core.interface import Emit, SendPing
 from lighthouse.core.peer import Liveness, Peer, Pending
-from lighthouse.core.roster import Roster
+from lighthouse.core.roster import Roster, gone_message
 
 
 class Admission:
@@ -25,7 +25,7 @@ class Admission:
             roster.close(new, "a newer session of this process is open")
         elif new.hello.position.progress.phase == STANDBY:
             roster.standbys[new.process] = new
-            roster.effects.append(Emit(f"{new.process} stands by"))
+            roster.effects.append(Emit(f"{new.process} connected as a standby"))
         else:
             return self.claim(new)
         return None
@@ -39,21 +39,23 @@ class Admission:
         current, waiting = roster.peers.get(name), roster.pending.get(name)
         roster.standbys.pop(new.process, None)
         if new.process in roster.gone:
-            roster.turn_away(new, roster.gone[new.process])
+            roster.turn_away(new, gone_message(roster.gone[new.process]))
         elif reason := self.version_conflict(new.process, new.hello):
             roster.turn_away(new, reason, refused=True)
         elif current is None or current.process == new.process or self._has_replaced(new, current):
             return self._accept(new)
         elif waiting is not None and waiting.process != new.process:
             roster.turn_away(
-                new, f"another new process of replica_id {name!r} is already waiting for its place"
+                new, f"another new process of replica_id {name!r} is already waiting to replace it"
             )
         else:
             new.ping_ms = waiting.ping_ms if waiting is not None else None
             roster.pending[name] = new
             if peer := self.resolve(new):
                 return peer
-            roster.effects.append(Emit(f"{new.process} waits: is its predecessor {current.process} alive?"))
+            roster.effects.append(
+                Emit(f"{new.process} waits until its predecessor {current.process} is confirmed dead")
+            )
         return None
 
     def version_conflict(self, process: Process, hello: Hello) -> str | None:
@@ -129,7 +131,7 @@ class Admission:
         roster, process, hello = self._roster, new.process, new.hello
         name, now_ms = process.replica_id, roster.timer.now_ms
         if (current := roster.peers.get(name)) and current.process != process:
-            roster.retire(current.process, f"it was replaced by {process}")
+            roster.retire(current.process, f"replaced by {process}")
         self._refuse_other_protocols(hello.protocol)
         if waiting := roster.pending.get(name):
             waiting.ping_ms = None  # The ping was lost with the old session.

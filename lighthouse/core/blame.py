@@ -132,10 +132,10 @@ class Blame:
         """Describe the most frequent fault that ``replica_id`` reported or was named in."""
         reasons = {key[1:]: reason for key, reason in self._faults.items() if replica_id in key[1:]}
         if not reasons:
-            return f"no fault names {replica_id}"
+            return f"no reported fault involves {replica_id}"
         (reporter, peer), count = Counter(
             key[1:] for key in self._faults if key[1:] in reasons
         ).most_common()[0]
         return (
-            f"{reporter} named {peer} in {count} fault{'s' if count > 1 else ''}: {reasons[reporter, peer]}"
+            f"{reporter} blamed {peer} in {count} fault{'s' if count > 1 else ''}: {reasons[reporter, peer]}"
         )

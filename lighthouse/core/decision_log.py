@@ -28,7 +28,7 @@ class DecisionLog:
         """Return the most recent decisions, one line each."""
         return list(self._story)
 
-    def tell(self, text: str, kind: str = "", fields: Mapping[str, Any] | None = None) -> None:
+    def log(self, text: str, kind: str = "", fields: Mapping[str, Any] | None = None) -> None:
         """Add ``text`` to the recent decisions and the log, and to the event log if ``kind`` is given."""
         self._story.append(f"{self._roster.timer.now_ms} ms: {text}")
         self._roster.effects.append(Emit(text, kind, dict(fields or {})))
@@ -39,7 +39,7 @@ class DecisionLog:
         for peer in self._roster.peers.values():
             if peer.connected:
                 self._roster.send(peer, message)
-        self.tell(text, "announce", {"text": text, **fields})
+        self.log(text, "announce", {"text": text, **fields})
 
     def wait(self, text: str) -> None:
         """Record what the round is waiting for."""

@@ -65,7 +65,7 @@ class FailureDetector:
             peer.moved_ms, peer.waiting_since_ms = self._timer.now_ms, None
             if peer.overdue:
                 peer.overdue = False
-                self._roster.effects.append(Emit(f"{peer.process} moves again and may take part"))
+                self._roster.effects.append(Emit(f"{peer.process} is making progress again and may rejoin"))
         peer.position = position
         if peer.phase not in WAITING_PHASES:
             peer.waiting_since_ms = None
@@ -122,7 +122,7 @@ class FailureDetector:
             peer.liveness = Liveness.BROKEN
         elif cut_off and self._roster.is_member(peer):
             peer.liveness = Liveness.UNHEARD
-            text = f"{peer.process} is {reason}, and so are all others: is this Lighthouse cut off?"
+            text = f"{peer.process} is {reason}, like all other members: check the Lighthouse's network"
             self._roster.effects.append(Emit(text))
         else:
             self._lose(peer, reason)
@@ -132,21 +132,21 @@ class FailureDetector:
         config, now_ms = self._config, self._timer.now_ms
         silent_ms = now_ms - peer.heard_ms
         if peer.suspected:
-            return now_ms, "its stream is broken and a fault names it"
+            return now_ms, "connection lost, confirmed by a peer"
         if peer.back_by_ms is not None:
-            end_ms, why = peer.back_by_ms, f"silent, and not back within {config.restart_grace_ms} ms"
+            end_ms, why = peer.back_by_ms, f"silent, and not reconnected within {config.restart_grace_ms} ms"
         elif peer.liveness is Liveness.UNHEARD:
             end_ms = now_ms if self._hears_newcomers() else peer.heard_ms + config.certainly_gone_ms
-            return end_ms, f"silent for {silent_ms} ms, as all others are"
+            return end_ms, f"silent for {silent_ms} ms, like all other members"
         elif peer.liveness is Liveness.EXPECTED:
             end_ms, why = (
                 peer.heard_ms + config.restart_grace_ms,
-                f"it did not reconnect within {silent_ms} ms",
+                f"did not reconnect within {silent_ms} ms",
             )
         else:
             end_ms, why = (
                 peer.heard_ms + config.reconnect_grace_ms,
-                f"its stream is broken for {silent_ms} ms",
+                f"connection lost for {silent_ms} ms",
             )
         return max(end_ms, self._lenient_until_ms), why
 
@@ -168,7 +168,7 @@ class FailureDetector:
             if self._timer.poll(max(peer.moved_ms, since_ms) + limit_ms):
                 peer.overdue = True
                 where = f"at step {peer.position.progress.step} for {limit_ms} ms"
-                roster.emit_lost(peer.process, f"overdue: others wait, and it stands still {where}")
+                roster.emit_lost(peer.process, f"training stalled {where} while other groups were waiting")
 
     def _is_long_ago(self, heard_ms: int) -> bool:
         return self._timer.now_ms - heard_ms >= self._long_silence_ms

@@ -11,6 +11,7 @@ from lighthouse.common.messages import AWAY, FINISHED, Head, Position, Process, 
 from lighthouse.core.base_choice import choose_base, choose_restart_base, holds, holds_after_reload
 from lighthouse.core.blame import Blame
 from lighthouse.core.clock import NEVER_MS
+from lighthouse.core.ids import quorum_number
 from lighthouse.core.interface import CoreConfig
 from lighthouse.core.peer import Liveness, Peer
 from lighthouse.core.roster import LEFT, MAX_REMEMBERED, Roster
@@ -87,7 +88,7 @@ def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
     # A preempted member stays for a group that is away (F35). Once training has finished, no member needs to stay.
     done = any(p.phase == FINISHED for p in asking)
     if asking and all(p.leaving or (done and p.phase == AWAY and not roster.is_member(p)) for p in asking):
-        return Wait("for anybody: all have left", release_leavers=True)
+        return Wait("for a group to join: all groups have left", release_leavers=True)
     plan = _next(view, roster.q_last, roster, blame, asking)
     until_ms = view.first_request_ms + view.config.reconnect_grace_ms
     if (
@@ -116,23 +117,23 @@ def _first(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
     """Plan the first quorum, when none is stored or reported (rule R3)."""
     config = view.config
     if len(stayers) < config.min_replicas:
-        return Wait(f"for {config.min_replicas} replicas (min_replicas), {len(stayers)} have asked")
+        return Wait(f"for {config.min_replicas} replicas (min_replicas), {len(stayers)} ready")
     if config.expected_replicas is not None:
         complete = len(stayers) >= config.expected_replicas
-        missing = f"for {config.expected_replicas} replicas (expected_replicas), {len(stayers)} have asked"
+        missing = f"for {config.expected_replicas} replicas (expected_replicas), {len(stayers)} ready"
     else:
         silent = [p.replica_id for p in roster.peers.values() if p.connected and p.request is None]
         complete = (config.min_replicas >= 2 or config.alone_at_once) and not silent
-        missing = f"for {', '.join(silent) or 'more replicas'}, {len(stayers)} have asked"
+        missing = f"for {', '.join(silent) or 'more replicas'}, {len(stayers)} ready"
     if not complete and roster.timer.now_ms < view.join_by_ms:
-        return Wait(f"{missing}; at most until join_timeout_ms ({config.join_timeout_ms})", view.join_by_ms)
+        return Wait(f"{missing}; for at most join_timeout_ms ({config.join_timeout_ms})", view.join_by_ms)
     plan = _restart(stayers, "first quorum")
     if plan is None:
-        return Wait("for a replica that holds any state", start_over=not roster.pending)
+        return Wait("for a replica that has a model state", start_over=not roster.pending)
     if plan.base.step or view.highest_step:
         lost = view.highest_step - plan.base.step
-        text = f"nothing is stored of this job: training goes on from step {plan.base.step}, the newest that is here"
-        more = f"; a total loss, {lost} steps or more are lost" if lost > 0 else ""
+        text = f"resuming from step {plan.base.step}, the newest checkpoint or state that any group has"
+        more = f"; total loss: at least {lost} steps are lost" if lost > 0 else ""
         plan = replace(plan, announce=text + more, lost_steps=lost if lost > 0 else None)
     return plan
 
@@ -154,10 +155,10 @@ def _next(view: View, q_last: Quorum, roster: Roster, blame: Blame, asking: list
     least = view.config.min_replicas
     if len(stayers) < least:
         held = any(not p.leaving for p in holders)
-        return Wait(f"for {least} replicas (min_replicas), {len(stayers)} have asked", release_leavers=held)
-    what = f"step {base.head.step} is rolled forward: everyone left had voted for it"
+        return Wait(f"for {least} replicas (min_replicas), {len(stayers)} ready", release_leavers=held)
+    what = f"step {base.head.step} is committed, because all remaining groups had voted for it"
     if not base.rolled_forward:
-        what = f"goes on from step {base.head.step}"
+        what = f"continuing from step {base.head.step}"
     return Plan(
         members=tuple(sorted(stayers, key=lambda p: not holds(p.position, base.head))),
         holders=frozenset(p.process for p in holders),
@@ -189,7 +190,7 @@ def _total_loss(
         text = f"{text} ({view.config.restart_timeout_ms})"
         return Wait(text, until_ms, total_loss=True, release_leavers=True)
     if len(stayers) < view.config.min_replicas:
-        text = f"for {view.config.min_replicas} replicas (min_replicas), {len(stayers)} have asked"
+        text = f"for {view.config.min_replicas} replicas (min_replicas), {len(stayers)} ready"
         return Wait(text, total_loss=True, release_leavers=True)
     plan = _restart(stayers, "total loss")
     base_here = plan.base if plan is not None else None
@@ -201,12 +202,12 @@ def _total_loss(
     ]
     if later:
         names = ", ".join(str(process) for process in later)
-        return Wait(f"for {names} to take part: what it holds is newer", total_loss=True)
+        return Wait(f"for {names} to join with a newer state", total_loss=True)
     if plan is None:
         # A pending incarnation will bring an initial state once it replaces its predecessor.
         text = "for replicas that restart with an initial state"
         return Wait(text, total_loss=True, start_over=not roster.pending)
-    text = f"total loss: nobody holds the state of quorum {q_last.id} any more; {_loss(view, plan)}"
+    text = f"total loss: no group has the state of quorum {quorum_number(q_last.id)} any more; {_loss(view, plan)}"
     return replace(plan, reload=True, reason=text, announce=text, lost_steps=_lost_steps(view, plan))
 
 
@@ -225,7 +226,7 @@ def _lost_steps(view: View, plan: Plan) -> int:
 
 
 def _loss(view: View, plan: Plan) -> str:
-    return f"training goes on from step {plan.base.step}, {_lost_steps(view, plan)} steps are lost"
+    return f"training resumes from step {plan.base.step}, {_lost_steps(view, plan)} steps are lost"
 
 
 def _brings_more(position: Position, base: Head | None, *, disk: bool = False) -> bool:
@@ -247,12 +248,12 @@ def _why_it_may_hold(peer: Peer, roster: Roster, base: Head | None) -> str | Non
         return None
     if roster.counts(peer):
         assert base is not None, "its request is evidence"
-        why = "is busy" if peer.phase == AWAY else "stands still" if peer.overdue else "is left out"
+        why = "busy" if peer.phase == AWAY else "stalled" if peer.overdue else "evicted"
         return why if holds(peer.position, base) else None
     if peer.connected:
-        return "has not asked"
+        return "connected, but not ready"
     silent_for_good = roster.timer.now_ms >= peer.heard_ms + config.certainly_gone_ms
-    return None if silent_for_good else "lost, but not certainly gone"
+    return None if silent_for_good else "unreachable, but not confirmed dead"
 
 
 def _restart(stayers: list[Peer], reason: str) -> Plan | None:
@@ -271,10 +272,10 @@ def awaited_text(roster: Roster, awaited: Iterable[Peer]) -> str:
     """Return a message that lists the members a round is waiting for, in rank order."""
     peers = sorted(awaited, key=lambda peer: _order(peer, roster))
     names = [
-        f"{p.replica_id} (no member is heard)" if p.liveness is Liveness.UNHEARD else p.replica_id
+        f"{p.replica_id} (all members are silent)" if p.liveness is Liveness.UNHEARD else p.replica_id
         for p in peers
     ]
-    return f"for {', '.join(names)} to ask"
+    return f"for {', '.join(names)} to acknowledge the quorum change"
 
 
 def _order(peer: Peer, roster: Roster) -> tuple[int, tuple[str | int, ...]]:

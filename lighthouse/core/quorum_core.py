@@ -29,7 +29,7 @@ from lighthouse.core.clock import NEVER_MS, Timer
 from lighthouse.core.decision_log import DecisionLog
 from lighthouse.core.failure_detector import FailureDetector
 from lighthouse.core.forming import Plan, View, Wait
-from lighthouse.core.ids import QuorumIds
+from lighthouse.core.ids import QuorumIds, quorum_number
 from lighthouse.core.interface import (
     Connected,
     CoreConfig,
@@ -38,16 +38,16 @@ from lighthouse.core.interface import (
     Event,
     ExitSeen,
     JobView,
+    PeerView,
     Ponged,
     Received,
     Record,
     Resumed,
     Store,
 )
-from lighthouse.core.peer import Liveness, Peer, Pending
+from lighthouse.core.peer import NOWHERE, Liveness, Peer, Pending
 from lighthouse.core.roster import LEFT, Roster
 from lighthouse.core.rounds import Round
-from lighthouse.core.views import peer_views
 
 
 class QuorumCore:
@@ -91,7 +91,7 @@ class QuorumCore:
                 self._roster.gone.update((m.process, LEFT) for m in record.q_last.members)
             self._roster.expect(record.q_last)
             self._ids.highest = record.q_last.id
-            self._decisions.tell(f"quorum {record.q_last.id} was stored and is in force again (rule R1)")
+            self._decisions.log(f"restored quorum {quorum_number(record.q_last.id)} from the store")
 
     # --- interface for the shell ----------------------------------------------------------------------------
 
@@ -149,7 +149,7 @@ class QuorumCore:
         """Return a snapshot of the job for status displays and tools."""
         reason, awaited = (self._round.reason, self._round.awaited) if self._round else ("", ())
         waiting = forming.awaited_text(self._roster, awaited) if awaited else self._decisions.waiting
-        peers, story = peer_views(self._roster, self._blame, now_ms), tuple(self.story())
+        peers, story = _peer_views(self._roster, self._blame, now_ms), tuple(self.story())
         return JobView(self.epoch, self.q_last, reason, waiting, peers, story)
 
     def version_conflict(self, process: Process, hello: Hello) -> str | None:
@@ -161,8 +161,8 @@ class QuorumCore:
         roster = self._roster
         for replica_id, peer in roster.peers.items():
             assert peer.replica_id == replica_id
-            assert peer.process not in roster.gone, f"{peer.process} is gone and yet there"
-            assert peer.request is None or peer.connected, "a quorum request stands only on an open session"
+            assert peer.process not in roster.gone, f"{peer.process} is both gone and in the roster"
+            assert peer.request is None or peer.connected, "a quorum request needs an open session"
         assert len({p.protocol for p in roster.peers.values() if p.connected}) <= 1, "a job has one protocol"
         for replica_id, pending in roster.pending.items():
             assert replica_id in roster.peers, "a new incarnation waits only for an old one"
@@ -198,7 +198,7 @@ class QuorumCore:
                 self._on_exit(event.process)
             case Resumed():
                 self._detector.on_resume()
-                self._decisions.tell("this Lighthouse was paused: members get the time to reconnect")
+                self._decisions.log("this Lighthouse was paused: giving the members time to reconnect")
         return True
 
     def _on_message(self, event: Received) -> bool:
@@ -251,8 +251,8 @@ class QuorumCore:
             if named is not peer and self._roster.is_member(named):
                 named.suspected = True
                 self._blame.fault(fault.quorum_id, peer.replica_id, named.replica_id, fault.reason)
-            about = f" about {fault.peer}" if fault.peer else ""
-            self._fault = f"{peer.replica_id} reports a fault{about}: {fault.reason}"
+            about = f" with {fault.peer}" if fault.peer else ""
+            self._fault = f"{peer.replica_id} reported a fault{about}: {fault.reason}"
         # The other end of a broken link may report after the next quorum has formed. It still counts for rule L8.
         names = self._previous.get(fault.quorum_id, set[str]())
         if peer.replica_id in names and fault.peer in names and fault.peer != peer.replica_id:
@@ -261,7 +261,7 @@ class QuorumCore:
     def _on_exit(self, process: Process) -> None:
         exited = process if process.incarnation else self._find(process)
         if exited is not None and exited not in self._roster.gone:
-            self._roster.retire(exited, "its exit was reported")
+            self._roster.retire(exited, "the process exited")
             if exited in self._roster.ranks:
                 self._store()  # The launcher reports an exit only once, and this Lighthouse may restart soon.
 
@@ -309,7 +309,9 @@ class QuorumCore:
                 self._reported_ms = self._timer.now_ms
             self._reported = quorum
             self._roster.expect(quorum)
-            self._decisions.tell(f"{peer.process} reports quorum {quorum.id}, newer than what is stored (R2)")
+            self._decisions.log(
+                f"{peer.process} reports quorum {quorum_number(quorum.id)}, which the store lacks"
+            )
 
     # --- decisions ------------------------------------------------------------------------------------------
 
@@ -360,19 +362,21 @@ class QuorumCore:
         for process in (m.process for m in reported.members if m.process not in self._roster.gone):
             peer = self._roster.peer(process)
             if peer is None:
-                self._roster.retire(process, "another incarnation has taken its place")
+                self._roster.retire(process, "replaced by another incarnation")
             elif not peer.connected and not self._timer.poll(peer.heard_ms + self.config.certainly_gone_ms):
                 missing.append(str(process))
         if not self._timer.poll(self._reported_ms + self.config.restart_grace_ms):
-            missing.append("members of a newer one, if there is any")
+            missing.append("members of any newer quorum")
         if missing:
-            self._decisions.wait(f"for members of the reported quorum {reported.id}: {', '.join(missing)}")
+            self._decisions.wait(
+                f"for members of the reported quorum {quorum_number(reported.id)}: {', '.join(missing)}"
+            )
             return
         self._set_last(reported)
         for peer in self._roster.members():
             self._count_steps(peer, peer.position.head.step)
         self._store()
-        self._decisions.tell(f"quorum {reported.id}, as reported by its members, is in force again (rule R2)")
+        self._decisions.log(f"restored quorum {quorum_number(reported.id)} from its members' reports")
         self._announce_forgotten(reported, self._ids.highest)
 
     def _announce_forgotten(self, quorum: Quorum, known_id: int) -> None:
@@ -384,9 +388,10 @@ class QuorumCore:
         if known_id > quorum.id and known_id != self._forgotten_id:
             self._forgotten_id = known_id
             self._decisions.announce(
-                f"total loss: there was a quorum {known_id}, and nobody reports it; the store was lost and all "
-                f"its members are away, so training goes on from quorum {quorum.id} without their steps",
+                "total loss: the store was lost, and no member of the latest quorum is connected; training "
+                f"resumes from the earlier quorum {quorum_number(quorum.id)}, without the later steps",
                 cause="total_loss",
+                lost_quorum_id=known_id,
             )
 
     def _open_round(self) -> None:
@@ -410,7 +415,7 @@ class QuorumCore:
     def _form(self, round_: Round) -> None:
         """Form the next quorum, or record what it waits for (rules L4, L5, L8, R3)."""
         if self._blame.is_out(EVERYBODY, self._timer.now_ms):
-            self._decisions.wait("before the next try: these members have failed to work together (rule L8)")
+            self._decisions.wait("to retry: these groups repeatedly failed to commit a step together")
             return
         since_ms = min(round_.total_loss_since_ms, self._timer.now_ms)
         view = View(self.config, round_.first_request_ms, since_ms, self._highest_step)
@@ -451,14 +456,14 @@ class QuorumCore:
             if not twice:
                 return plan
             delay_ms = self._blame.leave_out(EVERYBODY, self._timer.now_ms)
-            text = f"{what} and none can be spared; next try in {delay_ms} ms; {why}"
+            text = f"{what} and min_replicas allows no eviction; retrying in {delay_ms} ms; {why}"
             self._decisions.announce(text, cause="failed_together")
             return None
         delay_ms = self._blame.leave_out(name, self._timer.now_ms)
         evicted = self._roster.peers[name]
         evicted.reached, evicted.unreached, evicted.probe_ms = frozenset(), (), 0
         role = "" if blamed in plan.holders else ", because it is still joining and has no step to lose"
-        text = f"{what}; {name} is left out for at least {delay_ms} ms{role}; {why}"
+        text = f"{what}; {name} is evicted for at least {delay_ms} ms{role}; {why}"
         self._decisions.announce(text, cause="failed_together", replica_id=name)
         return replace(plan, members=tuple(peer for peer in plan.members if peer is not evicted))
 
@@ -490,15 +495,15 @@ class QuorumCore:
             self._roster.send(peer, formed)
             peer.had_quorum, peer.offered, peer.request, peer.suspected = True, quorum, None, False
         self._release_leavers(())
-        names = ", ".join(m.process.replica_id + ("" if m.contributor else " (joins)") for m in members)
-        text = f"quorum {quorum.id} of {len(members)} formed: {names}; {reason}"
+        names = ", ".join(m.process.replica_id + ("" if m.contributor else " (joining)") for m in members)
+        text = f"quorum {quorum_number(quorum.id)} formed with {names}: {reason}"
         fields = {
             "quorum_id": quorum.id,
             "members": [m.process.replica_id for m in members],
             "base_step": quorum.base.step,
             "reason": reason,
         }
-        self._decisions.tell(text, "formed", fields)
+        self._decisions.log(text, "formed", fields)
 
     def _release_leavers(self, staying: Container[Process]) -> None:
         for peer in list(self._roster.peers.values()):
@@ -508,29 +513,30 @@ class QuorumCore:
     def _end_if_all_left(self) -> None:
         """Store that the run ended gracefully, so that the job's next run does not wait for its members."""
         if self._roster.run_has_ended():
-            assert self.q_last is not None
-            self._decisions.tell(f"all members of quorum {self.q_last.id} have left: the run has ended")
+            self._decisions.log("all groups have left: the run has ended")
             self._store()
             for peer in [p for p in self._roster.peers.values() if p.phase == AWAY]:
-                self._roster.retire(peer.process, "the run has ended while it was busy", left=True)
+                self._roster.retire(peer.process, "the run ended while this group was busy", left=True)
 
     def _start_over(self) -> None:
         """Restart all requesting processes after a total loss that left only joiners, without even an initial state."""
         self._decisions.announce(
-            f"total loss: nobody holds any state, {self._highest_step} steps are lost; all have to restart",
+            f"total loss: no group has any state, {self._highest_step} steps are lost; all groups must restart",
             cause="total_loss",
             lost_steps=self._highest_step,
         )
         for peer in list(self._roster.peers.values()):
             if self._roster.counts(peer):
-                self._roster.retire(peer.process, "total loss: it holds no state, restart it")
+                self._roster.retire(peer.process, "total loss: this group has no state and must restart")
 
     def _emit_revoke(self, round_: Round) -> None:
         if self.q_last is None or self._roster.run_has_ended():
             return
         quorum_id, how = self.q_last.id, "now" if round_.now else "at the next step boundary"
         fields = {"quorum_id": quorum_id, "now": round_.now, "reason": round_.reason}
-        self._decisions.tell(f"quorum {quorum_id} is revoked {how}: {round_.reason}", "revoke", fields)
+        self._decisions.log(
+            f"quorum {quorum_number(quorum_id)} ends {how}: {round_.reason}", "revoke", fields
+        )
 
     def _store(self) -> None:
         roster = self._roster
@@ -543,3 +549,28 @@ class QuorumCore:
         taken = list(self._roster.effects)
         self._roster.effects.clear()
         return taken
+
+
+def _peer_views(roster: Roster, blame: Blame, now_ms: int) -> tuple[PeerView, ...]:
+    """Return a view of every known process, including pending incarnations and standbys."""
+    peers = [_peer_view(peer, roster, blame, now_ms) for peer in roster.peers.values()]
+    waiting = [
+        PeerView(p.process, True, p.request is not None, state, p.hello.position, p.hello.address, 0)
+        for state, processes in (("pending", roster.pending), ("standby", roster.standbys))
+        for p in processes.values()
+    ]
+    return (*peers, *waiting)
+
+
+def _peer_view(peer: Peer, roster: Roster, blame: Blame, now_ms: int) -> PeerView:
+    if peer.lost:
+        state = "lost"
+    elif peer.overdue:
+        state = "overdue"
+    elif blame.is_out(peer.replica_id, now_ms):
+        state = "excluded"
+    else:
+        state = "member" if roster.is_member(peer) else "joiner"
+    asked, silent_ms = peer.request is not None, now_ms - peer.heard_ms
+    position = None if peer.position is NOWHERE else peer.position
+    return PeerView(peer.process, peer.connected, asked, state, position, peer.address, silent_ms)

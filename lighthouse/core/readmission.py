@@ -40,7 +40,7 @@ def on_probed(roster: Roster, peer: Peer, probed: Probed) -> str | None:
     if not peer.unreached or peer.unreached == before:
         return None
     names = ", ".join(f"{m.process.replica_id} at {m.address}" for m in peer.unreached)
-    return f"{peer.replica_id} stays out because it cannot reach {names}: check the link between them"
+    return f"{peer.replica_id} stays evicted because it cannot reach {names}: check the link between them"
 
 
 def _members_to_reach(roster: Roster, peer: Peer) -> tuple[Member, ...]:

@@ -9,7 +9,12 @@ from lighthouse.core.peer import Peer, Pending
 
 MAX_REMEMBERED = 4096
 LEFT = "it left in good order"
-"""The reason recorded for a process that left gracefully."""
+"""Marks a graceful exit in ``Roster.gone``. Stores hold this exact value, so it is fixed; ``gone_message`` shows it."""
+
+
+def gone_message(reason: str) -> str:
+    """Return the text to show for a value of ``Roster.gone``."""
+    return "graceful shutdown" if reason == LEFT else reason
 
 
 class Roster:
@@ -86,7 +91,7 @@ class Roster:
 
     def retire(self, process: Process, reason: str, *, left: bool = False, refused: bool = False) -> None:
         """Remove ``process`` permanently, and notify it if it is connected."""
-        self.gone[process] = reason
+        self.gone[process], reason = reason, gone_message(reason)
         if len(self.gone) > MAX_REMEMBERED:
             del self.gone[next(iter(self.gone))]
         pending = self.pending.get(process.replica_id)
@@ -122,9 +127,10 @@ class Roster:
         """Send a rejection to a process, and close its session."""
         self.send(pending, Retired(reason, refused=refused))
         self.close(pending, reason)
-        self.effects.append(Emit(f"{pending.process} was turned away: {reason}"))
+        self.effects.append(Emit(f"{pending.process} was rejected: {reason}"))
 
     def emit_lost(self, process: Process, reason: str, left: bool = False) -> None:
         """Log that rounds no longer wait for ``process``. ``left`` means that it asked to leave."""
         fields = {"replica_id": process.replica_id, "incarnation": process.incarnation, "reason": reason}
-        self.effects.append(Emit(f"{process} is out: {reason}", "lost", {**fields, "left": left}))
+        text = f"{process} left the run ({reason})" if left else f"{process} was evicted: {reason}"
+        self.effects.append(Emit(text, "lost", {**fields, "left": left}))

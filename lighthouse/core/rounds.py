@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from lighthouse.common.messages import AWAY, QuorumFormed, Revoke
+from lighthouse.common.messages import AWAY, BUSY, QuorumFormed, Revoke
 from lighthouse.core import forming
 from lighthouse.core.blame import Blame
 from lighthouse.core.clock import NEVER_MS
@@ -30,12 +30,12 @@ def missing_member(roster: Roster) -> str | None:
     for process in roster.ranks:
         peer, name = roster.peer(process), process.replica_id
         if peer is None:
-            why = roster.gone.get(process, "no longer there")
-            return f"{name} has left in good order" if why == LEFT else f"{name} is gone: {why}"
+            why = roster.gone.get(process, "no longer connected")
+            return f"{name} left gracefully" if why == LEFT else f"{name} is gone: {why}"
         if peer.overdue:
-            return f"{name} is overdue"
+            return f"{name} has stalled"
         if peer.lost:
-            return f"{name} is lost: {peer.lost_because}"
+            return f"{name} was evicted: {peer.lost_because}"
     return None
 
 
@@ -43,7 +43,11 @@ def fenced_member(roster: Roster) -> str | None:
     """Describe the first member that has fenced the last quorum and wants a new one; None if there is none."""
     for peer in roster.members():
         if roster.counts(peer) and not peer.leaving:
-            return f"{peer.replica_id} {'is busy' if peer.phase == AWAY else 'gave the quorum up'}"
+            if peer.phase == AWAY:
+                return f"{peer.replica_id} is busy"
+            busy = next((m for m in roster.members() if m is not peer and m.phase in (BUSY, AWAY)), None)
+            cause = f" while {busy.replica_id} is busy" if busy else ""
+            return f"{peer.replica_id} requested a new quorum{cause}"
     return None
 
 
@@ -52,12 +56,12 @@ def wanted_change(roster: Roster, blame: Blame) -> str | None:
     for peer in filter(roster.counts, roster.peers.values()):
         if peer.leaving:
             return f"{peer.replica_id} wants to leave"
-        if forming.admissible(peer, blame, roster) and _speaks_like_the_members(peer, roster):
+        if forming.admissible(peer, blame, roster) and _has_member_protocol(peer, roster):
             return f"{peer.replica_id} wants to join"
     return None
 
 
-def _speaks_like_the_members(peer: Peer, roster: Roster) -> bool:
+def _has_member_protocol(peer: Peer, roster: Roster) -> bool:
     """Return True if there is no last quorum, or one of its members uses the same protocol as ``peer``.
 
     Until a member has sent its hello, the newcomer may still be refused, so it must not end their quorum (rule L7).
@@ -81,7 +85,7 @@ def inform(roster: Roster, round_: Round | None) -> None:
             continue
         if not roster.is_member(peer):
             if peer.had_quorum:
-                _revoke(roster, peer, Revoke(quorum.id, True, "it is not in the last quorum"))
+                _revoke(roster, peer, Revoke(quorum.id, True, "this group is not in the latest quorum"))
         elif round_ is not None:
             _revoke(roster, peer, Revoke(quorum.id, round_.now, round_.reason))
         elif peer.offered is None and (peer.adopted is None or peer.adopted.id < quorum.id):

@@ -1,1 +1,1 @@
-"""What has happened in a run, folded from its events: for the launcher's verdict, for reports, and for the page."""
+"""The history of a run, built from its events. The launcher's verdict, reports and the dashboard use it."""

@@ -1,4 +1,4 @@
-"""How a run went over time: curves, the states of its groups, where its seconds went, and who is slow. Pure and bounded."""
+"""A run over time: curves, group states, time by cause, and slow groups. Pure, with bounded memory."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from lighthouse.history.stragglers import SLOW_SHARE, Stragglers
 MOST_POINTS = 400
 RECENT_STEPS = 20
 _STALL = 1.5
-"""A step that takes more than so many normal ones has lost the rest."""
-_STANDS_STILL_S = 2.0
-_STATES, _SENTENCES = 50, 200
+"""A step that takes more than this many normal steps counts its excess as lost time."""
+_IDLE_AFTER_S = 2.0
+_STATES, _DECISIONS = 50, 200
 USEFUL = "useful"
 _AWAY = {
     Activity.CATCHING_UP: "catching up",
@@ -27,7 +27,7 @@ _AWAY = {
 
 @dataclass(slots=True)
 class Point:
-    """Some committed steps in a row."""
+    """A point of the curves, which covers one or more consecutive committed steps."""
 
     time: float
     step: int
@@ -37,10 +37,10 @@ class Point:
     tokens: float
     loss: float | None
     members: int
-    """The fewest contributors that one of them had."""
+    """The lowest contributor count among these steps."""
 
     def merge(self, later: Point) -> None:
-        """Take the next point in."""
+        """Merge the following point into this one."""
         self.time, self.step, self.members = later.time, later.step, min(self.members, later.members)
         if self.loss is None or later.loss is None:
             self.loss = later.loss
@@ -54,24 +54,24 @@ class Point:
 
 @dataclass(slots=True)
 class GroupChart:
-    """One replica group."""
+    """The chart data of one replica group."""
 
     states: deque[tuple[float, Activity]] = field(default_factory=lambda: deque(maxlen=_STATES))
     hosts: tuple[str, ...] = ()
     starts: int = 0
     own_s: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_STEPS))
-    """Of its last steps, the time apart from the reduction and from waiting for others."""
+    """Recent step times, excluding the reduction and the wait for other groups."""
     committed_at: float | None = None
     delay_s: float = 0.0
-    """For how long all others have waited for this group alone."""
+    """The total time that all other groups waited for this group alone."""
     fetches: dict[int, Event] = field(default_factory=dict[int, Event])
-    """The last word of each rank that is fetching."""
-    farewell: tuple[float, str] = (0.0, "")
-    """The decision that says this life left gracefully. A crash of the life takes it back."""
+    """The latest progress event of each rank that is downloading state."""
+    left_decision: tuple[float, str] = (0.0, "")
+    """The logged decision that this incarnation left gracefully. It is removed if the incarnation then crashes."""
 
 
 class Charts:
-    """Takes each event after ``progress`` has."""
+    """Builds the chart data. Pass each event to ``progress`` first."""
 
     def __init__(self, progress: RunProgress) -> None:
         self.began: float | None = None
@@ -79,14 +79,14 @@ class Charts:
         self.points: list[Point] = []
         self.recent: deque[Point] = deque(maxlen=RECENT_STEPS)
         self.account: defaultdict[str, float] = defaultdict(float)
-        """Seconds of the whole run, by what they were spent on. A group's absence counts by its share of the groups."""
+        """The run's seconds by cause. An absent group counts in proportion to its share of all groups."""
         self.tokens = 0.0
         self.loss: float | None = None
         self.groups: defaultdict[str, GroupChart] = defaultdict(GroupChart)
         self.host_failures: Counter[str] = Counter()
         self.host_delays_s: defaultdict[str, float] = defaultdict(float)
-        self.sentences: deque[tuple[float, str]] = deque(maxlen=_SENTENCES)
-        """What the Lighthouse has decided last."""
+        self.decisions: deque[tuple[float, str]] = deque(maxlen=_DECISIONS)
+        """The Lighthouse's recent decisions, with their times."""
         self.stragglers = Stragglers()
         self._progress = progress
         self._has_begun = False
@@ -94,28 +94,28 @@ class Charts:
         self._step = self._furthest_step = self._quorum_id = 0
         self._committed_at = 0.0
         self._trouble = ""
-        """What has happened since the last commit that may have held all groups up."""
+        """The cause to blame if the current step is slow; empty if none is known."""
         self._waits_s: dict[str, float] = {}
         self._delays: deque[tuple[str, float]] = deque(maxlen=RECENT_STEPS)
 
     def forget(self, name: str) -> None:
-        """The group will not be heard of again."""
+        """Drop the data of a group."""
         self.groups.pop(name, None)
 
     def add(self, event: Event) -> None:
-        """Fold one event in."""
+        """Process one event."""
         if not self._has_begun:  # A Lighthouse may have run for long before the job's first event.
             self.began = self._committed_at = event.time
             self._has_begun = event.replica_id != "lighthouse"
         self.latest = max(self.latest, event.time)
-        if event.replica_id == "lighthouse" and (sentence := event.text("sentence")):
-            self.sentences.append((event.time, sentence))
+        if event.replica_id == "lighthouse" and (message := event.text("sentence")):
+            self.decisions.append((event.time, message))
             if event.kind == "lost" and event.fields.get("left") and event.subject in self.groups:
-                self.groups[event.subject].farewell = self.sentences[-1]
+                self.groups[event.subject].left_decision = self.decisions[-1]
         elif event.kind == "crashed":
-            if (group := self.groups.get(event.subject)) and group.farewell in self.sentences:
-                self.sentences.remove(group.farewell)
-            self.sentences.append((event.time, crash_message(event)))
+            if (group := self.groups.get(event.subject)) and group.left_decision in self.decisions:
+                self.decisions.remove(group.left_decision)
+            self.decisions.append((event.time, crash_message(event)))
         if event.kind in ("lost", "fault", "revoked"):
             self._trouble = self._trouble or "changes of the quorum"
         elif event.kind == "loss":
@@ -134,21 +134,21 @@ class Charts:
                     self.stragglers.state_changed(replica.replica_id, replica.state is Activity.TRAINING)
 
     def idle_s(self, now_s: float) -> float:
-        """For how long the run has stood still, if it has. No step comes then that would lower its rates."""
+        """Return how long the run has been stalled, or 0. Without this, the rates would not drop during a stall."""
         if not self.recent:
             return 0.0
         since_s, step_s = (
             now_s - self.recent[-1].time,
             statistics.fmean(point.seconds for point in self.recent),
         )
-        return since_s if since_s > 2 * step_s + _STANDS_STILL_S else 0.0
+        return since_s if since_s > 2 * step_s + _IDLE_AFTER_S else 0.0
 
     def recent_s(self, now_s: float) -> float:
-        """The time that the ``recent`` steps have taken, with ``idle_s``."""
+        """Return the duration of the ``recent`` steps, plus ``idle_s``."""
         return sum(point.seconds for point in self.recent) + self.idle_s(now_s)
 
     def slow(self) -> dict[str, float]:
-        """The groups that cost the others more than ``SLOW_SHARE`` of late, each with that share."""
+        """Return the groups that recently delayed the others by more than ``SLOW_SHARE`` of a step, with that share."""
         seconds = sum(point.seconds for point in self.recent)
         if len(self._delays) < RECENT_STEPS // 2 or not seconds:
             return {}
@@ -174,7 +174,7 @@ class Charts:
                 group.hosts = event.texts("hosts")
                 group.fetches.clear()
             case "start" if event.group_rank == 0:
-                group.starts, group.committed_at, group.farewell = group.starts + 1, None, (0.0, "")
+                group.starts, group.committed_at, group.left_decision = group.starts + 1, None, (0.0, "")
                 group.hosts = (
                     group.hosts if self._progress.replicas[event.subject].lives else event.texts("hosts")
                 )
@@ -185,10 +185,10 @@ class Charts:
             case "lost" | "fatal" | "crashed" if (
                 not self._progress.replicas[event.subject].lives and group.states
             ):
-                is_news = (
+                is_newly_lost = (
                     self._progress.replicas[event.subject].state is Activity.LOST is not group.states[-1][1]
                 )
-                self.host_failures.update(group.hosts[:1] if is_news else ())
+                self.host_failures.update(group.hosts[:1] if is_newly_lost else ())
             case "fetch_started" | "fetching":
                 group.fetches[event.group_rank] = event
             case "fetched" | "in_sync":
@@ -214,20 +214,20 @@ class Charts:
         scalars = event.fields.get("scalars")
         tokens = scalars.get("data_tokens", scalars.get("tokens")) if isinstance(scalars, dict) else None
         tokens = float(tokens) if isinstance(tokens, int | float) else 0.0
-        useful_s, loss = self._book(event, seconds), loss_of(event)
+        useful_s, loss = self._attribute_time(event, seconds), loss_of(event)
         self.loss = self.loss if loss is None else loss
         point = Point(
             event.time, step, 1, seconds, useful_s, tokens, self.loss, event.integer("contributors")
         )
         self.tokens += tokens
-        if self._step:  # The first step has the whole start in it.
+        if self._step:  # The first step includes the startup time.
             self.recent.append(point)
             self._plot(replace(point))
         self._step, self._furthest_step = step, max(step, self._furthest_step)
         self._committed_at, self._trouble, self._quorum_id = event.time, "", event.integer("quorum_id")
 
-    def _book(self, event: Event, seconds: float) -> float:
-        """Share out the seconds of a step, and return the useful ones."""
+    def _attribute_time(self, event: Event, seconds: float) -> float:
+        """Attribute a step's seconds to their causes, and return the useful seconds."""
         if not self._step:
             self.account["the start"] += seconds
             return 0.0
@@ -256,7 +256,9 @@ class Charts:
         points.append(point)
 
     def _blame_slowest(self) -> None:
-        """Whoever has waited least came last. Without it the step would have ended sooner by the gap to the next."""
+        """Charge the step's delay to the group that waited least, since it arrived last. The delay is its gap to the
+        next.
+        """
         waits, self._waits_s = sorted((wait_s, name) for name, wait_s in self._waits_s.items()), {}
         if len(waits) > 1 and (group := self.groups.get(waits[0][1])) is not None:
             delay_s = waits[1][0] - waits[0][0]

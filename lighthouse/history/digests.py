@@ -1,4 +1,4 @@
-"""Whether the replicas were equal, folded from the event logs in bounded memory. Pure."""
+"""Checks from the event logs whether the replicas were equal. Pure, with bounded memory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from lighthouse.history.event import Event
 
 _KEPT = 4096
-"""Digests wait among so many newer ones for those of other groups, and for the sentinel's verdict."""
+"""This many digests are kept while the other groups' digests and the sentinel's verdict arrive."""
 
 
 @dataclass(slots=True)
@@ -21,19 +21,19 @@ class DigestVerdict:
     unequal: int = 0
     first_unequal_step: int | None = None
     checked_commits: int = 0
-    """Commits after which the sentinels compared a part of the state, as far as their logs tell."""
+    """Commits after which the sentinels compared a part of the state, according to the logs."""
     last_full_check: int | None = None
-    """Step by which all of the state had been compared once more."""
+    """The last step at which a comparison of the whole state completed."""
 
     @property
     def good(self) -> bool:
-        """All that were compared are equal, and if any were expected, some were compared."""
+        """True if all compared digests are equal, and at least one was compared if any were expected."""
         return self.unequal == 0 and (self.compared > 0 or not self.expected)
 
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """Replicas differed, and the sentinel found it."""
+    """A difference between replicas that the sentinel detected."""
 
     step: int
     outcome: str
@@ -45,24 +45,24 @@ class Divergence:
     equal_until: int | None
     reason: str
     healed_steps: tuple[tuple[str, int], ...] = ()
-    """(replica_id, step) at which a condemned one was in sync again."""
+    """(replica_id, step) at which a diverged replica was in sync again."""
 
 
 class Digests:
     """Compares digests of the same (step, quorum_id, group rank, slice) over the replicas.
 
-    Those of a replica that was found out and healed are left out from the step at which it began to differ.
+    If a replica diverged and was healed, its digests are ignored for the steps in which it differed.
     """
 
     def __init__(self) -> None:
         self.divergences: deque[Divergence] = deque(maxlen=100)
-        """What the sentinels found last; each verdict once, whoever wrote it."""
+        """Recent divergences. Each appears once, even if several groups logged it."""
         self._open: OrderedDict[tuple[int, ...], set[tuple[str, str]]] = OrderedDict()
         self._checked: Counter[str] = Counter()
         self._verdict = DigestVerdict(expected=False)
 
     def add(self, event: Event) -> None:
-        """Fold one event in."""
+        """Process one event."""
         step = event.integer("step")
         if event.kind == "digest":
             slices = (event.integer("slice"), event.integer("slices", 1))
@@ -83,7 +83,7 @@ class Digests:
                     )
 
     def verdict(self, expected: bool) -> DigestVerdict:
-        """Of all so far; see ``DigestVerdict.expected``."""
+        """Return the verdict on all digests so far. ``expected`` is as in ``DigestVerdict``."""
         verdict = replace(
             self._verdict, expected=expected, checked_commits=max(self._checked.values(), default=0)
         )
@@ -94,12 +94,14 @@ class Digests:
     def _diverged(self, event: Event) -> None:
         step, outcome = event.integer("step"), event.text("outcome")
         if all((one.step, one.outcome) != (step, outcome) for one in self.divergences):
-            who, items, equal_until = (
+            diverged, items, equal_until = (
                 event.texts("condemned"),
                 event.texts("items"),
                 event.fields.get("equal_until"),
             )
-            self.divergences.append(Divergence(step, outcome, who, items, equal_until, event.text("reason")))
+            self.divergences.append(
+                Divergence(step, outcome, diverged, items, equal_until, event.text("reason"))
+            )
 
     def _compare(self, verdict: DigestVerdict, key: tuple[int, ...], digests: set[tuple[str, str]]) -> None:
         step = key[0]

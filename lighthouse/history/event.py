@@ -16,7 +16,7 @@ from lighthouse.compat.events import upgrade
 class Event:
     """One line of an event log.
 
-    ``replica_id`` and ``group_rank`` say whose log it stood in ("lighthouse" and "launcher" have rank 0).
+    ``replica_id`` and ``group_rank`` identify the log that it came from ("lighthouse" and "launcher" have rank 0).
     """
 
     replica_id: str
@@ -29,38 +29,38 @@ class Event:
     """``parse_event`` upgrades older formats, so any other value means that the event cannot be understood."""
 
     def number(self, name: str, default: float = 0.0) -> float:
-        """A field that should be a number."""
+        """Return a numeric field, or ``default`` if it is missing or has another type."""
         value = self.fields.get(name)
         return value if isinstance(value, int | float) else default
 
     def integer(self, name: str, default: int = 0) -> int:
-        """A field that should be a whole number."""
+        """Return an integer field, or ``default`` if it is missing or has another type."""
         value = self.fields.get(name)
         return value if isinstance(value, int) else default
 
     def text(self, name: str) -> str:
-        """A field that should be a string."""
+        """Return a string field, or "" if it is missing or has another type."""
         value = self.fields.get(name)
         return value if isinstance(value, str) else ""
 
     def texts(self, name: str) -> tuple[str, ...]:
-        """A field that should be a list of strings."""
+        """Return a list field as strings, or () if it is missing or has another type."""
         values: object = self.fields.get(name)
         return tuple(str(value) for value in cast("list[object]", values)) if isinstance(values, list) else ()
 
     @property
     def did_its_part(self) -> bool:
-        """Of a commit: the group has contributed, or stood by as a hot spare."""
+        """For a commit event, True if the group contributed or was a hot spare."""
         return bool(self.fields.get("contributed") or self.fields.get("spare"))
 
     @property
     def subject(self) -> str:
-        """The group that it is about: launcher and Lighthouse write about others."""
+        """The group that the event is about. The launcher and the Lighthouse log events about other processes."""
         return self.text("replica_id") or self.text("target").partition(".")[0] or self.replica_id
 
 
 def parse_event(replica_id: str, group_rank: int, line: bytes) -> Event | None:
-    """Read one line; None if it is no event (a torn line of a killed process)."""
+    """Parse one line. Return None if it is not an event, such as a partial line from a killed process."""
     try:
         value: object = json.loads(line)
     except (ValueError, RecursionError):
@@ -78,12 +78,12 @@ def parse_event(replica_id: str, group_rank: int, line: bytes) -> Event | None:
 
 
 def source_of(log: str) -> tuple[str, int]:
-    """The group and the rank that write the log of this name, such as "replica_1.0" or "launcher"."""
+    """Return the group and rank that write a log, given its name, such as "replica_1.0" or "launcher"."""
     match = re.fullmatch(r"(.+)\.(\d+)", log)
     return (match[1], int(match[2])) if match else (log, 0)
 
 
 def line_of(event: Event) -> bytes:
-    """The inverse of ``parse_event``, with the end of the line."""
+    """Serialize an event as one line, including the newline."""
     head = {"time": event.time, "kind": event.kind, "process": event.process, FORMAT_FIELD: event.format}
     return json.dumps(head | event.fields).encode() + b"\n"

@@ -1,4 +1,4 @@
-"""The kinds of faults that a launcher can inject, as far as whoever reads its events must know them."""
+"""The kinds of faults that a launcher can inject, and how reports describe them."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ class FaultKind:
     participle: str
     """For the summary, as in "replica_1 killed"."""
     effect: Literal["ends", "freezes", "passes"] = "passes"
-    """The target ends and is started again, stays where it is until it is woken, or lives on with the fault for a time."""
+    """Whether the target exits and restarts, is frozen until resumed, or keeps running with a temporary fault."""
 
 
 FAULTS = {
     "kill": FaultKind("killed", "ends"),
     "stop": FaultKind("frozen", "freezes"),
-    "terminate": FaultKind("told to leave", "ends"),
+    "terminate": FaultKind("asked to leave", "ends"),
     "kill_host": FaultKind("lost its host", "ends"),
     "out_of_memory": FaultKind("ran out of memory", "ends"),
     "hold_gil": FaultKind("held the GIL"),
@@ -33,7 +33,7 @@ FAULTS = {
     "slow": FaultKind("had a slow link"),
     "lossy": FaultKind("had a lossy link"),
     "full_disk": FaultKind("had a full disk"),
-    "corrupt": FaultKind("sent damaged state"),
+    "corrupt": FaultKind("sent corrupted state"),
     "clock": FaultKind("had a wrong clock"),
     "nan": FaultKind("computed NaN"),
     "flip": FaultKind("had a bit flipped"),
@@ -41,7 +41,7 @@ FAULTS = {
 
 
 def injected_kind(event: Event) -> FaultKind | None:
-    """The kind of fault whose injection an event tells, if it does."""
+    """Return the kind of fault that a ``chaos`` event injected, or None for any other event."""
     return FAULTS.get(event.text("action")) if event.kind == "chaos" else None
 
 

@@ -1,4 +1,4 @@
-"""What each replica group is doing, folded from the event logs. Pure."""
+"""Tracks what each replica group is doing, from the event logs. Pure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lighthouse.history.faults import injected_kind
 
 
 class Activity(Enum):
-    """What a replica group is doing, as people want to know it."""
+    """The state of a replica group, as shown to users."""
 
     STARTING = "starting"
     JOINING = "joining"
@@ -20,18 +20,18 @@ class Activity(Enum):
     FROZEN = "frozen"
     RESTARTING = "restarting"
     SILENT = "silent"
-    """Only in a Lighthouse's report: it does not hear the group, and has not counted it out."""
+    """The group sends no heartbeats, but has not been evicted. Appears only in a Lighthouse's report."""
     LOST = "lost"
     LEFT = "left"
 
 
 CONNECTED = (Activity.JOINING, Activity.CATCHING_UP, Activity.TRAINING, Activity.BUSY)
-"""The states in which a Lighthouse hears a group."""
+"""The states in which a group is connected to the Lighthouse."""
 
 
 @dataclass(slots=True)
 class ReplicaProgress:
-    """One replica group."""
+    """The progress of one replica group."""
 
     replica_id: str
     state: Activity = Activity.STARTING
@@ -41,21 +41,21 @@ class ReplicaProgress:
     participants: int = 0
     lives: int = 0
     incarnation: str = ""
-    """Of the life that the launcher started last."""
+    """The incarnation that the launcher started last."""
     logged_incarnation: str = ""
-    """Of the life that wrote to the log last."""
+    """The incarnation that last wrote to the log."""
     committed: bool = False
-    """The present life has committed a step."""
+    """The current incarnation has committed a step."""
     furthest_step: int = 0
-    """The highest applied step to which any of its lives has contributed."""
+    """The highest applied step to which any of its incarnations has contributed."""
     done: bool | None = None
-    """The script of the present life came to its end (True), or was made to leave (False)."""
+    """The script of the current incarnation finished (True), or was asked to leave (False)."""
     status: int = 0
-    """The exit status that a rank of the present life has announced; the others only follow it."""
+    """The exit status that a rank of the current incarnation has announced; the others only follow it."""
     exited: bool = False
-    """A rank of the present life has logged its end, good or bad."""
+    """A rank of the current incarnation has logged its exit, with or without an error."""
     failed: bool = False
-    """A rank of the present life has logged an exception or a non-zero exit status."""
+    """A rank of the current incarnation has logged an exception or a non-zero exit status."""
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class RunProgress:
     skips: int = 0
     quorum_id: int = 0
     members: set[str] = field(default_factory=set[str])
-    """Of the newest quorum, but for those that the Lighthouse has counted out since."""
+    """The members of the newest quorum, except those evicted since."""
     stopped: bool = False
     """An operator has stopped the run, and no group has started since."""
     _adopted_id: int = 0
@@ -86,7 +86,7 @@ class RunProgress:
         return [r.replica_id for r in self.replicas.values() if r.committed and r.state is Activity.TRAINING]
 
     def apply(self, event: Event) -> None:
-        """Fold one event in."""
+        """Process one event."""
         if event.replica_id == "launcher":
             self._apply_launcher(event)
         elif event.kind in ("quorum", "formed") and event.integer("quorum_id") > self.quorum_id:
@@ -151,7 +151,7 @@ class RunProgress:
                     replica.state = Activity.LOST
 
     def _lost(self, event: Event) -> None:
-        """What a launcher has said of the group is more exact, and stays."""
+        """Mark a group as lost or left, unless the launcher has already reported a more specific state."""
         self.members.discard(event.subject)
         replica = self.replicas.get(event.subject)
         if replica is None or event.text("incarnation") != replica.logged_incarnation:
@@ -163,9 +163,7 @@ class RunProgress:
 
     def _commit(self, replica: ReplicaProgress, event: Event) -> None:
         replica.committed = replica.incarnation in ("", replica.logged_incarnation)
-        replica.exited = replica.failed = (
-            False  # A replaced process may have logged its end in this life's file.
-        )
+        replica.exited = replica.failed = False  # A replaced process may have logged its exit here.
         replica.step = event.integer("step")
         replica.quorum_id = event.integer("quorum_id")
         replica.participants = event.integer("contributors")

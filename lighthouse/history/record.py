@@ -1,4 +1,4 @@
-"""All that the verdict needs of a run, folded from its event logs. Pure; its size does not grow with the run."""
+"""Collects the facts for a run's verdict from its event logs. Pure, with bounded memory."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from lighthouse.history.faults import injected_kind, is_crash_while_leaving
 
 _INCIDENTS = {
     "skip": "skipped: {reason}",
-    "nonfinite": "{who} had gradients that were not finite, its batch is lost",
-    "busy": "{who} was {activity}",
-    "away": "{who} left the quorum while it was {activity}",
-    "not_compared": "the state of {who} was not compared: {reason}",
+    "nonfinite": "{group} had non-finite gradients and dropped its batch",
+    "busy": "{group} was {activity}",
+    "away": "{group} left the quorum while it was {activity}",
+    "not_compared": "the state of {group} was not compared: {reason}",
     "not_saved": "{text}",
-    "samples_lost": "{who}: {text}",
+    "samples_lost": "{group}: {text}",
     "warning": "{text}",
-    "replay_rejected": "{who} did not replay the recorded steps exactly, and fetched the state again",
+    "replay_rejected": "{group} did not replay the recorded steps exactly, and fetched the state again",
 }
 
 
 @dataclass(slots=True)
 class Incident:
-    """Something that happened once or many times; ``kind`` is that of its events."""
+    """A notable event and how often it occurred. ``kind`` is the event kind."""
 
     kind: str
     text: str
@@ -35,10 +35,10 @@ class Incident:
 
 
 class RunRecord:
-    """Takes the events of all logs, about in order of time.
+    """Accumulates the events of all logs, which must arrive roughly in time order.
 
     Args:
-        steps_per_commit: training steps that a committed step stands for: more than 1 between two syncs.
+        steps_per_commit: training steps per committed step; more than 1 with DiLoCo or LocalSGD.
     """
 
     def __init__(self, steps_per_commit: int = 1) -> None:
@@ -61,9 +61,9 @@ class RunRecord:
         self.fired_chaos: Counter[int] = Counter()
         """How often each ``[[chaos]]`` entry has fired, by its index."""
         self.fatal_messages: dict[int, str] = {}
-        """The sentence with which a trainer last announced each exit status."""
+        """The last error message that a trainer logged for each exit status."""
         self.unsaved = False
-        """The checkpoint of the run's end was begun and not completed."""
+        """True if the final checkpoint was started but not completed."""
         self.unseen_events = 0
         self._began: float | None = None
         self._open_loss: tuple[int, int] | None = None
@@ -79,13 +79,13 @@ class RunRecord:
         """Whether any event came from a launcher."""
         return "launcher" in self._writers
 
-    def count_in(self, steps_per_commit: int) -> None:
-        """The launcher has said how many training steps a committed step stands for."""
+    def set_steps_per_commit(self, steps_per_commit: int) -> None:
+        """Set the number of training steps per committed step."""
         self.steps_per_commit = steps_per_commit
         self.absences.unit = "sync" if steps_per_commit > 1 else "step"
 
     def add(self, event: Event) -> None:
-        """Fold one event in."""
+        """Process one event."""
         if event.replica_id in ("launcher", "lighthouse"):
             self._writers.add(event.replica_id)
         if event.replica_id != "lighthouse":  # It may run long before and after the job.
@@ -117,9 +117,9 @@ class RunRecord:
                 self.unsaved = event.kind != "saved"
             case "dropped":
                 self.unseen_events += event.integer("unseen")
-                self._count(event, "a line is missing in the event logs on disk", event.integer("lines"))
+                self._count(event, "a line could not be written to the event logs", event.integer("lines"))
             case "exit" if event.subject == "lighthouse":
-                self._count(event, "the Lighthouse died and was started again")
+                self._count(event, "the Lighthouse died and was restarted")
             case "chaos" if event.subject == "lighthouse" and event.text("action") == "stop":
                 self._count(event, "the Lighthouse was frozen")
             case "chaos" if (kind := injected_kind(event)) and kind.effect == "passes":
@@ -141,7 +141,7 @@ class RunRecord:
                 pass
         if event.kind in _INCIDENTS and event.fields.get("activity") != "":
             fields = {name: event.text(name) for name in ("reason", "activity", "text")}
-            self._count(event, _INCIDENTS[event.kind].format(who=event.replica_id, **fields))
+            self._count(event, _INCIDENTS[event.kind].format(group=event.replica_id, **fields))
 
     def _total_loss(self, text: str, lost_steps: int) -> None:
         self.total_losses.append(text)
@@ -156,12 +156,12 @@ class RunRecord:
             if (lost_steps := step - base_step) > counted:
                 self.rolled_back_steps += lost_steps - counted
                 self.total_losses[-1] = (
-                    f"total loss: no group held the state of step {step} any more;"
-                    f" training goes on from step {base_step}, {lost_steps} steps are lost"
+                    f"total loss: no group had the state of step {step} any more;"
+                    f" training resumes from step {base_step}, {lost_steps} steps are lost"
                 )
 
     def _reload(self, quorum: Event) -> None:
-        """The log of an external Lighthouse is not at hand, so a quorum that goes back to an older state shows the loss."""
+        """The log of an external Lighthouse is unavailable, so infer a total loss from a quorum that reloads an older state."""
         base_step, last = quorum.integer("base_step"), self.last_commit
         if (
             last is not None
@@ -173,16 +173,16 @@ class RunRecord:
 
     def _follow_leavers(self, event: Event) -> None:
         """A rank that fails after it was asked to leave has not left gracefully, whatever it logged before."""
-        who, kind, status = event.subject, event.kind, event.integer("status")
+        group, kind, status = event.subject, event.kind, event.integer("status")
         if kind in ("spawn", "start"):
-            self._asked_to_leave.discard(who)
+            self._asked_to_leave.discard(group)
         elif kind in ("ordered", "stopping") or (kind == "chaos" and event.text("action") == "terminate"):
-            self._asked_to_leave.add(who)
-        elif who in self._asked_to_leave and kind == ("exit" if self.has_launcher else "crashed"):
+            self._asked_to_leave.add(group)
+        elif group in self._asked_to_leave and kind == ("exit" if self.has_launcher else "crashed"):
             signal, message = event.text("signal"), event.text("last_line") or event.text("reason")
             if is_crash_while_leaving(status, signal):
                 rank, how = event.integer("rank", event.group_rank), signal or f"exit status {status}"
-                text = f"{who}.{rank} crashed while leaving ({how})" + (f": {message}" if message else "")
+                text = f"{group}.{rank} crashed while leaving ({how})" + (f": {message}" if message else "")
                 self._count(replace(event, kind="crashed"), text)
 
     def _count(self, event: Event, text: str, times: int = 1) -> None:
@@ -192,7 +192,7 @@ class RunRecord:
         incident = self.incidents.setdefault(text, Incident(event.kind, text, step, step))
         if not (
             event.kind == "skip" and incident.count and incident.last_step == step
-        ):  # Every group tells a skip.
+        ):  # Every group logs the same skip.
             incident.count, incident.last_step = incident.count + times, step
 
     def _commit(self, event: Event) -> None:
@@ -211,18 +211,20 @@ class RunRecord:
             self._quorum_of_step.popitem(last=False)
 
     def _follow_survivors(self, event: Event) -> None:
-        """Steps that survivors computed in vain: groups that have contributed, and had no trouble of their own since."""
-        who, kind = event.subject, event.kind
+        """Count the steps that survivors computed but could not commit. A survivor has contributed and not failed
+        since.
+        """
+        group, kind = event.subject, event.kind
         if kind in ("chaos", "host", "exit", "spawn", "start", "catching_up", "away", "nonfinite", "lost"):
-            self._surviving.discard(who)
+            self._surviving.discard(group)
         elif kind == "divergence":
             self._surviving -= set(event.texts("condemned"))
         elif kind == "commit" and event.fields.get("contributed"):
-            self._surviving.add(who)
-        elif who in self._surviving and (
+            self._surviving.add(group)
+        elif group in self._surviving and (
             kind == "refused" or (kind == "commit" and self.steps_per_commit > 1)
         ):
             self.lost_steps.append(
-                (who, event.integer("step"), event.text("reason") or "its window did not count")
+                (group, event.integer("step"), event.text("reason") or "its window did not count")
             )
             self.lost_step_count += 1

@@ -1,4 +1,4 @@
-"""One JSON document about a run, from which the page, ``top``, ``report`` and the metrics are made (docs/monitoring.md). Pure."""
+"""The JSON report behind the dashboard, ``top``, ``report`` and the metrics (docs/monitoring.md). Pure."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ def report_of(
     waiting: str = "",
     silent: Container[str] = (),
 ) -> dict[str, Any]:
-    """The report, of plain and finite values.
+    """Build the report. All values are JSON-serializable and finite.
 
     Args:
-        history: of the run.
-        job_id: its name.
-        now_s: Unix time, if the run is being watched; by default the time of its last event.
-        waiting: for whom or what the Lighthouse waits.
-        silent: the groups that it does not hear. No event tells that, since none of theirs arrives.
+        history: The run's history.
+        job_id: The job's name.
+        now_s: The current Unix time for a live run. Defaults to the time of the last event.
+        waiting: What the Lighthouse is waiting for.
+        silent: The groups whose heartbeats are missing. The events cannot show this.
     """
     charts, summary, is_over = history.charts, history.summary(), history.end() is not None
     now_s = charts.latest if now_s is None or is_over else now_s
-    # Leaving takes seconds, which say nothing about the speed of a run that is over.
+    # Shutdown takes seconds, which must not lower the speed of a finished run.
     rates = _rates(charts, charts.recent[-1].time if is_over and charts.recent else now_s)
-    # With every group gone, no launcher will bring one back, and the Lighthouse's clock must not lower the figure for ever.
+    # Without a launcher nothing restarts the groups, so stop charging idle time once all are gone.
     if not history.record.has_launcher and not any(
         one.state in CONNECTED for one in history.progress.replicas.values()
     ):
@@ -73,7 +73,7 @@ def report_of(
         ],
         "hosts": _hosts(charts),
         "failure_count": summary.failure_count,
-        "failures": [asdict(one) | {"healed": one.healed} for one in summary.failures[-LAST_FAILURES:]],
+        "failures": [_failure(one) for one in summary.failures[-LAST_FAILURES:]],
         "lost_step_count": summary.lost_step_count,
         "total_loss_count": len(summary.total_losses),
         "rolled_back_step_count": summary.rolled_back_step_count,
@@ -81,7 +81,7 @@ def report_of(
         "divergence_count": len(summary.divergences),
         "unseen_event_count": history.record.unseen_events,
         "points": [_point(point) for point in charts.points],
-        "decisions": [{"time": moment, "text": text} for moment, text in charts.sentences],
+        "decisions": [{"time": moment, "text": text} for moment, text in charts.decisions],
         "reservations": summary.reservations if is_over else [],
         "summary": summary_lines(summary, is_over),
     }
@@ -123,8 +123,13 @@ def _group(
     }
 
 
+def _failure(failure: Failure) -> dict[str, Any]:
+    moments = [asdict(one) | {"label": one.label, "detail": one.detail} for one in failure.moments]
+    return asdict(failure) | {"healed": failure.healed, "moments": moments}
+
+
 def _hosts(charts: Charts) -> list[dict[str, Any]]:
-    """The worst first."""
+    """Return the hosts, sorted by failures and then by delay, worst first."""
     failures, delays_s = charts.host_failures, charts.host_delays_s
     names = sorted({*failures, *delays_s}, key=lambda name: (-failures[name], -delays_s.get(name, 0.0)))
     return [

@@ -1,4 +1,4 @@
-"""All that is kept of one run, folded from its events in bounded memory. Pure."""
+"""The history of one run, built from its events. Pure, with bounded memory."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from lighthouse.history.record import RunRecord
 from lighthouse.history.summary import BY_TRAINER, End, Summary, summarise
 
 MOST_GROUPS = 4_096
-"""Groups without a name of their own get a new one in each life. Beyond this number the oldest are forgotten."""
-NO_END = "no end is recorded: it is still running, or its launcher has died"
-NO_END_WITHOUT_LAUNCHER = "no end is recorded: it is still running, or all of its groups were killed"
+"""The oldest groups beyond this number are dropped, because an unnamed group gets a new name at every restart."""
+NO_END = "no end is recorded: the run is still in progress, or its launcher has died"
+NO_END_WITHOUT_LAUNCHER = "no end is recorded: the run is still in progress, or all of its groups were killed"
 
 
 class RunHistory:
-    """Takes the events of all logs, about in order of time. It needs none of a launcher's."""
+    """Accumulates the events of all logs, roughly in time order. Works with or without a launcher's events."""
 
     def __init__(self) -> None:
         self.record = RunRecord()
@@ -25,41 +25,47 @@ class RunHistory:
         self.description: Event | None = None
         """The newest event "run" of a launcher."""
         self.over: Event | None = None
+        self._plan: Event | None = None
+        """The newest ``plan`` event of a trainer, which is used if there is no launcher."""
         self.spawns: dict[str, Event] = {}
-        """The event that began the present life of each group."""
+        """The ``spawn`` event of each group's current incarnation."""
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """Those that the launcher has had, if there is one."""
+        """The launcher's hosts; empty without a launcher."""
         return () if self.description is None else self.description.texts("hosts")
 
     @property
     def steps_wanted(self) -> int | None:
         """Committed steps at which the run ends, if that is known."""
-        return (self.description and self.description.integer("steps_wanted")) or None
+        source = self.description or self._plan
+        return (source and source.integer("steps_wanted")) or None
 
     def add(self, event: Event) -> None:
-        """Fold one event in."""
+        """Process one event."""
         if event.format != FORMAT:
             self.record.unseen_events += 1
             return
         if event.replica_id == "launcher":
             self._of_launcher(event)
         elif event.kind in ("start", "commit", "quorum"):
-            self._know(event.replica_id)
+            self._add_group(event.replica_id)
+        elif event.kind == "plan" and self.description is None:
+            self._plan = event
+            self.record.set_steps_per_commit(max(1, event.integer("steps_per_commit")))
         self.record.add(event)
         self.progress.apply(event)
         self.charts.add(event)
 
     def eta_s(self, now_s: float) -> float | None:
-        """The time that is left at the speed of the last steps, if the length of the run is known."""
+        """Return the seconds left at the recent speed, or None if the number of steps is unknown or the run is over."""
         seconds = self.charts.recent_s(now_s)
         if self.steps_wanted is None or not seconds or self.end() is not None:
             return None
         return max(0, self.steps_wanted - self.record.step) * seconds / len(self.charts.recent)
 
     def end(self) -> End | None:
-        """How the run has ended, as far as its events tell; None if it has not."""
+        """Return how the run ended according to its events, or None if it is still running."""
         if (over := self.over) is not None:
             return End(bool(over.fields.get("finished")), over.text("reason"), over.integer("status"))
         if self.record.has_launcher:
@@ -69,17 +75,17 @@ class RunHistory:
         if any(
             one.done and not one.failed and one.step >= self.record.step for one in progress.replicas.values()
         ):
-            return End(True, "its script has come to its end")
+            return End(True, "the training script finished")
         if not progress.all_exited:
             return None
         failed = [one for one in progress.replicas.values() if one.failed]
         status = next((one.status for one in failed if one.status in BY_TRAINER), 0)
-        reasons = ["an operator stopped it"] if progress.stopped else []
+        reasons = ["an operator stopped the run"] if progress.stopped else []
         reasons += [f"{', '.join(one.replica_id for one in failed)} failed"] if failed else []
         return End(False, "; ".join(reasons) or "all groups have left", status)
 
     def summary(self, end: End | None = None, signal: int = 0) -> Summary:
-        """The verdict, by default with the end that the events tell."""
+        """Return the summary and verdict. ``end`` defaults to the end that the events show."""
         summary = summarise(
             self.record,
             end or self.end() or End(False, NO_END if self.record.has_launcher else NO_END_WITHOUT_LAUNCHER),
@@ -97,15 +103,15 @@ class RunHistory:
     def _of_launcher(self, event: Event) -> None:
         if event.kind == "run":
             self.description, self.over = event, None
-            self.record.count_in(max(1, event.integer("steps_per_commit")))
+            self.record.set_steps_per_commit(max(1, event.integer("steps_per_commit")))
             for name in event.texts("groups"):
-                self._know(name)
+                self._add_group(name)
         elif event.kind == "over":
             self.over = event
         elif event.kind == "spawn" and event.subject in self.progress.replicas:
             self.spawns[event.subject] = event
 
-    def _know(self, name: str) -> None:
+    def _add_group(self, name: str) -> None:
         replicas = self.progress.replicas
         if name not in replicas:
             if len(replicas) >= MOST_GROUPS:

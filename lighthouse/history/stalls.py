@@ -22,7 +22,7 @@ class Stall:
     seconds: float
     normal_step_s: float
     cause: str
-    """What else went on at that time. Empty if the logs show nothing."""
+    """The likely cause; empty if the logs show none."""
 
 
 class Stalls:

@@ -30,10 +30,10 @@ class _Streak:
 
 
 class Stragglers:
-    """Takes, for each step, the group that came last.
+    """Accumulates the delay caused by the last group to arrive in each step.
 
-    Steps during a recovery do not count. The donor serves state then, the new process competes for its host's cores, and
-    its first steps are slow.
+    Steps during a recovery do not count: the donor is serving state, the new process competes for its host's
+    cores, and its first steps are slow.
     """
 
     def __init__(self) -> None:

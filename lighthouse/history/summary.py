@@ -50,7 +50,7 @@ _RESERVATIONS = {
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """Nothing is left to run. ``finished``: at least one group did all its work, and none was given up."""
+    """How a run ended. ``finished`` means that at least one group completed training, and none was abandoned."""
 
     finished: bool
     reason: str
@@ -60,7 +60,7 @@ class End:
 
 @dataclass(slots=True)
 class Summary:
-    """What a run came to. A list has at most a thousand entries; a count is of all."""
+    """The outcome of a run. Lists hold at most 1,000 entries; the counts include all."""
 
     exit_code: int
     finished: bool
@@ -75,15 +75,15 @@ class Summary:
     forked_steps: list[int]
     """Steps committed under two quorums without an announced loss: two lineages."""
     steps_per_commit: int = 1
-    """More than 1: steps are syncs, and so many inner steps lie between two of them."""
+    """Inner steps per committed step. Above 1, ``steps`` counts syncs."""
     failures: list[Failure] = field(default_factory=list[Failure])
     total_losses: list[str] = field(default_factory=list[str])
-    """What the Lighthouse announced when training had to go on from an older head."""
+    """One message for each time that training had to resume from an older state."""
     divergences: list[Divergence] = field(default_factory=list[Divergence])
     failure_count: int = 0
     lost_step_count: int = 0
     longest_gap_s: float | None = None
-    """Between two commits of any group that was well."""
+    """The longest time between two commits of a healthy group."""
     stalls: list[Stall] = field(default_factory=list[Stall])
     stall_count: int = 0
     incidents: list[Incident] = field(default_factory=list[Incident])
@@ -94,10 +94,10 @@ class Summary:
     missed_faults: list[str] = field(default_factory=list[str])
     """One message for each ``[[chaos]]`` entry that never fired, and each injected fault that had no effect."""
     reservations: list[str] = field(default_factory=list[str])
-    """Why it cannot be said that all promises were kept, even if the result is good."""
+    """Caveats that prevent the verdict "all promises kept", even if the exit status is 0."""
 
     def as_json(self) -> dict[str, Any]:
-        """Plain values for summary.json."""
+        """Return the contents of summary.json."""
         healed = [failure.healed for failure in self.failures]
         value = asdict(self)
         for failure, is_healed in zip(value["failures"], healed, strict=True):
@@ -114,15 +114,15 @@ def summarise(
     signal: int = 0,
     stragglers: Stragglers | None = None,
 ) -> Summary:
-    """Judge a run.
+    """Compute a run's summary and exit status.
 
     Args:
-        record: of all its logs.
-        end: how the restart policy ended it.
-        steps_wanted: committed steps (or syncs) at which the run ends, if known.
-        digests_expected: the run file asked for digests of more than one replica.
-        signal: the signal that ended the run, or 0.
-        stragglers: who was waited for, if known.
+        record: The facts from all of the run's logs.
+        end: How the run ended.
+        steps_wanted: The committed step (or sync) at which the run ends, if known.
+        digests_expected: Whether the run file enables digests and there is more than one replica.
+        signal: The signal that ended the run, or 0.
+        stragglers: The groups that delayed the others, if known.
     """
     absences, stragglers = record.absences, stragglers or Stragglers()
     missed = absences.without_effect
@@ -171,18 +171,18 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     kinds = {incident.kind for incident in summary.incidents}
     found = [text for kind, text in _RESERVATIONS.items() if kind in kinds]
     if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
-        found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was found")
+        found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was detected")
     found += [f"{name} kept the others waiting for {s:.1f} s" for name, s in summary.stragglers.items()]
     if absent := record.absences.absent:
         found.append(f"it ended without {', '.join(absent)}")
     if joiners := record.absences.not_yet_counted:
         found.append(f"{', '.join(joiners)} had not contributed since joining")
     if summary.stalls:
-        found.append(f"healthy groups stood still for up to {summary.stalls[0].seconds:.1f} s")
+        found.append(f"healthy groups stalled for up to {summary.stalls[0].seconds:.1f} s")
     if len(record.groups) > 1 and not (summary.digests.compared or summary.digests.checked_commits):
         found.append("the replicas were not compared")
     if record.unseen_events:
-        found.append(f"{record.unseen_events} events were not seen")
+        found.append(f"{record.unseen_events} events were dropped in transit")
     return found + summary.missed_faults
 
 

@@ -1,4 +1,4 @@
-"""The summary of a run in words. Pure."""
+"""Formats a run's summary as text. Pure."""
 
 from __future__ import annotations
 
@@ -11,16 +11,17 @@ from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.timeline import Failure
 
 _IN_FULL = 8
-"""With more failures than this, each gets one line instead of its time line."""
+"""With more failures than this, each gets one line instead of its timeline."""
 _ROWS = 40
 _COMMITS = {"step": "commits", "sync": "syncs"}
 _NORMAL = {"step": "a normal step takes", "sync": "a normal window takes"}
 
 
 def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = True) -> list[str]:
-    """What the launcher prints at the end, line by line.
+    """Return the lines that the launcher prints at the end of a run.
 
-    A run that is not over has no verdict yet. Without ``with_verdict`` it was not meant to finish, and the caller judges it.
+    The verdict is omitted if the run is not over. Pass ``with_verdict=False`` for a run that was not meant to
+    finish.
     """
     of = f" of {summary.steps_wanted}" if summary.steps_wanted is not None else ""
     loss = f", loss {summary.loss:.4f}" if summary.loss is not None else ""
@@ -47,7 +48,7 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     ]
     if summary.forked_steps:
         steps = ", ".join(map(str, summary.forked_steps[:10]))
-        lines.append(f"TWO LINEAGES: committed under more than one quorum: steps {steps}.")
+        lines.append(f"TRAINING FORKED: more than one quorum committed steps {steps}.")
     for divergence in summary.divergences:
         lines += _divergence_lines(divergence, unit)
     lines.append(_digest_line(summary.digests, unit))
@@ -68,7 +69,7 @@ def _lost_line(summary: Summary, unit: str) -> str:
     if not summary.total_losses:
         return f"{steps} lost by survivors: {lost}."
     rolled_back = summary.rolled_back_step_count * summary.steps_per_commit
-    amount = f"at least {rolled_back}" if rolled_back else "none that are known"
+    amount = f"at least {rolled_back}" if rolled_back else "none known"
     return f"{steps} lost by total loss: {amount}." + (f" Also lost by survivors: {lost}." if lost else "")
 
 
@@ -77,23 +78,23 @@ def _failure_lines(number: int, failure: Failure, unit: str, is_over: bool) -> l
     lines = [f"Failure {number}: {failure.what} after {unit} {failure.step}{by}."]
     lines += [f"  last message: {failure.message}"] if failure.message else []
     for moment in sorted(failure.moments, key=lambda m: m.after_s):
-        note = f"  ({moment.note})" if moment.note else ""
-        lines.append(f"  +{moment.after_s:8.3f} s  {moment.name}{note}")
+        note = f"  ({moment.detail})" if moment.detail else ""
+        lines.append(f"  +{moment.after_s:8.3f} s  {moment.label}{note}")
     if failure.gap_s is not None:
         normal = (
             f"; {_NORMAL[unit]} {failure.normal_step_s:.3f} s" if failure.normal_step_s is not None else ""
         )
         lines.append(f"  survivors' longest gap between {_COMMITS[unit]}: {failure.gap_s:.3f} s{normal}")
     if not (failure.healed or failure.failed_again or is_over):
-        lines.append("  it has not contributed again yet")
+        lines.append(f"  {failure.replica_id} has not contributed again yet")
     elif not failure.healed:
         end = "it failed again" if failure.failed_again else "the run ended"
-        lines.append(f"  it had not contributed again when {end}")
+        lines.append(f"  {failure.replica_id} had not contributed again when {end}")
     return lines
 
 
 def _failure_table(failures: Sequence[Failure], count: int, unit: str) -> list[str]:
-    """One line a failure, times in seconds after it; summary.json has all of it."""
+    """Return one line per failure, with times in seconds since the failure. summary.json has the full timelines."""
     last = f", the last {_ROWS}" if count > _ROWS else ""
     lines = [f"{count} failures{last} (seconds):", "  detected  gap    healed  what"]
     for failure in failures[-_ROWS:]:
@@ -136,12 +137,12 @@ def _divergence_lines(divergence: Divergence, unit: str) -> list[str]:
     lines = [f"REPLICAS DIFFERED: {divergence.reason}."]
     healed = dict(divergence.healed_steps)
     for replica_id in divergence.condemned if divergence.outcome == "heal" else ():
-        told = (
+        outcome = (
             f"healed, in sync again at {unit} {healed[replica_id]}" if replica_id in healed else "not healed"
         )
-        lines.append(f"  {replica_id}: {told}")
+        lines.append(f"  {replica_id}: {outcome}")
     if divergence.outcome == "warn":
-        lines.append('  the run went on, as fault_tolerance.on_divergence = "warn" wants it')
+        lines.append('  the run continued, because fault_tolerance.on_divergence = "warn"')
     return lines
 
 
@@ -159,8 +160,10 @@ def _digest_line(digests: DigestVerdict, unit: str) -> str:
     if digests.compared:
         return f"Digests: {digests.compared} compared, all equal."
     if digests.expected:
-        return "NO DIGESTS COMPARED although fault_tolerance.digest_every asks for them: nothing is proved."
-    return "Digests: none were compared (fault_tolerance.digest_every)."
+        return (
+            "NO DIGESTS COMPARED although fault_tolerance.digest_every is set: the replicas are unverified."
+        )
+    return "Digests: no comparison was logged (set fault_tolerance.digest_every to log them)."
 
 
 def _verdict_line(exit_code: int, reservations: Sequence[str]) -> str:
@@ -169,12 +172,12 @@ def _verdict_line(exit_code: int, reservations: Sequence[str]) -> str:
         if reservations
         else "all promises kept",
         ExitCode.NOT_FINISHED: "the run did not finish",
-        ExitCode.REFUSED: "the trainer found its configuration wrong",
-        ExitCode.REPLICAS_DIFFER: "the replicas are not proved equal",
+        ExitCode.REFUSED: "the trainer rejected its configuration",
+        ExitCode.REPLICAS_DIFFER: "the replicas could not be verified as equal",
         ExitCode.STEPS_LOST: "steps were lost",
-        ExitCode.DIVERGED: "the replicas differ, and no majority says who is right",
-        ExitCode.NOT_FINITE: "no group's gradients were finite any more",
-        ExitCode.OUT_OF_DATA: "the data ended before the run",
+        ExitCode.DIVERGED: "the replicas differ, and no majority identifies the correct state",
+        ExitCode.NOT_FINITE: "all groups had non-finite gradients",
+        ExitCode.OUT_OF_DATA: "the data ran out before the last step",
         ExitCode.NOT_SAVED: "the last checkpoint was not written",
     }
     known = {int(code): text for code, text in verdicts.items()}

@@ -1,4 +1,4 @@
-"""What happened after each failure, read from the event logs. Pure."""
+"""Builds the timeline of each failure from the event logs. Pure."""
 
 from __future__ import annotations
 
@@ -8,20 +8,50 @@ from lighthouse.history.event import Event
 from lighthouse.history.units import transfer
 
 HEALED = "joiner's first commit"
+_LABELS = {
+    "detected": "failure detected",
+    "revoked": "old quorum ended",
+    "new quorum": "new quorum formed",
+    "survivors' first commit": "survivors continued training",
+    "restarted": "group restarted",
+    "woken": "group resumed",
+    "program up": "trainer started",
+    "in a quorum": "group rejoined the quorum",
+    "state fetched": "state downloaded from peers",
+    "in sync": "group caught up",
+    HEALED: "group contributed again",
+}
+_STARTS = {
+    "zygote": "forked from a preloaded process",
+    "warm": "from a preloaded process",
+    "standby": "a standby process took over",
+    "rank": "one rank was replaced",
+    "cold": "cold start",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """Something that followed a failure."""
+    """One entry of a failure's timeline. Programs match ``name``; users see ``label`` and ``detail``."""
 
     name: str
     after_s: float
     note: str = ""
 
+    @property
+    def label(self) -> str:
+        """What happened, for display."""
+        return _LABELS.get(self.name, self.name)
+
+    @property
+    def detail(self) -> str:
+        """The note, for display."""
+        return _STARTS.get(self.note, self.note)
+
 
 @dataclass(slots=True)
 class Failure:
-    """One absence of one replica group: a failure, injected or its own, or a time in which it was busy."""
+    """One absence of one replica group: a failure, injected or real, or a period in which it was busy."""
 
     replica_id: str
     what: str
@@ -30,7 +60,7 @@ class Failure:
     time: float
     injected: bool
     failed_again: bool = False
-    """The same group failed again later: the time line ends there."""
+    """The same group failed again later: the timeline ends there."""
     moments: list[Moment] = field(default_factory=list[Moment])
     gap_s: float | None = None
     """Longest time between two commits of a survivor, from the failure until the group has contributed again."""
@@ -40,7 +70,7 @@ class Failure:
     """The exception or last line of output of the rank that failed, if there is one."""
 
     def after(self, name: str) -> float | None:
-        """Seconds from the failure to the moment of that name."""
+        """Return the seconds from the failure to the named moment, or None if it has not occurred."""
         return next((m.after_s for m in self.moments if m.name == name), None)
 
     @property
@@ -53,10 +83,10 @@ class Timeline:
     """Fills in one ``Failure`` from the events that follow it.
 
     Args:
-        failure: as it began.
-        unit: what a committed step is: "step" or "sync".
-        runs_on: its process may come back by itself; else the launcher must wake or restart it first.
-        busy: nothing has failed; the group saves, validates or was drained.
+        failure: The failure to fill in.
+        unit: The name of a committed step: "step" or "sync".
+        runs_on: Whether the process may return by itself. Otherwise the launcher must resume or restart it.
+        busy: Whether the absence is planned: the group is saving, is validating or was drained.
     """
 
     def __init__(self, failure: Failure, unit: str, runs_on: bool, busy: bool) -> None:
@@ -64,7 +94,7 @@ class Timeline:
         self.failure = failure
         self.runs_on = runs_on
         self.comes_first = True
-        """False: the others had gone on without the group before its absence was told."""
+        """False if the other groups had already continued when the absence was logged."""
         self.healed_step: int | None = None
         self.unaffected_step = failure.step
         """The group has contributed to every step up to this one, with no sign that the failure has reached it."""
@@ -73,7 +103,7 @@ class Timeline:
         self._fetched: list[Event] = []
 
     def add(self, event: Event) -> None:
-        """Fold one event in."""
+        """Process one event."""
         victim = self.failure.replica_id
         if event.replica_id == "launcher":
             if event.subject == victim:
@@ -87,7 +117,7 @@ class Timeline:
             self.unaffected_step += event.integer("step") == self.unaffected_step + 1
 
     def has(self, name: str) -> bool:
-        """True if that moment has come."""
+        """Return whether the named moment has occurred."""
         return self.failure.after(name) is not None
 
     def _of_launcher(self, event: Event) -> None:
@@ -111,12 +141,12 @@ class Timeline:
             and self._quorum_id is not None
             and event.integer("quorum_id") >= self._quorum_id
         ):
-            how = "reduced again" if event.integer("retries") else "reduced once"
+            how = "all-reduce retried" if event.integer("retries") else "no retry needed"
             self._mark("survivors' first commit", event, f"{self._unit} {event.integer('step')}, {how}")
 
     def _of_victim(self, event: Event) -> None:
         names = {"start": "program up", "quorum": "in a quorum", "in_sync": "in sync"}
-        # A group that wakes may first learn that a step of its old quorum was committed, which the others have long left.
+        # A resumed group may first log a late commit of its old quorum, which does not count as a return.
         is_belated = event.integer("quorum_id") < (self._quorum_id or 0)
         is_back = not is_belated and (not self.runs_on or self.has("in a quorum"))
         if event.kind in names:
@@ -128,7 +158,7 @@ class Timeline:
             self._mark(HEALED, event)
 
     def _mark_fetch(self, event: Event) -> None:
-        """The parts of all ranks make one moment."""
+        """Combine the downloads of all ranks into one moment."""
         step = event.integer("step")
         parts = self._fetched = [*(e for e in self._fetched if e.integer("step") == step), event]
         size, seconds = sum(e.number("size_bytes") for e in parts), max(e.number("seconds") for e in parts)

@@ -1,4 +1,4 @@
-"""Numbers for people. A number that is not known is a dash. Pure."""
+"""Formats numbers for display. An unknown value is shown as a dash. Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ _TIMES = (("d", 86_400, 172_800), ("h", 3_600, 7_200), ("min", 60, 120))
 
 
 def duration(seconds: float | None) -> str:
-    """As "0.125 s", "12.5 s", "3.2 min", "5.0 h" or "2.1 d"."""
+    """Format as "0.125 s", "12.5 s", "3.2 min", "5.0 h" or "2.1 d"."""
     if seconds is None:
         return "-"
     unit, size = next(((unit, size) for unit, size, least in _TIMES if seconds >= least), ("s", 1))
@@ -14,17 +14,17 @@ def duration(seconds: float | None) -> str:
 
 
 def percent(share: float | None) -> str:
-    """As "98.2 %"."""
+    """Format as "98.2 %"."""
     return "-" if share is None else f"{100 * share:.1f} %"
 
 
 def number(value: float | None) -> str:
-    """With four digits, or whole and with commas."""
+    """Format with four significant digits, or from 1,000 as an integer with commas."""
     return "-" if value is None else f"{value:.4g}" if abs(value) < 1_000 else f"{value:,.0f}"
 
 
 def transfer(size_bytes: float, seconds: float) -> str:
-    """As "37.0 MB, 44 MB/s". The speed of less than a megabyte says nothing about the link, and is left out."""
+    """Format as "37.0 MB, 44 MB/s". Below one megabyte the speed is meaningless, and is omitted."""
     if size_bytes < 1e6:
         return f"{size_bytes / 1e3:.1f} kB"
     return f"{size_bytes / 1e6:.1f} MB" + (f", {size_bytes / seconds / 1e6:.0f} MB/s" if seconds > 0 else "")

@@ -1,1 +1,1 @@
-"""The page of a Lighthouse, and its metrics (docs/monitoring.md). Only ``server`` and ``metrics`` import a library."""
+"""The Lighthouse's dashboard and metrics (docs/monitoring.md). Only ``server`` and ``metrics`` import web libraries."""

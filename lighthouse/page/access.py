@@ -1,7 +1,7 @@
-"""Who may see the page, and who may act by it.
+"""Access control for the dashboard.
 
-A browser or Prometheus cannot answer a challenge, so what it shows travels as it is. It is therefore not the run's token, but
-one of two that follow from it and open nothing else.
+Browsers and Prometheus cannot answer a challenge, so they send a bearer token as it is. That token is one of two
+derived from the run's token, and gives access only to the dashboard.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from lighthouse.common.security import Security
 
 
 class Right(IntEnum):
-    """A greater one includes the lesser."""
+    """An access level. Each level includes the lower ones."""
 
     NONE = 0
     READ = 1
@@ -21,13 +21,13 @@ class Right(IntEnum):
 
 
 def page_token(security: Security, *, write: bool) -> str:
-    """The bearer token for one of the rights; empty for a run without a token."""
+    """Return the dashboard's read or write token; empty if the run has no token."""
     purpose = b"page, write" if write else b"page, read"
     return security.token and hmac.digest(security.token.encode(), purpose, "sha256").hex()[:40]
 
 
 def right_of(security: Security, authorization: str) -> Right:
-    """What the ``Authorization`` header of a request gives."""
+    """Return the access level that an ``Authorization`` header grants."""
     if not security.token:
         return Right.WRITE
     shown = authorization.encode(errors="replace")

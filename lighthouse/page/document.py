@@ -1,4 +1,4 @@
-"""The page as one HTML file that needs nothing else: live, or with a report inside."""
+"""Builds the dashboard as one self-contained HTML file, either live or with an embedded report."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Any
 
 
 def document(report: dict[str, Any] | None = None) -> str:
-    """Without a report it asks the server that it came from. Its policy allows no other script, style or server."""
+    """Return the HTML. Without ``report``, the page streams from its server. Its policy blocks all other sources."""
     assets = resources.files("lighthouse.page") / "assets"
     html, style = ((assets / name).read_text(encoding="utf-8") for name in ("page.html", "page.css"))
     script = "".join(
         (assets / name).read_text(encoding="utf-8") for name in ("parts.js", "charts.js", "page.js")
     )
     policy = f"default-src 'none'; img-src data:; connect-src 'self'; style-src {_hash(style)}; script-src {_hash(script)}"
-    # The report comes last, so that nothing in it is taken for a place to fill.
+    # Insert the report last, so that its text cannot be mistaken for a placeholder.
     parts = {
         "POLICY": policy,
         "STYLE": style,

@@ -1,6 +1,6 @@
-"""The port of the page. It is bound at once, but the web library is imported only when somebody knocks.
+"""The dashboard's listener. It binds immediately, but imports the web library only on the first connection.
 
-Its imports take as long as all others of a Lighthouse, which would be that much later after each restart.
+That import would double the Lighthouse's startup time, and so delay every restart.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ logger = logging.getLogger(__name__)
 
 
 class Door:
-    """Listens from its creation, in the running event loop, until ``close``.
+    """Listens in the running event loop until ``close`` is called.
 
     Args:
-        bind: "host:port"; port 0 chooses one.
-        source: what is shown.
-        security: of the run.
+        bind: "host:port"; port 0 picks a free port.
+        source: Provides the reports and actions.
+        security: The run's token and TLS settings.
 
     Raises:
-        OSError: the address cannot be listened on.
+        OSError: If the address cannot be bound.
     """
 
     def __init__(self, bind: str, source: Source, security: Security) -> None:
@@ -38,7 +38,7 @@ class Door:
         self._socket = socket.create_server((host, port), family=family, dualstack_ipv6=is_both)
         self.port: int = self._socket.getsockname()[1]
         self._task = asyncio.create_task(self._serve(host, source, security))
-        logger.info("the page is at %s", join_address(host, self.port))
+        logger.info("serving the dashboard at %s", join_address(host, self.port))
 
     async def close(self) -> None:
         """End all connections."""
@@ -47,15 +47,15 @@ class Door:
         self._socket.close()
 
     async def _serve(self, host: str, source: Source, security: Security) -> None:
-        loop, knocked = asyncio.get_running_loop(), asyncio.Event()
-        loop.add_reader(self._socket, knocked.set)
+        loop, connected = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._socket, connected.set)
         try:
-            await knocked.wait()
+            await connected.wait()
         finally:
             loop.remove_reader(self._socket)
         try:
             server: Any = await asyncio.to_thread(importlib.import_module, "lighthouse.page.server")
             await server.serve(self._socket, host, source, security)
         except (ImportError, OSError) as error:
-            logger.error("the page cannot be served, and quorums go on without it: %s", error)
+            logger.error("cannot serve the dashboard; training is not affected: %s", error)
             self._socket.close()

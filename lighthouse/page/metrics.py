@@ -1,4 +1,6 @@
-"""Reports as Prometheus's metrics (docs/monitoring.md). No label names an incarnation, so a restart makes no new series."""
+"""Exports reports as Prometheus metrics (docs/monitoring.md). No label names an incarnation, so restarts add no
+series.
+"""
 
 from __future__ import annotations
 
@@ -18,33 +20,33 @@ _OF_THE_RUN = {
     "steps_wanted": ("steps_wanted", "The committed step at which the run ends."),
     "loss": ("loss", "The loss of the last committed step."),
     "tokens": ("committed_tokens_total", "Tokens of committed steps."),
-    "goodput": ("goodput_ratio", "The share of the groups' time that went into steps which count."),
-    "goodput_now": ("recent_goodput_ratio", "The same, of the last 20 steps."),
+    "goodput": ("goodput_ratio", "The share of the groups' time spent on steps that were kept."),
+    "goodput_now": ("recent_goodput_ratio", "Goodput over the last 20 steps."),
     "since_commit_s": ("since_commit_seconds", "Time since the last committed step."),
-    "eta_s": ("remaining_seconds", "Time until the last step, at the present speed."),
+    "eta_s": ("remaining_seconds", "Time until the last step, at the current speed."),
     "failure_count": ("failures_total", "Failures of groups."),
-    "lost_step_count": ("lost_steps_total", "Steps that a healthy group computed in vain."),
+    "lost_step_count": ("lost_steps_total", "Steps that a healthy group computed but could not commit."),
     "total_loss_count": ("state_losses_total", "Times that no group held the state."),
     "divergence_count": ("divergences_total", "Times that replicas were found to differ."),
-    "unseen_event_count": ("unseen_events_total", "Events that were dropped on their way."),
+    "unseen_event_count": ("unseen_events_total", "Events that were dropped in transit."),
 }
 _OF_A_GROUP = {
     "step": ("group_step", "The last step that the group has committed."),
-    "restarts": ("group_restarts_total", "Lives of the group after its first."),
-    "own_step_s": ("group_own_step_seconds", "A step of the group, apart from reducing and waiting."),
+    "restarts": ("group_restarts_total", "Restarts of the group."),
+    "own_step_s": ("group_own_step_seconds", "The group's step time, excluding reduction and waiting."),
     "delay_s": ("group_delay_seconds_total", "Time for which all others have waited for this group alone."),
 }
 
 
 def exposition(reports: Sequence[dict[str, Any]]) -> bytes:
-    """In Prometheus's text format."""
+    """Return the metrics in Prometheus's text format."""
     registry = CollectorRegistry()
     registry.register(_Reports(reports))
     return generate_latest(registry)
 
 
 def _family(name: str, text: str, labels: list[str], samples: list[tuple[list[str], float | None]]) -> Metric:
-    """The label ``job`` is Prometheus's own, so ours is ``job_id``."""
+    """Build a metric family. The label is ``job_id``, because Prometheus reserves ``job``."""
     kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
     family = kind(f"torchft_plus_{name}", text, labels=["job_id", *labels])
     for values, value in samples:

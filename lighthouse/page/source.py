@@ -1,4 +1,4 @@
-"""What a page is served from."""
+"""The interface between the dashboard and the process that serves it."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from typing import Any, Protocol
 
 
 class Source(Protocol):
-    """A Lighthouse, or a launcher. Its methods are called in the page's event loop."""
+    """Implemented by the Lighthouse and the launcher. The methods run in the dashboard's event loop."""
 
     def job_ids(self) -> Sequence[str]:
-        """Those that it knows."""
+        """Return the IDs of the known jobs."""
         ...
 
     def report(self, job_id: str) -> dict[str, Any]:
-        """See ``report_of``."""
+        """Return the job's report, as built by ``report_of``."""
         ...
 
     def takes_actions(self) -> bool:
-        """Whether the page is to offer what ``act`` does."""
+        """Return whether the dashboard should offer the actions of ``act``."""
         ...
 
     def act(self, job_id: str, action: str, replica_id: str) -> str:
-        """Do "drain", "gone" or "stop". Returns a sentence, or raises ValueError with one."""
+        """Perform "drain", "gone" or "stop" and return a message. Raise ValueError if the action is rejected."""
         ...

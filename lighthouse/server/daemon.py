@@ -54,17 +54,19 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_TICK_MS = 100
 OWNER_CHECK_MS = 1_000
-"""At least so often the store is asked whether it is still ours."""
+"""The maximum interval between checks that no other Lighthouse has taken over the store."""
 RESERVED_DESCRIPTORS = 64
 OPENING_DEADLINE_S = 5.0
 DRAIN_DEADLINE_S = 1.0
 STOP_GRACE_S = 0.5
 SETTLE_PAUSE = 2
-"""Between two decisions of a job: so many times the CPU time of the last one (0.5 ms with 128 members). When thousands
-connect, deciding on each by itself would leave no time to read the others."""
+"""The pause between a job's decisions, as a multiple of the last decision's CPU time (0.5 ms with 128 members).
+
+When thousands of groups connect, deciding after each one would leave no time to read the others.
+"""
 
 NOT_OURS = (
-    f"job_id {TORCHFT_JOB!r} is that of torchft's managers, and they cannot train with ours: give another job_id "
+    f"job_id {TORCHFT_JOB!r} is reserved for torchft's managers, which cannot train with ours: set another job_id "
     "(TORCHFT_PLUS_JOB_ID)"
 )
 
@@ -72,18 +74,18 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class BindError(RuntimeError):
-    """The address cannot be listened on; the text says which one and why."""
+    """The Lighthouse cannot listen on the requested address."""
 
 
 class LighthouseDaemon:
-    """Serves until told to stop, in the event loop that runs :meth:`serve`.
+    """Serves until :meth:`stop` is called, in the event loop that runs :meth:`serve`.
 
     Args:
         config: settings of the quorum cores.
         storage: where (epoch, last quorum) are kept; closed by the caller.
         events: the event log; closed by the caller.
-        tick_ms: at most so long between two looks at the clock.
-        security: what callers must show; default: nothing.
+        tick_ms: the maximum interval between timeout checks.
+        security: the credentials that callers need; by default none.
     """
 
     def __init__(
@@ -97,7 +99,7 @@ class LighthouseDaemon:
         self.address = ""
         """"host:port" under which others can reach it, once it listens."""
         self.http_port = 0
-        """Of its page, for whoever asks."""
+        """The dashboard's port, reported in the status; 0 if there is no dashboard."""
         self._config = config
         self._storage = storage
         self._events = events
@@ -118,14 +120,14 @@ class LighthouseDaemon:
         """Listen on ``bind`` ("host:port", port 0 chooses one).
 
         Raises:
-            ValueError: it is no address, or one beyond loopback without token or TLS, unless ``insecure`` allows that.
-            BindError: it cannot be listened on.
+            ValueError: ``bind`` is invalid, or is not loopback without token or TLS, unless ``insecure`` allows that.
+            BindError: the address cannot be bound.
         """
         host, port = parse_address(bind)
         security = self._security
         require_guard(bind, security, insecure)
         guard = TokenGuard(security)
-        # The store and the logs need descriptors, too, however many call.
+        # Reserve file descriptors for the store and the logs.
         most = ("grpc.max_allowed_incoming_connections", max(8, descriptor_limit() - RESERVED_DESCRIPTORS))
         idle = [("grpc.max_connection_idle_ms", round(1000 * OPENING_DEADLINE_S))] if security.token else []
         server = grpc.aio.server(options=[*SERVER_OPTIONS, most, *idle])
@@ -151,18 +153,20 @@ class LighthouseDaemon:
             else:
                 port = server.add_secure_port(join_address(host, port), server_credentials(security.tls))
         except RuntimeError as error:
-            raise BindError(f"cannot listen on {bind}: {error}; is another Lighthouse there?") from error
+            raise BindError(
+                f"cannot listen on {bind}: {error}; is another Lighthouse using this port?"
+            ) from error
         await server.start()
         self.address = join_address(reachable_host(host), port)
         self._events.emit("listening", address=self.address)
         place = join_address(host, port)
         logger.info("listening on %s, reachable at http://%s (%s)", place, self.address, security.describe())
         if not security.guarded and not is_loopback(host):
-            logger.warning("whoever reaches %s can use this Lighthouse: set %s", place, TOKEN_VARIABLE)
+            logger.warning("anyone who can reach %s can use this Lighthouse: set %s", place, TOKEN_VARIABLE)
         return server
 
     async def serve(self, server: grpc.aio.Server) -> None:
-        """Work until :meth:`stop`; raises Superseded or StorageError if it must not go on."""
+        """Serve until :meth:`stop` is called. Raises Superseded or StorageError if the store is taken over or fails."""
         ticker = asyncio.create_task(self._tick_forever())
         folder = asyncio.create_task(
             fold_forever(lambda: {name: job.history for name, job in self._jobs.items()})
@@ -181,7 +185,7 @@ class LighthouseDaemon:
             await server.stop(STOP_GRACE_S)
 
     def stop(self, error: Exception | None = None) -> None:
-        """End :meth:`serve`, which raises ``error`` if there is one; members train on (P7)."""
+        """End :meth:`serve`, which raises ``error`` if there is one; members keep training (P7)."""
         if self._stopping.done():
             return
         if error is None:
@@ -189,14 +193,14 @@ class LighthouseDaemon:
         else:
             self._stopping.set_exception(error)
 
-    # --- what the page asks -------------------------------------------------------------------------------------
+    # --- dashboard interface ------------------------------------------------------------------------------------
 
     def job_ids(self) -> list[str]:
         """See ``Source``."""
         return list(self._jobs)
 
     def report(self, job_id: str) -> dict[str, Any]:
-        """See ``Source``. Without an id it is of the only job. Raises ValueError."""
+        """See ``Source``. An empty ID selects the only job. Raises ValueError."""
         job = self._named(job_id)
         view = job.core.view(self._now_ms())
         silent = silent_groups(view, self._config.timeouts.heartbeat_timeout_ms)
@@ -213,18 +217,20 @@ class LighthouseDaemon:
             return give_order(job, action, replica_id, self._now_ms(), self._config.min_replicas)
         process = Process(wire.name_in(replica_id, "replica_id"), "")
         if not job.core.knows(process):
-            raise ValueError(f"{replica_id} is not in the last quorum, so nobody waits for it")
-        job.tell("decided", sentence := f"an operator declares {replica_id} gone", {})
+            raise ValueError(
+                f"{replica_id} is not in the last quorum, so the Lighthouse is not waiting for it"
+            )
+        job.log("decided", message := f"an operator marked {replica_id} as dead", {})
         self._handle(job, ExitSeen(process))
-        return sentence
+        return message
 
     def _named(self, job_id: str) -> Job:
         jobs = [job for job in self._jobs.values() if job_id in ("", job.job_id)]
         if len(jobs) != 1:
             known = (
-                f"name one of {', '.join(self._jobs)} by --job-id"
+                f"select one of {', '.join(self._jobs)} with --job-id"
                 if self._jobs
-                else "nobody has connected yet"
+                else "no group has connected yet"
             )
             raise ValueError(
                 f"the Lighthouse knows {len(jobs) or 'no'} {'such job' if job_id else 'jobs'}: {known}"
@@ -267,13 +273,13 @@ class LighthouseDaemon:
                 continue
 
     def _handle(self, job: Job, event: Connected | Received | Ponged | Disconnected | ExitSeen) -> None:
-        """Give an event to a core, which decides when all has been read that came together with it."""
-        self._let(job, lambda: job.note(event, self._now_ms()))
+        """Pass an event to a job's core. The decision is deferred, so that events that arrive together are batched."""
+        self._note_and_schedule(job, lambda: job.note(event, self._now_ms()))
 
     def _handle_torchft(self, job: TorchftJob, event: TorchftEvent) -> None:
-        self._let(job, lambda: job.note_torchft(event, self._now_ms()))
+        self._note_and_schedule(job, lambda: job.note_torchft(event, self._now_ms()))
 
-    def _let(self, job: Job, note: Callable[[], None]) -> None:
+    def _note_and_schedule(self, job: Job, note: Callable[[], None]) -> None:
         if self._stopping.done():
             return
         try:
@@ -285,10 +291,10 @@ class LighthouseDaemon:
             self._stopping.set_exception(error)
 
     def _settle(self, job: Job) -> None:
-        """Let a core decide. If the store is lost the whole Lighthouse ends: it has no say any more."""
+        """Run a job's deferred decisions. Stop the whole Lighthouse if its store has failed or was taken over."""
         if self._stopping.done():
             return
-        before_s = self._cpu_s()  # a slow disk is no reason to wait even longer
+        before_s = self._cpu_s()  # CPU time, so that a slow disk does not lengthen the pause.
         try:
             job.settle(self._now_ms())
         except (Superseded, StorageError) as error:
@@ -304,7 +310,7 @@ class LighthouseDaemon:
             job = self._make_job(job_id, self._storage.load(job_id), time.time())
             job.start()
             self._jobs[job_id] = job
-            logger.info("[%s] job opened, epoch %d", job_id, job.core.epoch)
+            logger.info("[%s] job opened", job_id)
         return job
 
     def _make_job(self, job_id: str, record: Record | None, unix_s: float) -> Job:
@@ -333,7 +339,7 @@ class LighthouseDaemon:
     async def _session(self, _requests: object, context: Context) -> None:
         opening = await self._opening(context)
         if opening.job_id == TORCHFT_JOB:
-            logger.warning("%s is turned away: %s", opening.process, NOT_OURS)
+            logger.warning("%s was rejected: %s", opening.process, NOT_OURS)
             await context.write(wire.encode_down(Retired(NOT_OURS)))
             return
         job = await self._job_or_abort(opening.job_id, context)
@@ -357,7 +363,7 @@ class LighthouseDaemon:
         writer = asyncio.create_task(self._write(session, context))
         for task in (reader, writer):
             task.add_done_callback(
-                _look_at
+                _retrieve_exception
             )  # a broken stream may cancel this call, too, while it collects them
         try:
             self._handle(job, Connected(*key, opening.hello))
@@ -368,7 +374,7 @@ class LighthouseDaemon:
             del job.sessions[key]
             self._handle(job, Disconnected(*key))
             # A write that is under way has to end before the status can be sent.
-            session.end("the stream is over")
+            session.end("the stream has ended")
             await asyncio.wait({writer}, timeout=DRAIN_DEADLINE_S)
             writer.cancel()
             results = await asyncio.gather(reader, writer, return_exceptions=True)
@@ -384,7 +390,9 @@ class LighthouseDaemon:
                 data = await context.read()
             opening = wire.decode_up(data) if isinstance(data, bytes) else None
         except TimeoutError:
-            return await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "no opening message came")
+            return await context.abort(
+                grpc.StatusCode.DEADLINE_EXCEEDED, "the opening message did not arrive in time"
+            )
         except wire.WireError as error:
             logger.warning("a stream was refused: %s", error)
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
@@ -409,8 +417,8 @@ class LighthouseDaemon:
         return replace(opening, hello=replace(opening.hello, protocol=protocol)), early
 
     async def _refuse(self, job: Job, opening: wire.Open, reason: str, context: Context) -> None:
-        """End a trainer whose version does not fit. The core never hears of it."""
-        job.tell("decided", f"{opening.process} was turned away: {reason}", {})
+        """End a trainer whose version does not fit. The core never sees it."""
+        job.log("decided", f"{opening.process} was rejected: {reason}", {})
         if opening.hello.protocol == UNVERSIONED and not self._legacy.has_met(opening.process):
             # Only this code makes it exit with status 2. If it has ever been connected, it calls again instead.
             self._legacy.remember(opening.process)
@@ -438,7 +446,7 @@ class LighthouseDaemon:
                 case wire.Events() as events:
                     job.history.received(process, events)
                 case wire.Open():
-                    raise wire.WireError("a stream is opened once: `open` came again")
+                    raise wire.WireError("`open` was sent twice on one stream")
 
     async def _write(self, session: Session, context: Context) -> None:
         while (data := await session.next()) is not None:
@@ -505,7 +513,7 @@ class LighthouseDaemon:
         try:
             return kind.FromString(data)
         except wire.DecodeError as error:
-            text = f"the request is no valid {kind.__name__}: {error}"
+            text = f"the request is not a valid {kind.__name__}: {error}"
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
 
 
@@ -518,22 +526,22 @@ def _version_conflict(job: Job, opening: wire.Open) -> str | None:
 
 
 def require_guard(bind: str, security: Security, insecure: bool) -> None:
-    """Raise ValueError if ``bind`` is no address, or one beyond loopback without token or TLS and not ``insecure``."""
+    """Raise ValueError if ``bind`` is invalid, or is not loopback without token or TLS and not ``insecure``."""
     if not (is_loopback(parse_address(bind)[0]) or security.guarded or insecure):
         raise ValueError(
-            f"whoever reaches {bind} could take over the run: give all its processes the same {TOKEN_VARIABLE}"
-            " (openssl rand -hex 32), bind to 127.0.0.1, or say --insecure in a network that you trust"
+            f"anyone who can reach {bind} could take over the run: give all its processes the same {TOKEN_VARIABLE}"
+            " (openssl rand -hex 32), bind to 127.0.0.1, or pass --insecure on a network that you trust"
         )
 
 
-def _look_at(task: asyncio.Task[None]) -> None:
-    """Take note of how a task has ended, so that asyncio does not complain that nobody did."""
+def _retrieve_exception(task: asyncio.Task[None]) -> None:
+    """Retrieve a task's exception, so that asyncio does not log it as never retrieved."""
     if not task.cancelled():
         task.exception()
 
 
 def reachable_host(host: str) -> str:
-    """A numeric address for a wildcard: the one that traffic to other machines leaves from, else loopback."""
+    """Return ``host``, or for a wildcard the address of the default route's interface (loopback if there is none)."""
     if host not in ("0.0.0.0", "::"):
         return host
     try:

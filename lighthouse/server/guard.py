@@ -1,4 +1,4 @@
-"""The Lighthouse's door: only callers with the run's token get in."""
+"""Token authentication for the Lighthouse's gRPC methods."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from lighthouse.rpc import SERVICE
 logger = logging.getLogger(__name__)
 
 TORCHFT_HAS_NO_TOKEN = (
-    "this Lighthouse wants a token, and torchft's managers can send none: give them a Lighthouse of their own without one, "
-    "in a network that nobody else reaches, or train with torchft_plus"
+    "this Lighthouse requires a token, which torchft's managers cannot send: give them their own Lighthouse without a token "
+    "on a private network, or train with torchft_plus"
 )
 BEARER_TOKEN = (
     f"the caller sends its token as {describe_protocol(1)} did, which {describe_protocol(PROTOCOL)} does not accept: "
@@ -32,9 +32,9 @@ Handler = Callable[[Any, Context], Awaitable[Any]]
 
 
 class TokenGuard:
-    """Ends calls that do not prove the token as UNAUTHENTICATED, with one sentence. Without a token all get in.
+    """Rejects calls that do not prove the token with UNAUTHENTICATED. Accepts all calls if no token is set.
 
-    The health service stands outside: what asks it (an orchestrator's probe) has no token, and learns nothing.
+    The health service is exempt, because an orchestrator's probe has no token and learns nothing about the run.
     """
 
     def __init__(self, security: Security, service: str = SERVICE) -> None:
@@ -49,7 +49,7 @@ class TokenGuard:
         ).SerializeToString()
 
     def protect(self, handler: Handler, refusal: str = WRONG_TOKEN) -> Handler:
-        """``handler`` for those only who have the run's token; others are told ``refusal``."""
+        """Wrap ``handler`` so that callers without the run's token get the error message ``refusal``."""
 
         async def guarded(request: Any, context: Context) -> Any:
             metadata: Any = context.invocation_metadata() or ()

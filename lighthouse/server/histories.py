@@ -1,4 +1,4 @@
-"""What the Lighthouse keeps of the events that members and launchers send it. No decision about a quorum depends on it."""
+"""Builds run histories from the events that members and launchers send. No quorum decision depends on them."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from lighthouse.server.traces import Traces
 logger = logging.getLogger(__name__)
 
 HOLD_S = 0.45
-"""Events wait so long for earlier ones of other senders, who send every 0.2 s."""
+"""Events are held this long so that they can be ordered. Senders flush every 0.2 s."""
 FOLD_EVERY_S = 0.1
 MOST_WAITING = 100_000
 FOLDED_AT_ONCE = 100
-"""About two milliseconds of work, after which quorums come first again."""
+"""About two milliseconds of work, after which the event loop gets control back."""
 
 
 @dataclass(slots=True)
@@ -37,7 +37,7 @@ class _Sender:
 
 
 class JobHistory:
-    """Puts the events of one job in order of this host's time, and folds them."""
+    """Orders one job's events by this host's clock, and adds them to the run's history."""
 
     def __init__(self) -> None:
         self.run = RunHistory()
@@ -45,14 +45,14 @@ class JobHistory:
         self._numbers = itertools.count()
         self._senders: OrderedDict[Process | None, _Sender] = OrderedDict()
         self._newest: dict[str, Process] = {}
-        """The sender of each group's last event "start". One that was cut off may still tell its end afterwards."""
+        """The sender of each group's last event "start". A replaced process may still report its exit later."""
 
     def decided(self, kind: str, fields: dict[str, Any]) -> None:
-        """An event of the Lighthouse itself."""
+        """Add one of the Lighthouse's own events."""
         self._hold(Event("lighthouse", 0, time.time(), kind, "lighthouse", fields))
 
     def received(self, process: Process | None, events: wire.Events) -> None:
-        """A batch from the leader of a group, or with None from a launcher."""
+        """Add a batch from a group's leader, or from a launcher if ``process`` is None."""
         if process is not None and not process.incarnation:
             process = self._newest.get(process.replica_id, process)
         sender = self._senders[process] = self._senders.pop(process, None) or _Sender()
@@ -84,12 +84,14 @@ class JobHistory:
             try:
                 self.run.add(event)
             except (ArithmeticError, LookupError, TypeError, ValueError) as error:
-                logger.debug("an event %r of %s is not understood: %r", event.kind, event.replica_id, error)
+                logger.debug("ignoring an invalid %r event from %s: %r", event.kind, event.replica_id, error)
                 self.run.record.unseen_events += 1
         return True
 
     def _describe(self, event: Event) -> None:
-        """A launcher repeats it with every batch. One that has adopted nothing has begun another run."""
+        """Handle the ``run`` event that a launcher repeats with every batch. Unless it adopted a run, start a new
+        history.
+        """
         known = self.run.description
         if event.replica_id != "launcher" or (known is not None and known.time == event.time):
             return

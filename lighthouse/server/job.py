@@ -1,4 +1,4 @@
-"""One job on the Lighthouse: its quorum core, its open sessions, and the carrying out of effects."""
+"""One job on the Lighthouse: its quorum core, its open sessions, and the execution of the core's effects."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PING = wire.encode_down(wire.Ping())
 
 
 class Core(Protocol):
-    """What a job needs of its core: ``QuorumCore``, or one around it that speaks another language."""
+    """The interface that a job needs from ``QuorumCore``, or from an adapter around it."""
 
     @property
     def epoch(self) -> int:
@@ -66,11 +66,11 @@ class Core(Protocol):
 
 
 class Superseded(RuntimeError):
-    """Another Lighthouse has taken over the store: this one has no say any more (F19)."""
+    """Another Lighthouse has taken over the store, so this one must stop (F19)."""
 
 
 class Session:
-    """One open stream: what is still to be written, and whether it is to end."""
+    """One open stream and its queue of outgoing messages."""
 
     def __init__(self, process: Process, number: int, protocol: int = PROTOCOL) -> None:
         self.process = process
@@ -80,9 +80,9 @@ class Session:
         self._outbox: asyncio.Queue[bytes | None] = asyncio.Queue()
 
     def put(self, data: bytes) -> None:
-        """Queue a message. Who does not read for so long that the queue overflows is cut off."""
+        """Queue a message, or end the session if the receiver has let the queue fill up."""
         if self._outbox.qsize() >= MAX_OUTBOX:
-            self.end("it does not read what the Lighthouse sends")
+            self.end("the process does not read the Lighthouse's messages")
         else:
             self._outbox.put_nowait(data)
 
@@ -93,7 +93,7 @@ class Session:
             self._outbox.put_nowait(None)
 
     async def next(self) -> bytes | None:
-        """The next message to write; None: the stream is to end."""
+        """Return the next message to write, or None if the stream should end."""
         return await self._outbox.get()
 
 
@@ -123,12 +123,12 @@ class Job:
         self.carry_out(self.core.handle(event, now_ms))
 
     def note(self, event: Event, now_ms: int) -> None:
-        """Take an event; what came together is decided together, by ``settle``."""
+        """Record an event, and defer the decision to ``settle``."""
         if self.core.note(event, now_ms):
             self.unsettled = True
 
     def answer(self, session: Session) -> None:
-        """Tell a member that it is heard, after what the core has to say.
+        """Acknowledge a member's heartbeat, after any pending messages from the core.
 
         The answer ends an outage for the member (rule M8), and it must not act under its quorum between the answer
         and a revocation.
@@ -153,10 +153,10 @@ class Job:
             self.carry_out(self.core.tick(now_ms))
 
     def check_owner(self) -> None:
-        """Notice a newer Lighthouse; raises Superseded, StorageError.
+        """Check that no newer Lighthouse has taken over the store. Raises Superseded or StorageError.
 
-        Without this, one that has nothing to store would go on for ever: it answers heartbeats of members that the
-        newer one has not heard for so long that it counts them out (rules L5, M8).
+        Otherwise a Lighthouse with nothing to store would never notice. It would keep answering the heartbeats of
+        members that the newer Lighthouse has already declared dead (rules L5, M8).
         """
         if self._storage.epoch(self.job_id) != self.core.stored_epoch:
             raise self._superseded()
@@ -180,14 +180,14 @@ class Job:
                     if session is not None:
                         session.end(effect.reason)
                 case Emit():
-                    self.tell(effect.kind or "decided", effect.text, effect.fields)
+                    self.log(effect.kind or "decided", effect.text, effect.fields)
                 case _:
                     pass  # TorchftJob sends the replies.
 
-    def tell(self, kind: str, sentence: str, fields: Mapping[str, object]) -> None:
+    def log(self, kind: str, message: str, fields: Mapping[str, object]) -> None:
         """Write a decision to the log, the event log and the history."""
-        logger.info("[%s] %s", self.job_id, sentence)
-        event = {"job_id": self.job_id, "sentence": wire.shorten(sentence), **fields}
+        logger.info("[%s] %s", self.job_id, message)
+        event = {"job_id": self.job_id, "sentence": wire.shorten(message), **fields}
         self.history.decided(kind, event)
         self._events.emit(kind, **event)
 
@@ -201,7 +201,7 @@ class Job:
         )
 
     def _encode(self, message: Down) -> bytes:
-        """Serialise once what goes to many: the core sends the same object to all."""
+        """Serialize a broadcast only once. The core passes the same object for every recipient."""
         if self._encoded is None or self._encoded[0] is not message:
             self._encoded = (message, wire.encode_down(message))
         return self._encoded[1]

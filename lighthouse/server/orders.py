@@ -1,4 +1,4 @@
-"""What an operator may tell the groups of a job. A group that leaves does so by rule M10, so no core knows of these."""
+"""An operator's drain and stop orders. Groups leave by rule M10, so the cores need not know about orders."""
 
 from __future__ import annotations
 
@@ -12,31 +12,35 @@ logger = logging.getLogger(__name__)
 
 
 def give_order(job: Job, order: str, replica_id: str, now_ms: int, min_replicas: int) -> str:
-    """Send "drain" to the group ``replica_id``, or "stop" to all. Returns a sentence.
+    """Send "drain" to the group ``replica_id``, or "stop" to all. Return a confirmation message.
 
     Raises:
-        ValueError: with one sentence; nothing was sent.
+        ValueError: the order is invalid or cannot be carried out. Nothing was sent.
     """
     if order not in ("drain", "stop"):
-        raise ValueError(f"{order[:40]!r} is no order: give drain or stop")
+        raise ValueError(f"{order[:40]!r} is not an order: use drain or stop")
     view = job.core.view(now_ms)
     present = {peer.process for peer in view.peers if peer.connected and peer.state != "standby"}
-    told = {process for process in present if order == "stop" or process.replica_id == replica_id}
-    sessions = [session for session in job.sessions.values() if session.process in told]
+    targets = {process for process in present if order == "stop" or process.replica_id == replica_id}
+    sessions = [session for session in job.sessions.values() if session.process in targets]
     if not sessions:
-        who = "no group" if order == "stop" else f"no group {replica_id[:128]!r}"
-        raise ValueError(f"{who} is connected to job {job.job_id}: torchft-plus status shows who is")
+        subject = "no group" if order == "stop" else f"no group {replica_id[:128]!r}"
+        raise ValueError(
+            f"{subject} is connected to job {job.job_id}: torchft-plus status lists the connected groups"
+        )
     if any(session.protocol == 1 for session in sessions):
         raise ValueError(
             f"the trainers speak {describe_protocol(1)}, which has no {order} order: send them SIGTERM instead"
         )
     members = {member.process for member in view.quorum.members} if view.quorum is not None else set()
-    if order == "drain" and len((members & present) - told) < min_replicas:
+    if order == "drain" and len((members & present) - targets) < min_replicas:
         raise ValueError(
             f"without {replica_id} fewer than min_replicas ({min_replicas}) groups would train: stop the run instead"
         )
     for session in sessions:
         session.put(wire.encode_down(wire.Order(stop=order == "stop")))
-    sentence = "an operator stops the run" if order == "stop" else f"an operator drains {replica_id}"
-    job.tell("decided", sentence, {})
-    return f"{sentence}: {len(told)} told to leave after the present step"
+    message = (
+        "an operator is stopping the run" if order == "stop" else f"an operator is draining {replica_id}"
+    )
+    job.log("decided", message, {})
+    return f"{message}: {len(targets)} {'group' if len(targets) == 1 else 'groups'} will leave after the current step"

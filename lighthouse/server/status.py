@@ -1,15 +1,19 @@
-"""What the Lighthouse knows, for the wire and for people."""
+"""The Lighthouse's status, as protobuf and as text."""
 
 from __future__ import annotations
 
 from lighthouse.common import wire
+from lighthouse.core.ids import quorum_number
 from lighthouse.core.interface import JobView, PeerView
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.torchft.interface import JOB_ID as TORCHFT_JOB
 
+_STATES = {"overdue": "stalled", "excluded": "evicted"}
+"""Display names of the states in ``PeerStatus``."""
+
 
 def job_status(job_id: str, view: JobView) -> pb.JobStatus:
-    """One job as a message."""
+    """Convert a job's snapshot to protobuf."""
     return pb.JobStatus(
         job_id=job_id,
         epoch=view.epoch,
@@ -34,38 +38,44 @@ def _peer_status(peer: PeerView) -> pb.PeerStatus:
 
 
 def silent_groups(view: JobView, limit_ms: int) -> set[str]:
-    """Those of which no process has been heard within the limit. A standby does not speak for its group."""
+    """Return the groups from which no message arrived within ``limit_ms``. Standbys do not count."""
     peers = [peer for peer in view.peers if peer.state != "standby"]
     heard = {peer.process.replica_id for peer in peers if peer.silent_ms <= limit_ms}
     return {peer.process.replica_id for peer in peers} - heard
 
 
 def describe(reply: pb.StatusReply) -> str:
-    """The status as a few lines for people."""
-    return "\n".join(line for job in reply.jobs for line in _describe_job(job)) or "no job is known"
+    """Format the status for a terminal."""
+    return "\n".join(line for job in reply.jobs for line in _describe_job(job)) or "no job has connected yet"
 
 
 def _describe_job(job: pb.JobStatus) -> list[str]:
-    theirs = job.job_id == TORCHFT_JOB
-    speech = " (torchft's managers: they ask at every step)" if theirs else ""
-    lines = [f"job {job.job_id}{speech}, epoch {job.epoch}"]
+    is_torchft = job.job_id == TORCHFT_JOB
+    remark = " (torchft's managers: they request a quorum in every step)" if is_torchft else ""
+    lines = [f"job {job.job_id}{remark}"]
     if job.HasField("quorum"):
         names = ", ".join(m.process.replica_id for m in job.quorum.members)
-        lines.append(f"  quorum {job.quorum.id}: {names}; base step {job.quorum.base.step}")
+        lines.append(
+            f"  quorum {quorum_number(job.quorum.id)}: {names}; formed at step {job.quorum.base.step}"
+        )
         lines.append(f"  formed because: {job.quorum.reason}")
     else:
         lines.append("  no quorum yet")
     if job.round:
-        lines.append(f"  a new one is being formed: {job.round}")
+        lines.append(f"  forming a new quorum: {job.round}")
     if job.waiting:
         lines.append(f"  waiting {job.waiting}")
     for peer in job.peers:
         name = (
-            peer.process.replica_id if theirs else f"{peer.process.replica_id}/{peer.process.incarnation[:6]}"
+            peer.process.replica_id
+            if is_torchft
+            else f"{peer.process.replica_id}/{peer.process.incarnation[:6]}"
         )
         place = f"{name} at {peer.address}"
         step = max(peer.position.head.step, peer.position.progress.step)  # Heartbeats carry no head.
         progress = f"step {step}, {peer.position.progress.phase or 'no phase'}"
-        asked = ", has asked" if peer.asked else ""
-        lines.append(f"  {peer.state:9} {place}: {progress}, heard {peer.silent_ms} ms ago{asked}")
+        asked = ", waiting for a quorum" if peer.asked else ""
+        lines.append(
+            f"  {_STATES.get(peer.state, peer.state):9} {place}: {progress}, last seen {peer.silent_ms} ms ago{asked}"
+        )
     return lines

@@ -1,4 +1,4 @@
-"""Where (epoch, last quorum) of each job survive a restart of the Lighthouse (rule L1)."""
+"""Stores each job's epoch and last quorum across restarts of the Lighthouse (rule L1)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lighthouse.pb import lighthouse_pb2 as pb
 
 SCHEMA_VERSION = 3
 OLDER_VERSION = 2
-"""Without ``gone``, and with epochs that are seconds; what it holds is taken over."""
+"""The previous schema, which has no ``gone`` column and counts epochs in seconds. It is migrated on opening."""
 LOCK_TIMEOUT_S = 5.0
 RESERVE_BYTES = 1 << 20
 
@@ -28,14 +28,14 @@ class StorageError(RuntimeError):
 
 
 class Storage(Protocol):
-    """One record a job; every write is conditional, so that of two Lighthouses the older one notices."""
+    """Holds one record per job. Every write is conditional, so that a superseded Lighthouse notices."""
 
     def load(self, job_id: str) -> Record | None:
-        """What is stored of ``job_id``; raises StorageError."""
+        """Return the job's record, or None. Raises StorageError."""
         ...
 
     def epoch(self, job_id: str) -> int | None:
-        """The epoch alone of what is stored of ``job_id``; raises StorageError."""
+        """Return only the job's stored epoch, or None. Raises StorageError."""
         ...
 
     def store(self, job_id: str, expected_epoch: int | None, record: Record) -> bool:
@@ -82,10 +82,10 @@ class MemoryStorage:
 
 
 class SqliteStorage:
-    """One SQLite file; two Lighthouses may open it, the conditional write keeps them apart.
+    """One SQLite file; two Lighthouses may open it, and conditional writes let only the newer one proceed.
 
     Args:
-        path: the file; its folder is made if need be.
+        path: the file; its folder is created if needed.
 
     Raises:
         StorageError: the file cannot be opened or was written by another version.
@@ -123,9 +123,9 @@ class SqliteStorage:
         self._database.execute("COMMIT")
 
     def _reserve(self) -> None:
-        """Let file and journal grow: both keep their size, so that quorums can be stored on a disk that has filled up.
+        """Preallocate the database and its journal, so that quorums can still be stored on a full disk.
 
-        The journal is the measure, because SQLite deletes it when it recovers from a death within a write.
+        The journal's size is checked, because SQLite deletes the journal when it recovers from an interrupted write.
         """
         try:
             if Path(f"{self._path.resolve()}-journal").stat().st_size < RESERVE_BYTES:
@@ -134,7 +134,9 @@ class SqliteStorage:
                     f"UPDATE reserve SET room = randomblob({RESERVE_BYTES}); DELETE FROM reserve;"
                 )
         except (OSError, sqlite3.OperationalError) as error:
-            logging.getLogger(__name__).warning("the store %s has no room in reserve: %s", self._path, error)
+            logging.getLogger(__name__).warning(
+                "cannot reserve disk space for the store %s: %s", self._path, error
+            )
 
     def load(self, job_id: str) -> Record | None:
         """See Storage."""

@@ -20,24 +20,33 @@ logger = logging.getLogger(__name__)
 
 
 class LighthouseServer:
-    """A Lighthouse in a thread of this process, as torchft has it; for tests and for single-node runs.
+    """Runs a Lighthouse in a background thread, like torchft's class of this name. For tests and single-node runs.
 
     Args:
-        bind: "host:port"; port 0 chooses a free one.
-        min_replicas: no quorum has fewer members.
-        join_timeout_ms: how long a round waits for those who are there and have not asked.
-        quorum_tick_ms: at most so long between two looks at the clock.
-        heartbeat_timeout_ms: silence after which a process is lost; by default a twelfth of ``timeout_ms``.
-        expected_replicas: the first quorum forms at once when so many have asked.
-        timeout_ms: how long a healthy member may let the others wait.
-        store: SQLite file; None: in memory.
-        events: the event log; None: the one of ``TORCHFT_PLUS_EVENTS``.
-        security: token and TLS; None: those of the environment.
-        insecure: listen beyond loopback without token or TLS. Without any of the three, "[::]:0" means loopback,
-            with a warning.
+        bind: "host:port" to listen on; port 0 picks a free port.
+        min_replicas: The minimum number of replica groups in a quorum.
+        join_timeout_ms: How long a new quorum waits for connected groups that are not ready.
+        quorum_tick_ms: The maximum interval between timeout checks.
+        heartbeat_timeout_ms: Time without a heartbeat after which a group is evicted. Default: ``timeout_ms /
+            12``.
+        expected_replicas: Form the first quorum as soon as this many groups are ready.
+        restart_timeout_ms: How long to wait for all groups to restart after all have failed.
+        timeout_ms: How long a group may stall the others before it is evicted.
+        store: The SQLite file for the last quorum. Default: keep it in memory.
+        events: The event log. Default: the folder in ``TORCHFT_PLUS_EVENTS``.
+        security: The token and TLS settings. Default: read them from the environment.
+        insecure: Allow listening beyond loopback without a token or TLS. Otherwise, with neither of them,
+            "[::]:0" binds to loopback and logs a warning.
 
     Raises:
-        ValueError, BindError, StorageError: with one sentence.
+        ValueError: If a setting is invalid.
+        BindError: If the address cannot be bound.
+        StorageError: If the store cannot be opened.
+
+    Example::
+
+        with LighthouseServer(bind="127.0.0.1:0", min_replicas=2) as lighthouse:
+            os.environ["TORCHFT_LIGHTHOUSE"] = lighthouse.address()
     """
 
     def __init__(
@@ -79,11 +88,11 @@ class LighthouseServer:
         self._daemon, self._loop = self._ready.result()
 
     def address(self) -> str:
-        """ "http://host:port" under which it is reached."""
+        """Return the Lighthouse's address as "http://host:port"."""
         return f"http://{self._daemon.address}"
 
     def shutdown(self) -> None:
-        """Stop serving; members train on. Returns when the thread has ended."""
+        """Stop serving and wait for the thread to exit. Connected groups keep training."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._daemon.stop)
             self._thread.join()
@@ -105,11 +114,11 @@ class LighthouseServer:
                 if events is None:
                     own_events.close()
         except BaseException as error:
-            # Whoever waits for the constructor gets it there; later there is nobody to raise it to.
+            # The constructor re-raises a startup error. A later error can only be logged.
             if not self._ready.done():
                 self._ready.set_exception(error)
             else:
-                logger.exception("the Lighthouse stops")
+                logger.exception("the Lighthouse stopped because of an error")
 
     async def _serve(self, config: CoreConfig, storage: Storage, events: EventLog, tick_ms: int) -> None:
         daemon = LighthouseDaemon(config, storage, events, tick_ms, self._security)

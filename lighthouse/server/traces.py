@@ -1,4 +1,4 @@
-"""A trace for each recovery, for OpenTelemetry (extra ``otel``). Its own variables say where to."""
+"""Sends an OpenTelemetry trace for each recovery (extra ``otel``). The standard OTEL variables set the endpoint."""
 
 # The extra need not be installed where types are checked:
 # pyright: reportMissingImports=false
@@ -39,7 +39,7 @@ class Traces:
         self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(timeout=2)))
 
     def send(self, job_id: str, failure: Failure) -> None:
-        """A group has contributed again. Each moment of its time line ends a span that began at the one before."""
+        """Send the trace of a recovered failure, with one span between each two moments of its timeline."""
         if self._provider is None:
             return
         trace: Any = importlib.import_module("opentelemetry.trace")
@@ -64,6 +64,6 @@ class Traces:
         root.end(at_ns(failure.after(HEALED) or since_s))
 
     def close(self) -> None:
-        """Send what is left."""
+        """Flush the remaining spans."""
         if self._provider is not None:
             self._provider.shutdown()

@@ -1,12 +1,13 @@
-"""The pure adapter between torchft's questions and the quorum core: events in, effects out.
+"""The pure adapter between torchft's Quorum calls and the quorum core: events in, effects out.
 
-A torchft replica asks at every step. While its quorum stands, its question is no quorum request, which would give the
-quorum up. It waits until all members have asked, because the answer names everybody's step and torchft's managers conclude
-from these who takes part and who heals. Only when the core revokes the quorum do the questions become quorum requests.
+A torchft replica calls Quorum in every step. While its quorum is valid, the call is not passed on as a quorum
+request, which would end the quorum. It is answered once all members have called, because the reply lists every
+member's step, from which torchft's managers decide which replicas heal. Calls become quorum requests only after a
+revocation.
 
-What the core wants to know of a member follows from its step: a member of the last quorum has the head (step, id of that
-quorum), anybody else (step, 0). So the base of the next quorum is the greatest step, as torchft's managers choose it.
-Safety of the states is theirs: they vote within a group only. P1 and P2 are not promised for this job.
+A member of the last quorum has the head (step, id of that quorum), and any other replica (step, 0). The base of
+the next quorum is therefore the greatest step, as in torchft. torchft's groups vote only internally, so P1 and P2
+do not hold for this job.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ from lighthouse.torchft.interface import (
 INCARNATION = "-"
 """torchft's replica_id is new at every start, so that a process needs no other name."""
 UNKNOWN_ADDRESS = "unknown:1"
-"""Only the core sees it. The others are told what the replica said."""
+"""A placeholder for the core. Other replicas get the address that the replica sent."""
 
 WAITING, TRAINING = "reduce", "train"
 """Phases of the core's ``Progress``: in the first one the replica waits for others."""
@@ -64,30 +65,30 @@ WAITING, TRAINING = "reduce", "train"
 
 @dataclass(slots=True, eq=False)
 class Replica:
-    """One torchft replica that was heard."""
+    """The state of one known torchft replica."""
 
     process: Process
     participant: Participant
-    """As it was at its last question."""
+    """The replica's data from its last Quorum call."""
     session: int = 0
     connected: bool = False
     """The core has an open session for it."""
     ticket: int | None = None
-    """Its question, while it waits."""
+    """The ID of the replica's pending Quorum call, if any."""
     asked: bool = False
     """The core was asked for the next quorum on its behalf."""
     revoked: bool = False
-    """The core wants it to give its quorum up: its next question is a quorum request."""
+    """The core has revoked the replica's quorum, so its next call becomes a quorum request."""
     question: int = 0
-    """Number of its last question; 0 before the first."""
+    """The sequence number of the last Quorum call; 0 before the first."""
     heartbeat: int | None = None
     """Number of its last heartbeat."""
     retired: str = ""
-    """Why its messages are not taken any more."""
+    """Why the replica was permanently removed; empty if it was not."""
 
     @property
     def progress(self) -> Progress:
-        """What its training does, as far as that can be seen from here."""
+        """The replica's training progress, inferred from its calls."""
         return Progress(
             self.participant.step, WAITING if self.ticket is not None else TRAINING, self.question
         )
@@ -106,7 +107,9 @@ class TorchftCore:
         self._tickets: dict[int, Replica] = {}
         self._effects: list[Effect | Reply] = []
         self._numbers = itertools.count(1)
-        """Of sessions and questions: of all replicas, since the core may remember whom this adapter has forgotten."""
+        """Numbers sessions and calls across all replicas, because the core may remember one that this adapter
+        dropped.
+        """
 
     # --- what the shell asks --------------------------------------------------------------------------------
 
@@ -155,14 +158,14 @@ class TorchftCore:
                 return self._core.note(event, now_ms)
 
     def tick(self, now_ms: int) -> list[Effect | Reply]:
-        """Decide; time may have passed."""
+        """Advance the time, apply the rules, and return the effects."""
         busy = True
         while busy:
-            self._place(now_ms)
+            self._forward_requests(now_ms)
             effects = self._core.tick(now_ms)
             for effect in effects:
-                self._digest(effect, now_ms)
-            busy = self._meet(now_ms) or bool(effects)
+                self._apply_effect(effect, now_ms)
+            busy = self._answer_if_complete(now_ms) or bool(effects)
         self._forget()
         effects, self._effects = self._effects, []
         return effects
@@ -179,8 +182,8 @@ class TorchftCore:
             assert self._replicas[replica.process.replica_id] is replica
         for replica in self._replicas.values():
             assert replica.ticket is None or replica.ticket in self._tickets
-            assert not replica.asked or replica.connected, "a request stands only on an open session"
-            assert not (replica.retired and replica.ticket is not None), "who is out waits for nothing"
+            assert not replica.asked or replica.connected, "a request needs an open session"
+            assert not (replica.retired and replica.ticket is not None), "a retired replica has no open call"
 
     # --- events ---------------------------------------------------------------------------------------------
 
@@ -190,7 +193,7 @@ class TorchftCore:
         if replica.retired:
             self._effects.append(Refusal(event.ticket, replica.retired))
             return True
-        self._end(replica, "the same replica asks again")
+        self._end(replica, "superseded by a newer call from the same replica")
         known_address = replica.participant.address
         replica.participant, replica.ticket, replica.asked = participant, event.ticket, False
         replica.question = next(self._numbers)
@@ -198,7 +201,7 @@ class TorchftCore:
         if participant.address != known_address:
             self._disconnect(replica, now_ms)
         self._connect(replica, now_ms)
-        self._say(replica, Heartbeat(replica.progress), now_ms)
+        self._send(replica, Heartbeat(replica.progress), now_ms)
         return True
 
     def _withdrawn(self, event: Withdrawn, now_ms: int) -> bool:
@@ -206,8 +209,8 @@ class TorchftCore:
         if replica is None:
             return False
         replica.ticket = None
-        self._take_back(replica, now_ms)
-        self._say(replica, Heartbeat(replica.progress), now_ms)
+        self._withdraw_request(replica, now_ms)
+        self._send(replica, Heartbeat(replica.progress), now_ms)
         return True
 
     def _heartbeat(self, event: HeartbeatReceived, now_ms: int) -> bool:
@@ -218,7 +221,7 @@ class TorchftCore:
         if not replica.connected:
             self._connect(replica, now_ms)
             return True
-        return self._say(replica, Heartbeat(replica.progress), now_ms)
+        return self._send(replica, Heartbeat(replica.progress), now_ms)
 
     def _broken(self, event: Broken, now_ms: int) -> bool:
         replica = self._replicas.get(event.replica_id)
@@ -246,19 +249,19 @@ class TorchftCore:
         known = address if is_address(address) else UNKNOWN_ADDRESS
         hello = Hello(self._position(replica, 0), known, size, protocol=UNVERSIONED)
         self._core.note(Connected(replica.process, replica.session, hello), now_ms)
-        self._say(replica, Heartbeat(replica.progress), now_ms)  # its connection is in use
+        self._send(replica, Heartbeat(replica.progress), now_ms)  # its connection is in use
 
     def _disconnect(self, replica: Replica, now_ms: int) -> None:
         replica.connected = replica.asked = False
         self._core.note(Disconnected(replica.process, replica.session), now_ms)
 
-    def _take_back(self, replica: Replica, now_ms: int) -> None:
+    def _withdraw_request(self, replica: Replica, now_ms: int) -> None:
         """A quorum request can only be taken back by ending its session."""
         if replica.asked:
             self._disconnect(replica, now_ms)
             self._connect(replica, now_ms)
 
-    def _say(self, replica: Replica, message: QuorumRequest | Heartbeat | Fault, now_ms: int) -> bool:
+    def _send(self, replica: Replica, message: QuorumRequest | Heartbeat | Fault, now_ms: int) -> bool:
         return self._core.note(Received(replica.process, replica.session, message), now_ms)
 
     def _position(self, replica: Replica, fenced_id: int) -> Position:
@@ -268,25 +271,25 @@ class TorchftCore:
 
     # --- decisions ------------------------------------------------------------------------------------------
 
-    def _place(self, now_ms: int) -> None:
-        """Ask the core on behalf of those whose questions wait and who have no standing quorum."""
+    def _forward_requests(self, now_ms: int) -> None:
+        """Send a quorum request to the core for each waiting replica that has no valid quorum."""
         shrinking = self._is_shrinking()
         for replica in self._tickets.values():
             member = self._is_member(replica)
             if not replica.connected or (member and not replica.revoked):
                 continue
             if shrinking and not member:
-                self._take_back(replica, now_ms)
+                self._withdraw_request(replica, now_ms)
             elif not replica.asked:
                 replica.asked = True
-                self._say(replica, QuorumRequest(self._position(replica, self._last_id())), now_ms)
+                self._send(replica, QuorumRequest(self._position(replica, self._last_id())), now_ms)
 
     def _is_shrinking(self) -> bool:
-        """True while a member that is there said at its last question that nobody new may join."""
+        """Return True if a connected member set ``shrink_only`` in its last call."""
         return any(r.connected and r.participant.shrink_only for r in self._members())
 
-    def _digest(self, effect: Effect, now_ms: int) -> None:
-        """Carry out what is meant for a replica, and hand out the rest."""
+    def _apply_effect(self, effect: Effect, now_ms: int) -> None:
+        """Apply an effect that addresses a replica, and pass on any other."""
         if not isinstance(effect, Send | Close):
             self._effects.append(effect)
             return
@@ -306,8 +309,10 @@ class TorchftCore:
             case _:
                 pass  # Announcements are in the log.
 
-    def _meet(self, now_ms: int) -> bool:
-        """Answer under the standing quorum when all its members wait; True if they are to get a new one instead."""
+    def _answer_if_complete(self, now_ms: int) -> bool:
+        """Answer the calls once all members are waiting. Return True if a failed commit requires a new quorum
+        instead.
+        """
         waiting = [r for r in self._members() if r.ticket is not None and not r.revoked]
         if not waiting or len(waiting) < len(self._core.ranks):
             return False
@@ -316,34 +321,36 @@ class TorchftCore:
             self._answer(now_ms)
             return False
         for replica in failed:
-            self._say(replica, Fault(self._last_id(), None, "it could not commit its last step"), now_ms)
+            self._send(
+                replica, Fault(self._last_id(), None, "the replica could not commit its last step"), now_ms
+            )
         for replica in waiting:
             replica.revoked = True
         return True
 
     def _answer(self, now_ms: int) -> None:
-        """The last quorum, for the questions of all its members."""
+        """Answer the pending calls of all members with the last quorum."""
         members = sorted(self._members(), key=lambda replica: replica.process)
         tickets = tuple(self._release(r) for r in members if r.ticket is not None)
         participants = tuple(r.participant for r in members)
         self._effects.append(Answer(tickets, self._last_id(), participants))
         for replica in members:
             replica.asked = False
-            self._say(replica, Heartbeat(replica.progress), now_ms)  # it trains now
+            self._send(replica, Heartbeat(replica.progress), now_ms)  # it trains now
 
     def _end(self, replica: Replica, reason: str) -> None:
         if replica.ticket is not None:
             self._effects.append(Refusal(self._release(replica), reason))
 
     def _release(self, replica: Replica) -> int:
-        """End its open question, and return the ticket."""
+        """Close the replica's pending call, and return its ticket."""
         ticket, replica.ticket = replica.ticket, None
         assert ticket is not None
         del self._tickets[ticket]
         return ticket
 
     def _forget(self) -> None:
-        """Drop replicas that are not there, and of those that are out the oldest when they are too many."""
+        """Drop disconnected replicas. Keep retired ones until there are more than ``MAX_REMEMBERED``."""
         for replica_id, replica in list(self._replicas.items()):
             away = not replica.connected and replica.ticket is None
             if away and (not replica.retired or len(self._replicas) > MAX_REMEMBERED):
@@ -355,7 +362,7 @@ class TorchftCore:
         return self._core.q_last.id if self._core.q_last is not None else 0
 
     def _members(self) -> list[Replica]:
-        """The members of the last quorum that have been heard."""
+        """Return the members of the last quorum that have contacted this adapter."""
         return [r for process in self._core.ranks if (r := self._replicas.get(process.replica_id))]
 
     def _is_member(self, replica: Replica) -> bool:

@@ -1,4 +1,4 @@
-"""What torchft's managers ask, and what they are told: plain values."""
+"""The events and replies of the torchft adapter, as plain values."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from lighthouse.common.timeouts import MIN_TIMEOUT_MS, Timeouts
 from lighthouse.core.interface import CoreConfig
 
 JOB_ID = "torchft"
-"""The job of torchft's managers, which know no jobs. Nobody else may use it."""
+"""The reserved job ID for torchft's managers, which send no job ID."""
 
 RETURN_GRACE_MS = 300
-"""A manager whose connection breaks comes back 100 ms later by itself: only then it is no death."""
+"""torchft's managers reconnect 100 ms after a broken connection, so a shorter gap is not a failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """A replica at one question, in torchft's terms; only the first and ``step`` to ``commit_failures`` mean something here."""
+    """A replica as described in one Quorum call. The addresses and ``data`` are mainly passed on to its peers."""
 
     replica_id: str
     address: str = ""
@@ -65,12 +65,12 @@ class Broken:
 TorchftEvent = Asked | Withdrawn | HeartbeatReceived | Broken
 
 
-# --- replies to questions --------------------------------------------------------------------------------------
+# --- replies to Quorum calls -----------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The quorum, for the calls of all its members; each participant as it was at this question."""
+    """The reply to the pending calls of all members, with each participant's latest data."""
 
     tickets: tuple[int, ...]
     quorum_id: int
@@ -79,7 +79,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """The call ends with one sentence."""
+    """Fails a call with an error message."""
 
     ticket: int
     reason: str
@@ -91,8 +91,8 @@ Reply = Answer | Refusal
 def core_config(config: CoreConfig) -> CoreConfig:
     """The Lighthouse's settings as the quorum core of torchft's job needs them.
 
-    A member that sends heartbeats and does not ask holds the others up for ``join_timeout_ms``, as in torchft: then it is
-    overdue. No state is waited for, because torchft's managers choose the greatest step of those who are there.
+    As in torchft, a member that sends heartbeats but no Quorum call delays the others for ``join_timeout_ms``, and is
+    then evicted. The core never waits for lost state, because torchft's managers use the greatest step present.
     """
     heartbeat_ms = config.timeouts.heartbeat_timeout_ms
     patience_ms = max(MIN_TIMEOUT_MS, config.join_timeout_ms, heartbeat_ms)

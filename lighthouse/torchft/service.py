@@ -1,4 +1,4 @@
-"""gRPC shell of torchft's ``LighthouseService``: open calls are tickets, held heartbeats show a death at once."""
+"""The gRPC shell of torchft's ``LighthouseService``. Heartbeat replies are delayed, so that a death breaks a call."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class TorchftJob(Job):
-    """The job of torchft's managers: it also ends their calls."""
+    """The job of torchft's managers, which also completes their pending calls."""
 
     def __init__(self, core: TorchftCore, storage: Storage, events: EventLog) -> None:
         super().__init__(JOB_ID, core, storage, events)
@@ -49,12 +49,12 @@ class TorchftJob(Job):
         """Id of the newest quorum, and when it was first answered with (Unix time)."""
 
     def note_torchft(self, event: TorchftEvent, now_ms: int) -> None:
-        """Take an event of torchft's managers; what came together is decided together, by ``settle``."""
+        """Record an event from torchft's managers, and defer the decision to ``settle``."""
         if self._torchft.note(event, now_ms):
             self.unsettled = True
 
     def open_call(self, ticket: int) -> asyncio.Future[bytes]:
-        """The response to the question with this ticket, or CallRefused."""
+        """Return a future for the reply to the call ``ticket``. It may fail with CallRefused."""
         call = self._calls[ticket] = asyncio.get_running_loop().create_future()
         call.add_done_callback(lambda _: self._calls.pop(ticket, None))
         return call
@@ -84,7 +84,7 @@ class TorchftJob(Job):
 
 
 class CallRefused(RuntimeError):
-    """A question ends without a quorum; the text says why."""
+    """A Quorum call was rejected. The message gives the reason."""
 
 
 class TorchftService:
@@ -93,7 +93,7 @@ class TorchftService:
     Args:
         job: opens the job of torchft's managers at the first call, or ends the call.
         handle: gives an event to that job.
-        hold_ms: so long the answer to a heartbeat waits. While it does, gRPC tells at once when the connection breaks;
+        hold_ms: how long to delay a heartbeat's reply. Meanwhile gRPC reports a broken connection immediately;
             torchft's managers send the next one 0.1 s after the answer.
         stopping: done when the Lighthouse ends.
     """
@@ -112,7 +112,7 @@ class TorchftService:
         self._numbers = itertools.count(1)
 
     def handlers(self, guard: TokenGuard) -> grpc.GenericRpcHandler:
-        """To be added to the server."""
+        """Return the handlers to add to the gRPC server."""
         methods = {
             "Quorum": grpc.unary_unary_rpc_method_handler(guard.protect(self.quorum, TORCHFT_HAS_NO_TOKEN)),
             "Heartbeat": grpc.unary_unary_rpc_method_handler(
@@ -133,7 +133,7 @@ class TorchftService:
             self._handle(job, Asked(ticket, participant))
             await asyncio.wait({call, self._stopping}, return_when=asyncio.FIRST_COMPLETED)
             if not call.done():
-                return await context.abort(grpc.StatusCode.UNAVAILABLE, "the Lighthouse stops")
+                return await context.abort(grpc.StatusCode.UNAVAILABLE, "the Lighthouse is shutting down")
             return call.result()
         except CallRefused as error:
             return await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
@@ -150,7 +150,7 @@ class TorchftService:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         job, number = await self._job(context), next(self._numbers)
         self._handle(job, HeartbeatReceived(replica_id, number))
-        if not _has_deadline(context):  # who sets a deadline wants to know whether it is heard, at once
+        if not _has_deadline(context):  # A caller that sets a deadline expects an immediate reply.
             try:
                 await asyncio.wait({self._stopping}, timeout=self._hold_s)
             except asyncio.CancelledError:

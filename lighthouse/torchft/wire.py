@@ -15,9 +15,9 @@ def question_in(data: bytes) -> Participant:
     try:
         request = pb.LighthouseQuorumRequest.FromString(data)
     except wire.DecodeError as error:
-        raise wire.WireError(f"the request is no valid LighthouseQuorumRequest: {error}") from error
+        raise wire.WireError(f"the request is not a valid LighthouseQuorumRequest: {error}") from error
     if not request.HasField("requester"):
-        raise wire.WireError("requester is missing: say who asks")
+        raise wire.WireError("requester is missing: set it to the calling replica")
     member = request.requester
     for name in ("address", "store_address", "data"):
         limit = MAX_DATA_CHARS if name == "data" else MAX_ADDRESS_CHARS
@@ -40,7 +40,7 @@ def heartbeat_in(data: bytes) -> str:
     try:
         replica_id = pb.LighthouseHeartbeatRequest.FromString(data).replica_id
     except wire.DecodeError as error:
-        raise wire.WireError(f"the request is no valid LighthouseHeartbeatRequest: {error}") from error
+        raise wire.WireError(f"the request is not a valid LighthouseHeartbeatRequest: {error}") from error
     return wire.name_in(replica_id, "replica_id")
 
 

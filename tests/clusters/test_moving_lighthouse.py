@@ -214,7 +214,7 @@ def test_forms_of_an_address(tmp_path: Path) -> None:
     publish(tmp_path / "address", "a:1,[::1]:2")
     assert candidates(f"file:{tmp_path}/address") == ["a:1", "[::1]:2"] and candidates("file:1") == ["file:1"]
     for wrong in ("a:1,", "a:1,b", ""):
-        with pytest.raises(ValueError, match="is no address"):
+        with pytest.raises(ValueError, match="is not a valid address"):
             candidates(wrong)
     with pytest.raises(ValueError, match="does not end in a name"):
         open_registers("etcd://a:1")

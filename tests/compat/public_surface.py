@@ -227,7 +227,7 @@ def describe_command(command):
 
 
 def commands():
-    names = sorted(set(re.findall(r"torchft-plus ([a-z]+)", manual())))
+    names = sorted({"page", "gone", *re.findall(r"torchft-plus ([a-z][a-z-]*)", manual())})
     candidates = [f"torchft-plus {name}" for name in names]
     candidates += [f"torchft-plus lighthouse {name}" for name in ("status", "gone", "page", "drain", "stop")]
     candidates += [f"python -m {module}" for module in sorted(set(re.findall(rf"-m ({DOTTED})", manual())))]

@@ -57,7 +57,7 @@ def test_planted_breaks_are_found(monkeypatch):
 
 
 def page_without_write():
-    parser = tools._page_parser()
+    parser = tools._page_parser("page")
     parser._actions[:] = [action for action in parser._actions if action.dest != "write"]
     return parser
 

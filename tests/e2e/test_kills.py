@@ -149,7 +149,7 @@ def test_all_groups_are_lost_at_once_and_go_on_from_the_newest_disk(
     assert ids == sorted(set(ids))
     assert restart["quorum_id"] > newest[1]
     told = "\n".join(event["text"] for event in cluster.lighthouse_events("announce"))
-    loss = re.search(rf"training goes on from step {newest[0]}, (\d+) steps are lost", told)
+    loss = re.search(rf"training resumes from step {newest[0]}, (\d+) steps are lost", told)
     # It knows the steps that members told it of, which they do with each heartbeat.
     assert loss is not None, told
     assert int(loss[1]) <= last - newest[0]

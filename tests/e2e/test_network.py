@@ -120,7 +120,7 @@ def test_cut_from_the_others_but_not_from_the_lighthouse(cluster: Cluster, netwo
     faults = [event for group in GROUPS for event in cluster.events(group, "fault") if event["time"] > cut]
     assert min(fault["time"] for fault in faults) < cut + 2 * HEARTBEAT_S + SLACK_S, faults
     texts = [event["text"] for event in cluster.lighthouse_events("announce") if event["time"] > cut]
-    assert any(f"{victim} is left out" in text for text in texts), texts
+    assert any(f"{victim} is evicted" in text for text in texts), texts
     network.heal()
     cluster.until_event(victim, "in_sync", after=cut)
     assert_all_is_well(cluster, cut, survivors)

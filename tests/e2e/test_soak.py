@@ -126,7 +126,7 @@ def test_every_fault_is_survived_and_told_and_nothing_grows(tmp_path: Path, disk
     print(output.rpartition("\n\n")[2], footprints[count // 4], footprints[-1])
     assert summary["digests"]["compared"] > count and not summary["digests"]["unequal"]
     told = Counter(failure["what"].split(" ", 1)[1] for failure in summary["failures"])
-    assert told == {"died (SIGKILL)": count - made["terminate"], "was told to leave": made["terminate"]}
+    assert told == {"died (SIGKILL)": count - made["terminate"], "was asked to leave": made["terminate"]}
     incidents: Counter[str] = Counter()
     for incident in summary["incidents"]:
         incidents[incident["kind"]] += incident["count"]

@@ -176,5 +176,5 @@ def test_after_the_loss_of_all_groups_training_goes_on_from_the_newest_checkpoin
     run.until(lambda: not any(map(is_alive, pids)))
     run.await_calm()
     status, summary = run.finish()
-    assert status == 4 and f"goes on from step {saved}," in summary["total_losses"][-1]
+    assert status == 4 and f"resumes from step {saved}," in summary["total_losses"][-1]
     assert not summary["digests"]["unequal"]

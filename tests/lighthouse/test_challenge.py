@@ -84,7 +84,8 @@ def test_no_open_lighthouse_beyond_loopback(bind: str, capsys: pytest.CaptureFix
 
 
 @pytest.mark.parametrize(
-    ("address", "words"), [("127.0.0.1:9", "nothing listens on port 9"), ("nobody.invalid:9", "is not known")]
+    ("address", "words"),
+    [("127.0.0.1:9", "nothing listens on port 9"), ("nobody.invalid:9", "cannot be resolved")],
 )
 def test_an_unreachable_lighthouse_reads_as_it_is(address: str, words: str) -> None:
     with pytest.raises(LighthouseUnreachable, match=words):

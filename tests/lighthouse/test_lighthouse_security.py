@@ -136,11 +136,11 @@ def test_every_mismatch_of_tls_is_final_and_named(tmp_path: Path) -> None:
     ours, theirs = make_tls(tmp_path / "ours"), make_tls(tmp_path / "theirs")
     odd = make_tls(tmp_path / "odd", name="something-else")
     cases = [
-        (Security(tls=ours), Security(), "wants TLS"),
+        (Security(tls=ours), Security(), "requires TLS"),
         (Security(tls=ours), Security(tls=theirs), "is not accepted"),
         (Security(tls=ours), Security(tls=mixed(theirs, ours)), "does not accept this process's certificate"),
         (Security(tls=odd), Security(tls=odd), "carry the name"),
-        (Security(), Security(tls=ours), "speaks no TLS"),
+        (Security(), Security(tls=ours), "does not use TLS"),
     ]
     for server_side, client_side, words in cases:
         with LighthouseServer(LOOPBACK, security=server_side) as server:
@@ -201,7 +201,7 @@ def test_the_daemon_and_its_tools_take_settings_from_the_environment(tmp_path: P
         daemon.terminate()
         _, said = daemon.communicate(timeout=10)
         assert "(token, TLS)" in said
-        assert "whoever reaches" not in said
+        assert "anyone who can reach" not in said
         assert TOKEN not in said
     finally:
         daemon.kill()
@@ -212,4 +212,4 @@ def test_an_open_lighthouse_warns_once_unless_it_is_local(caplog: pytest.LogCapt
     for bind, warnings in ((LOOPBACK, 0), ("0.0.0.0:0", 1)):
         caplog.clear()
         with LighthouseServer(bind, security=Security(), insecure=True):
-            assert sum("whoever reaches" in record.getMessage() for record in caplog.records) == warnings
+            assert sum("anyone who can reach" in record.getMessage() for record in caplog.records) == warnings

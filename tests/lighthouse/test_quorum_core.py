@@ -42,7 +42,7 @@ def test_without_expected_number_min_replicas_says_what_is_enough_but_who_is_the
         driver.connect(name)
     driver.ask("a")
     driver.ask("b")
-    assert driver.core.q_last is None, "c is connected and may be about to ask"
+    assert driver.core.q_last is None, "c is connected and may be about to acknowledge the quorum change"
     driver.ask("c")
     assert driver.members == "a b c"
 
@@ -82,7 +82,7 @@ def test_a_job_that_restarts_from_checkpoints_goes_on_from_the_newest() -> None:
     assert driver.members == "b (a)"
     assert driver.quorum.base == new
     assert driver.quorum.id > 7
-    assert "nothing is stored of this job: training goes on from step 12" in driver.announcements("a")
+    assert "resuming from step 12" in driver.announcements("a")
 
 
 # --- L1: ids and the store ------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ def test_a_step_for_which_all_that_are_left_voted_is_rolled_forward() -> None:
     driver.ask_fenced("a b", voted=vote)
     assert driver.quorum.base == head
     assert driver.members == "a b"
-    assert "rolled forward" in driver.quorum.reason
+    assert "all remaining groups had voted" in driver.quorum.reason
 
 
 def test_one_that_did_not_vote_proves_that_nobody_committed() -> None:
@@ -393,7 +393,7 @@ def test_the_story_and_the_view_explain() -> None:
     driver.ask_fenced("a")
     view = driver.core.view(driver.now_ms)
     assert view.round.startswith("c is gone")
-    assert view.waiting == "for b to ask"
+    assert view.waiting == "for b to acknowledge the quorum change"
     assert {p.process.replica_id: (p.state, p.asked) for p in view.peers} == {
         "a": ("member", True),
         "b": ("member", False),
@@ -420,7 +420,7 @@ def test_a_total_loss_waits_for_the_request_of_whom_is_here_with_something_newer
     driver.ask("a2")
     driver.wait(2_000, beats="a2 b")
     assert driver.members == "a"
-    assert "b/1 to take part" in driver.waiting
+    assert "b/1 to join" in driver.waiting
     driver.ask("b", newer)
     assert driver.members == "b (a2)"
     assert driver.quorum.base == newer.head
@@ -429,7 +429,7 @@ def test_a_total_loss_waits_for_the_request_of_whom_is_here_with_something_newer
 def test_for_whom_a_round_waits_is_said_as_it_is_now() -> None:
     driver = trio()
     driver.fault("a")
-    assert driver.waiting == "for a, b, c to ask"
+    assert driver.waiting == "for a, b, c to acknowledge the quorum change"
     driver.ask_fenced("a")
     driver.ask_fenced("b")
-    assert driver.waiting == "for c to ask"
+    assert driver.waiting == "for c to acknowledge the quorum change"

@@ -23,16 +23,16 @@ SHORT = Timeouts(6_000, 10_000, 5_000)
 
 
 def lost_after(driver: Driver, name: str, ms: int, beats: str = "") -> None:
-    driver.until(lambda: driver.logged(f"{process(name)} is out"), ms, beats)
+    driver.until(lambda: driver.logged(f"{process(name)} was evicted"), ms, beats)
 
 
 def test_silence_ends_the_stream_and_a_loss_is_logged_once() -> None:
     driver = trio()
     lost_after(driver, "c", 5_001, "a b")
     assert driver.closed == [(process("c"), 1)] and driver.state("c") == "lost"
-    assert driver.round == "c is lost: silent for more than 5000 ms"
+    assert driver.round == "c was evicted: silent for more than 5000 ms"
     driver.exit_seen("c")
-    assert driver.logged("c/1 is out") == 1
+    assert driver.logged("c/1 was evicted") == 1
 
 
 def test_the_grace_of_a_broken_stream_begins_when_it_breaks() -> None:
@@ -40,7 +40,7 @@ def test_the_grace_of_a_broken_stream_begins_when_it_breaks() -> None:
     driver.wait(1_000)
     driver.disconnect("c")
     lost_after(driver, "c", 100)
-    assert driver.round == "c is lost: its stream is broken for 100 ms"
+    assert driver.round == "c was evicted: connection lost for 100 ms"
 
 
 def test_a_member_of_the_stored_quorum_has_three_seconds() -> None:
@@ -56,7 +56,7 @@ def test_a_stream_that_breaks_in_a_long_silence_of_all_is_no_loss(limit_ms: int,
     driver.disconnect("b")
     driver.wait(200)
     assert (driver.state("a"), driver.state("b")) == ("lost", "member")
-    assert "b (no member is heard)" in driver.waiting
+    assert "b (all members are silent)" in driver.waiting
 
 
 def test_a_silence_of_all_protects_only_members_and_only_until_they_are_certainly_gone() -> None:
@@ -67,7 +67,7 @@ def test_a_silence_of_all_protects_only_members_and_only_until_they_are_certainl
     driver.disconnect("e")
     lost_after(driver, "e", 100)
     lost_after(driver, "d", 901)
-    assert driver.logged("is this Lighthouse cut off?") == 3 and driver.state("d") == "unknown"
+    assert driver.logged("check the Lighthouse's network") == 3 and driver.state("d") == "unknown"
     driver.form("f")
     lost_after(driver, "a", 10_103 - 5_001, "f")
 
@@ -121,7 +121,7 @@ def test_a_fault_makes_no_suspect_of_its_sender_of_a_stranger_or_in_the_next_quo
     driver.fault("a", "d")
     for name in "abcd":
         driver.disconnect(name)
-    assert not driver.logged("is out")
+    assert not driver.logged("was evicted")
 
 
 def test_overdue_counts_from_the_later_of_the_last_movement_and_the_longest_wait() -> None:
@@ -137,9 +137,9 @@ def test_overdue_counts_from_the_later_of_the_last_movement_and_the_longest_wait
     driver.heartbeat("a", 2, "reduce")
     driver.heartbeat("b", 1, "reduce")
     lost_after(driver, "c", 1_001, "c d e")
-    assert (driver.round, driver.state("c"), driver.state("d")) == ("c is overdue", "overdue", "joiner")
+    assert (driver.round, driver.state("c"), driver.state("d")) == ("c has stalled", "overdue", "joiner")
     driver.heartbeat("c", 8)
-    assert driver.logged("moves again") == driver.logged("e/1 is out") == 1
+    assert driver.logged("making progress again") == driver.logged("e/1 was evicted") == 1
 
 
 def test_a_wait_that_has_ended_or_whose_process_is_lost_makes_nobody_overdue() -> None:
@@ -148,7 +148,7 @@ def test_a_wait_that_has_ended_or_whose_process_is_lost_makes_nobody_overdue() -
     driver.heartbeat("b", 7, "reduce")
     driver.disconnect("b")
     driver.wait(8_000, "a c")
-    assert not driver.logged("overdue")
+    assert not driver.logged("stalled")
 
 
 def test_a_busy_member_is_not_overdue() -> None:
@@ -254,4 +254,6 @@ def test_for_torchft_a_newcomer_that_asks_shows_that_the_lighthouse_is_not_cut_o
     driver = trio(never_wait_for_lost=True)
     (driver.form if asks else driver.connect)("d")
     driver.wait(5_001, "d")
-    assert (driver.logged("a/1 is out"), driver.logged("cut off")) == ((1, 0) if asks else (0, 3))
+    assert (driver.logged("a/1 was evicted"), driver.logged("Lighthouse's network")) == (
+        (1, 0) if asks else (0, 3)
+    )

@@ -21,7 +21,7 @@ def test_a_broken_stream_is_a_loss_after_the_grace_and_the_others_go_on() -> Non
     driver.ask_fenced("b")
     assert driver.members == "a b"
     assert driver.quorum.base == START
-    assert "c is lost" in driver.quorum.reason
+    assert "c was evicted" in driver.quorum.reason
 
 
 def test_a_heartbeat_that_was_on_its_way_does_not_take_a_fault_back() -> None:
@@ -89,7 +89,7 @@ def test_who_is_not_back_after_a_connection_that_came_too_late_is_lost() -> None
     driver.wait(3_000, beats="a c")
     driver.ask_fenced("a c")
     assert driver.members == "a c"
-    assert "b is lost: silent, and not back within 3000 ms" in driver.quorum.reason
+    assert "b was evicted: silent, and not reconnected within 3000 ms" in driver.quorum.reason
 
 
 def test_who_gives_up_one_stream_after_the_other_is_not_awaited_for_longer() -> None:
@@ -211,9 +211,7 @@ def test_a_member_that_never_asks_is_awaited_for_join_timeout_at_most() -> None:
     assert driver.members == "a b c"
     driver.wait(1, beats="a b")
     assert driver.members == "a"
-    assert (driver.quorum.id, True) in driver.revocations("b"), (
-        "who is left out has to give up what it was in"
-    )
+    assert (driver.quorum.id, True) in driver.revocations("b"), "who is evicted has to give up what it was in"
 
 
 def test_two_of_three_at_once() -> None:
@@ -280,7 +278,7 @@ def test_while_one_may_hold_the_state_nobody_goes_on_without_it() -> None:
     driver.ask("a2")
     driver.wait(100_000, beats="a2")
     assert driver.members == "a b c"
-    assert "c/1 (lost, but not certainly gone)" in driver.announcements("a2")
+    assert "c/1 (unreachable, but not confirmed dead)" in driver.announcements("a2")
     driver.exit_seen("c")
     driver.wait(1_000, beats="a2")
     assert driver.members == "a2"

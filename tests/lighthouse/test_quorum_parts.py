@@ -80,12 +80,12 @@ def test_a_fault_counts_once_a_quorum_and_until_a_commit() -> None:
     blame.fault(1, "a", "b")
     ended(blame, 1, committed=False)
     blame.fault(1, "a", "b")
-    assert "a named b in 1 fault:" in blame.evidence("b")
+    assert "a blamed b in 1 fault:" in blame.evidence("b")
     blame.fault(2, "a", "b")
-    assert "a named b in 2 faults:" in blame.evidence("a")
-    assert "no fault names" in blame.evidence("c")
+    assert "a blamed b in 2 faults:" in blame.evidence("a")
+    assert "no reported fault involves" in blame.evidence("c")
     ended(blame, 2, committed=True)
-    assert "no fault names" in blame.evidence("b")
+    assert "no reported fault involves" in blame.evidence("b")
 
 
 @pytest.mark.parametrize(

@@ -102,7 +102,7 @@ def test_after_nobody_was_heard_who_does_not_come_back_is_lost() -> None:
     driver.wait(1, beats="a b")
     driver.ask_fenced("a b")
     assert driver.members == "a b"
-    assert "silent, and not back within 3000 ms" in driver.quorum.reason
+    assert "silent, and not reconnected within 3000 ms" in driver.quorum.reason
 
 
 def test_the_grace_after_nobody_was_heard_is_given_once() -> None:
@@ -273,7 +273,7 @@ def test_a_pair_that_fails_twice_is_parted_and_gets_another_chance() -> None:
         driver.fault("c", "b")
         driver.ask_fenced("a b c")
     assert driver.members == "a b"
-    assert "b named c" in driver.announcements("a")
+    assert "b blamed c" in driver.announcements("a")
     driver.ask("c", Position(driver.quorum.id, START, in_sync=True))
     driver.messages("a")
     driver.wait(4_000, beats="a b c")
@@ -301,7 +301,7 @@ def test_an_evicted_group_stays_out_until_it_reaches_every_member() -> None:
     driver.messages("a")
     driver.wait(60_000, beats="a b c")
     assert driver.probes == 12 and driver.state("c") == "excluded" and not driver.revocations("a")
-    assert driver.logged("c stays out because it cannot reach b at host:1") == 1
+    assert driver.logged("c stays evicted because it cannot reach b at host:1") == 1
     driver.cut.clear()
     driver.wait(5_000, beats="a b c")
     driver.ask_fenced("a b", head=Head(1, driver.quorum.id))
@@ -346,7 +346,7 @@ def test_a_readmitted_joiner_is_evicted_again_after_one_failure() -> None:
     assert driver.members == "a b (c)"
     driver.ask("c", Position(driver.quorum.id, driver.quorum.base, in_sync=False))
     driver.ask_fenced("a b")
-    assert driver.members == "a b" and driver.logged("c is left out for at least 10000 ms")
+    assert driver.members == "a b" and driver.logged("c is evicted for at least 10000 ms")
 
 
 def test_a_readmitted_joiner_that_cannot_be_spared_gets_another_try() -> None:
@@ -360,7 +360,7 @@ def test_a_readmitted_joiner_that_cannot_be_spared_gets_another_try() -> None:
         assert driver.members == "a (c)" and not driver.round
         driver.ask("c", Position(driver.quorum.id, driver.quorum.base, in_sync=False))
         driver.ask_fenced("a")
-        if driver.logged("none can be spared") == 3:
+        if driver.logged("allows no eviction") == 3:
             return
     pytest.fail("the pauses never began")
 
@@ -376,7 +376,7 @@ def test_a_holder_that_missed_the_last_quorum_can_be_evicted() -> None:
     assert driver.members == "a"
     driver.connect("b")
     driver.ask_fenced("b a")
-    assert driver.members == "a" and driver.logged("b is left out")
+    assert driver.members == "a" and driver.logged("b is evicted")
 
 
 def test_a_joiner_that_keeps_returning_does_not_hide_a_broken_link_between_holders() -> None:
@@ -455,7 +455,7 @@ def test_a_fault_of_a_quorum_before_the_previous_one_counts_for_nothing() -> Non
     for _ in range(2):
         driver.fault("a")
         driver.ask_fenced("a b c")
-    assert driver.members == "a b", "nobody was named, so that the last is left out"
+    assert driver.members == "a b", "nobody was named, so that the last is evicted"
 
 
 def test_a_commit_between_clears_the_blame() -> None:
@@ -474,7 +474,7 @@ def test_if_nobody_can_be_spared_the_link_is_named_and_the_next_try_waits() -> N
         driver.fault("a", "b")
         driver.ask_fenced("a b")
     count = len(driver.quorums)
-    assert "a named b in 2 faults: broken" in driver.announcements("a")
+    assert "a blamed b in 2 faults: broken" in driver.announcements("a")
     driver.wait(4_900, beats="a b")
     assert len(driver.quorums) == count
     driver.wait(200, beats="a b")

@@ -30,26 +30,26 @@ def test_the_event_log_has_connections_quorums_losses_revocations_and_announceme
         ("connected", {"replica_id": "a", "incarnation": "1"}),
         ("connected", {"replica_id": "b", "incarnation": "1"}),
         ("formed", {"quorum_id": quorum_id, "members": ["a", "b"], "base_step": 0, "reason": "first quorum"}),
-        ("lost", {"replica_id": "b", "incarnation": "1", "reason": "its exit was reported", "left": False}),
-        ("revoke", {"quorum_id": quorum_id, "now": True, "reason": "b is gone: its exit was reported"}),
-        ("announce", {"text": "no new quorum yet: waiting for a to ask"}),
+        ("lost", {"replica_id": "b", "incarnation": "1", "reason": "the process exited", "left": False}),
+        ("revoke", {"quorum_id": quorum_id, "now": True, "reason": "b is gone: the process exited"}),
+        ("announce", {"text": "no new quorum yet: waiting for a to acknowledge the quorum change"}),
     ]
 
 
 def test_the_story_tells_a_round_that_becomes_urgent() -> None:
     driver = trio()
-    before, old_id = len(driver.core.story()), driver.quorum.id
+    before = len(driver.core.story())
     driver.form("d")
     driver.fault("a", "b")
     driver.fault("b")
     driver.ask_fenced("a b c")
-    why = "a reports a fault about b: broken"
+    why = "a reported a fault with b: broken"
     assert driver.core.story()[before:] == [
-        f"0 ms: quorum {old_id} is revoked at the next step boundary: d wants to join",
-        "0 ms: waiting for a, b, c to ask",
-        f"0 ms: quorum {old_id} is revoked now: {why}",
-        "0 ms: waiting for b, c to ask",
-        f"0 ms: quorum {old_id + 1} of 4 formed: a, b, c, d; {why}; goes on from step 0",
+        "0 ms: quorum 1 ends at the next step boundary: d wants to join",
+        "0 ms: waiting for a, b, c to acknowledge the quorum change",
+        f"0 ms: quorum 1 ends now: {why}",
+        "0 ms: waiting for b, c to acknowledge the quorum change",
+        f"0 ms: quorum 2 formed with a, b, c, d: {why}; continuing from step 0",
     ]
     assert (driver.round, driver.waiting) == ("", "")
 
@@ -60,7 +60,7 @@ def test_the_story_is_bounded_and_not_all_of_it_is_for_the_event_log() -> None:
         driver.resume()
     driver.exit_seen("a")
     driver.connect("a")
-    assert len(driver.core.story()) == 200 and driver.logged("a/1 was turned away")
+    assert len(driver.core.story()) == 200 and driver.logged("a/1 was rejected")
     assert {line.kind for line in driver.log} == {""}
     assert (driver.core.deadline_ms(), driver.waiting) == (None, "")
 
@@ -68,7 +68,7 @@ def test_the_story_is_bounded_and_not_all_of_it_is_for_the_event_log() -> None:
 def test_a_long_wait_is_announced_once() -> None:
     driver = trio()
     driver.fault("a")
-    assert driver.round == "a reports a fault: broken"
+    assert driver.round == "a reported a fault: broken"
     driver.wait(1_000)
     driver.fault("a")
     driver.until(lambda: driver.announcements("b"), 4_000, "a b c")
@@ -85,7 +85,7 @@ def test_a_wait_that_is_over_is_not_announced_and_nor_is_the_time_between_two_ru
     driver.wait(6_000)
     assert not driver.logged("no new quorum yet")
     driver = Driver(driver.record)
-    assert driver.round == "a has left in good order" and not driver.logged("revoked")
+    assert driver.round == "a left gracefully" and not driver.logged(" ends ")
     driver.form("d")
     driver.until(lambda: driver.announcements("d"), 5_000, "d")
 
@@ -106,7 +106,7 @@ def test_the_status_shows_each_process() -> None:
         PeerView(process("c2"), True, False, "pending", position, "host:1", 0),
         PeerView(process("d"), True, True, "joiner", position, "host:1", 20),
     ]
-    assert driver.logged("b/2 waits") and driver.logged("is in force again")
+    assert driver.logged("b/2 waits") and driver.logged("restored quorum")
     assert [driver.core.knows(process(name)) for name in ("a", "b2", "d", "a2", "e")] == [True] * 3 + [
         False
     ] * 2
@@ -130,7 +130,7 @@ def test_most_heartbeats_and_requests_of_a_large_quorum_need_no_decision() -> No
 @pytest.mark.parametrize(
     ("phase", "leaving", "reason", "now"),
     [
-        ("", False, "a gave the quorum up", True),
+        ("", False, "a requested a new quorum", True),
         (AWAY, False, "a is busy", True),
         ("", True, "a wants to leave", False),
     ],
@@ -141,11 +141,18 @@ def test_a_revocation_says_why_a_member_has_fenced(phase: str, leaving: bool, re
     assert (driver.messages("a"), driver.messages("b")) == ([], [Revoke(driver.quorum.id, now, reason)])
 
 
+def test_a_revocation_names_the_busy_member_that_was_waited_for() -> None:
+    driver = trio()
+    driver.heartbeat("b", 5, "busy")
+    driver.ask_fenced("a")
+    assert driver.round == "a requested a new quorum while b is busy"
+
+
 def test_only_the_last_exits_are_remembered() -> None:
     core = Driver().core
     for number in range(4_097):
         core.note(ExitSeen(Process("a", str(number))), 0)
-    assert [core.gone_because(Process("a", number)) for number in "01"] == [None, "its exit was reported"]
+    assert [core.gone_because(Process("a", number)) for number in "01"] == [None, "the process exited"]
 
 
 def test_the_log_says_what_a_run_waits_for_that_has_lost_everybody() -> None:

@@ -130,7 +130,7 @@ def test_a_checkpoint_of_a_quorum_that_only_a_lost_store_knew_is_told(when: str)
     driver.ask("b2", restarted)
     driver.ask_fenced("a")
     assert driver.members == "a (b2)"
-    assert f"total loss: there was a quorum {disk.quorum_id}" in driver.announcements("a")
+    assert "total loss: the store was lost" in driver.announcements("a")
     driver.ask_fenced("a b2")
     assert "total loss" not in driver.announcements("a"), "it is said once"
 
@@ -178,7 +178,7 @@ def test_the_newest_report_is_in_force_three_seconds_after_the_first_and_nothing
     driver.connect("e")
     driver.ask("e")
     assert "reported quorum 7" in driver.waiting and driver.logged("reports quorum") == 2
-    driver.until(lambda: driver.logged("quorum 7, as reported"), 1_000)
+    driver.until(lambda: driver.logged("restored quorum 7 from its members"), 1_000)
     driver.exit_seen("b")
     assert driver.quorum.reason.endswith(", 4 steps are lost")
 
@@ -190,8 +190,8 @@ def test_a_reported_quorum_waits_for_a_member_until_it_is_certainly_gone() -> No
     driver.connect("a", quorum_of(5, "a b c d"))
     driver.until(lambda: driver.core.q_last, 10_103, "a")
     assert [why for _, why in driver.record.gone] == [
-        "its exit was reported",
-        "another incarnation has taken its place",
+        "the process exited",
+        "replaced by another incarnation",
     ]
 
 
@@ -218,10 +218,10 @@ def test_a_forgotten_quorum_is_announced_once_even_if_only_a_waiting_incarnation
     driver.connect("b")
     driver.connect("b2", position=Position(9, START))
     driver.exit_seen("b")
-    driver.until(lambda: driver.logged("there was a quorum 9"), 3_000)
+    driver.until(lambda: driver.logged("the store was lost"), 3_000)
     driver.ask_fenced("a")
-    assert driver.logged("there was a quorum") == 1
+    assert driver.logged("the store was lost") == 1
 
 
 def test_an_older_store_says_only_that_the_run_has_ended() -> None:
-    assert Driver(Record(1, quorum_of(5, "a"), ended=True)).round == "a has left in good order"
+    assert Driver(Record(1, quorum_of(5, "a"), ended=True)).round == "a left gracefully"

@@ -32,7 +32,7 @@ def test_the_first_quorum_waits_neither_for_a_broken_stream_nor_takes_a_busy_gro
     driver.connect("b")
     driver.ask("a")
     driver.up("a", Fault(1, None, "of another job"))
-    assert driver.waiting.startswith("for b, 1 have asked")
+    assert driver.waiting.startswith("for b, 1 ready")
     driver.disconnect("b")
     assert driver.waiting.startswith("for more replicas")
     driver.connect("c")
@@ -58,7 +58,7 @@ def test_a_request_that_does_not_count_leaves_its_sender_awaited() -> None:
     driver = trio()
     driver.ask_fenced("a")
     driver.ask("b")
-    assert driver.waiting == "for b, c to ask"
+    assert driver.waiting == "for b, c to acknowledge the quorum change"
 
 
 def test_a_stranger_that_has_ever_fenced_must_fence_the_last_quorum_too() -> None:
@@ -87,14 +87,14 @@ def test_without_faults_that_count_the_youngest_member_is_left_out_whatever_its_
     driver.ask_fenced("a b c d a b c d")
     assert driver.members == "a b d c", "the first failure had other roles"
     driver.ask_fenced("a b c d")
-    assert driver.members == "a b c" and driver.logged("no fault names d")
+    assert driver.members == "a b c" and driver.logged("no reported fault involves d")
 
 
 def test_a_single_member_that_fails_twice_pauses() -> None:
     driver = Driver(expected_replicas=1)
     driver.form("a")
     driver.ask_fenced("a a a")
-    assert driver.waiting.startswith("before the next try")
+    assert driver.waiting.startswith("to retry")
 
 
 def test_an_exit_is_stored_once_and_only_for_a_member() -> None:

@@ -21,7 +21,9 @@ def driver() -> Driver:
 def test_a_standby_disturbs_nobody_and_goes_with_its_stream(driver: Driver) -> None:
     driver.wait(100_000, "a b c")
     assert (driver.state("c"), driver.state("c2"), driver.round) == ("member", "standby", "")
-    assert not (driver.pings or driver.messages("c2") or driver.closed) and driver.logged("c/2 stands by")
+    assert not (driver.pings or driver.messages("c2") or driver.closed) and driver.logged(
+        "c/2 connected as a standby"
+    )
     driver.try_to_connect("c2", position=STANDING_BY, session=5)
     driver.try_to_connect("c2", position=STANDING_BY, session=4)
     assert driver.closed == [(process("c2"), 4)]
@@ -86,7 +88,7 @@ def test_one_whose_exit_was_reported_gets_no_place(driver: Driver) -> None:
 def test_only_a_standby_claims_the_name_by_its_request(driver: Driver) -> None:
     driver.try_to_connect("b2")
     driver.ask("b2")
-    assert driver.logged("is its predecessor") == 1
+    assert driver.logged("until its predecessor") == 1
 
 
 def test_nobody_waits_for_the_standby_of_a_group_that_has_left_in_good_order() -> None:

@@ -44,10 +44,10 @@ def test_a_total_loss_is_announced_even_if_the_same_quorum_leaves_somebody_out()
 @pytest.mark.parametrize(
     ("saved", "reached", "ending"),
     [
-        (5, 0, "is here"),
-        (5, 5, "is here"),
-        (5, 6, ", 1 steps or more are lost"),
-        (0, 2, ", 2 steps or more are lost"),
+        (5, 0, "any group has"),
+        (5, 5, "any group has"),
+        (5, 6, "at least 1 steps are lost"),
+        (0, 2, "at least 2 steps are lost"),
     ],
 )
 def test_a_first_quorum_that_is_no_fresh_start_says_so(saved: int, reached: int, ending: str) -> None:
@@ -55,7 +55,7 @@ def test_a_first_quorum_that_is_no_fresh_start_says_so(saved: int, reached: int,
     arrive(driver, "a", Position(0, Head(reached, 1)))
     arrive(driver, "b", Position(0, START, disk_head=Head(saved, 1)))
     assert driver.announcements("a").endswith(ending)
-    assert driver.members == "b (a)" and driver.quorum.reload and driver.logged("formed: b, a (joins);")
+    assert driver.members == "b (a)" and driver.quorum.reload and driver.logged("formed with b, a (joining):")
 
 
 @pytest.mark.parametrize(("saved", "lost"), [(4, 1), (5, 0), (6, 0)])
@@ -79,8 +79,8 @@ def test_those_without_any_state_have_to_restart_unless_a_new_process_waits(firs
     arrive(driver, "d", Position(0, START))
     assert not driver.retired("d")
     driver.pong("e")
-    assert driver.retired("d") == [Retired("total loss: it holds no state, restart it")]
-    assert driver.state("e") == "joiner" and "all have to restart" in driver.announcements("e")
+    assert driver.retired("d") == [Retired("total loss: this group has no state and must restart")]
+    assert driver.state("e") == "joiner" and "all groups must restart" in driver.announcements("e")
 
 
 @pytest.mark.parametrize("obstacle", ["too few", "newer state", "no state"])
@@ -116,7 +116,7 @@ def test_the_last_members_wait_for_a_busy_group_unless_the_work_is_done(phase: s
     for name in "abc":
         driver.ask(name, Position(last_id, START, in_sync=True, progress=Progress(0, phase)), leaving=True)
     assert driver.record.ended == ends and not driver.retired("e")
-    assert driver.retired("d") == [Retired("the run has ended while it was busy", left=True)] * ends
+    assert driver.retired("d") == [Retired("the run ended while this group was busy", left=True)] * ends
 
 
 def with_joiner(min_replicas: int = 1, **config: int) -> Driver:
@@ -130,12 +130,12 @@ def with_joiner(min_replicas: int = 1, **config: int) -> Driver:
 def test_a_holder_that_cannot_take_part_is_waited_for_and_the_status_says_why() -> None:
     driver = with_joiner(2, join_timeout_ms=0, timeouts=Timeouts(1_000, 1_000, 1_000))
     driver.ask("b", Position(driver.quorum.id, START, progress=Progress(0, "start")))
-    assert "a/1 (has not asked)" in driver.waiting
+    assert "a/1 (connected, but not ready)" in driver.waiting
     driver.wait(1_000)
     driver.ask_fenced("a")
-    assert "a/1 (stands still)" in driver.waiting
+    assert "a/1 (stalled)" in driver.waiting
     driver.heartbeat("a", 1, AWAY)
-    assert "a/1 (is busy)" in driver.waiting
+    assert "a/1 (busy)" in driver.waiting
 
 
 def test_for_torchft_a_holder_is_waited_for_only_until_it_is_overdue() -> None:
@@ -181,7 +181,7 @@ def test_a_restart_does_not_wait_for_the_checkpoint_of_a_leaver() -> None:
     assert driver.members == "b"
 
 
-@pytest.mark.parametrize(("step", "text"), [(0, "with an initial state"), (1, "for d/2 to take part")])
+@pytest.mark.parametrize(("step", "text"), [(0, "with an initial state"), (1, "for d/2 to join")])
 def test_a_waiting_incarnation_brings_more_only_if_it_has_trained(step: int, text: str) -> None:
     driver = dead_trio(restart_timeout_ms=0)
     driver.connect("d", position=Position(0, START))
@@ -235,7 +235,7 @@ def test_a_newer_state_that_is_between_two_streams_is_waited_for(returns: bool) 
     driver.connect("a2")
     driver.ask("a2")
     driver.wait(99)
-    assert driver.members == "a" and "what it holds is newer" in driver.waiting
+    assert driver.members == "a" and "with a newer state" in driver.waiting
     if returns:
         driver.connect("b", first, left_out)
         driver.ask_fenced("b", left_out.head)

@@ -59,9 +59,9 @@ def test_a_wrong_setting_gets_one_sentence(tmp_path: Path) -> None:
         ({"TORCHFT_PLUS_TOKEN_FILE": str(secret)}, "chmod 600"),
         ({"TORCHFT_PLUS_TOKEN_FILE": str(empty)}, "is empty"),
         ({"TORCHFT_PLUS_TOKEN_FILE": str(tmp_path / "no")}, "cannot be read"),
-        ({"TORCHFT_PLUS_TOKEN": "short"}, "TORCHFT_PLUS_TOKEN holds no token"),
+        ({"TORCHFT_PLUS_TOKEN": "short"}, "TORCHFT_PLUS_TOKEN is not a valid token"),
         ({"TORCHFT_PLUS_TOKEN": TOKEN, "TORCHFT_PLUS_TOKEN_FILE": str(secret)}, "set one of them"),
-        (whole | {"TORCHFT_PLUS_TLS_CA": str(binary)}, f"TORCHFT_PLUS_TLS_CA: {binary} is no text file"),
+        (whole | {"TORCHFT_PLUS_TLS_CA": str(binary)}, f"TORCHFT_PLUS_TLS_CA: {binary} is not a text file"),
         (files, "security.tls_ca is missing"),
         (whole | {"TORCHFT_PLUS_TLS_KEY": str(other.key)}, "do not work as a server (KEY_VALUES_MISMATCH)"),
         (whole | {"TORCHFT_PLUS_TLS_CA": str(empty)}, "do not work"),
@@ -90,7 +90,7 @@ def test_the_process_environment_is_the_default_and_a_conflict_is_logged(
     assert Security.resolve({}, {"tls_name": "ours"}).environment() == {} and not caplog.messages
     assert Security.resolve().environment()["TORCHFT_PLUS_TLS_NAME"] == "ours"
     Security.resolve(table={"tls_name": "theirs"})
-    assert "goes before security.tls_name" in caplog.text
+    assert "overrides security.tls_name" in caplog.text
 
 
 def test_either_token_or_tls_guards_a_process(tmp_path: Path) -> None:
@@ -155,7 +155,7 @@ def test_the_bytes_of_tls_are_those_of_its_standard() -> None:
 def test_any_other_failure_is_passed_on(reason: str | None) -> None:
     error = ssl.SSLError(1, "broken")
     error.reason = reason
-    assert describe_tls_error(error) == f"no TLS connection came about: {reason or 'broken'}"
+    assert describe_tls_error(error) == f"the TLS handshake failed: {reason or 'broken'}"
 
 
 def test_a_side_that_hangs_up_is_no_mismatch() -> None:

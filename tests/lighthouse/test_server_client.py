@@ -236,11 +236,11 @@ def opened(replica_id: str = "a") -> bytes:
 @pytest.mark.parametrize(
     ("messages", "sentence"),
     [
-        ([b"\xff\xff\xff"], "no valid SessionUp"),
+        ([b"\xff\xff\xff"], "not a valid SessionUp"),
         ([wire.encode_up(wire.Pong())], "must be `open`"),
         ([opened("")], "process.replica_id"),
-        ([opened(), b"\xff\xff\xff"], "no valid SessionUp"),
-        ([opened(), opened()], "opened once"),
+        ([opened(), b"\xff\xff\xff"], "not a valid SessionUp"),
+        ([opened(), opened()], "sent twice"),
     ],
 )
 def test_a_bad_message_ends_its_stream_with_a_sentence(messages: list[bytes], sentence: str) -> None:
@@ -274,7 +274,7 @@ def test_nobody_there_is_said_in_time() -> None:
     "bad", ["", "host", "host:", "host:http", "::1:80", "a b:1", "http://h:99999", "h:0"]
 )
 def test_a_bad_address_gets_a_sentence(bad: str) -> None:
-    with pytest.raises(ValueError, match="give"):
+    with pytest.raises(ValueError, match=r"use host:port|give the port"):
         target_of(bad)
 
 
@@ -308,10 +308,10 @@ def run_cli(*arguments: str, environment: dict[str, str] | None = None) -> subpr
     ("arguments", "environment", "sentence"),
     [
         (["--min_replicas", "0"], {}, "min_replicas is 0"),
-        (["--min-replicas", "x"], {}, "'x' is no whole number"),
-        ([], {"TORCHFT_LIGHTHOUSE_MIN_REPLICAS": "many"}, "'many' is no whole number"),
+        (["--min-replicas", "x"], {}, "'x' is not a whole number"),
+        ([], {"TORCHFT_LIGHTHOUSE_MIN_REPLICAS": "many"}, "'many' is not a whole number"),
         (["--min_replicas", "4", "--expected_replicas", "2"], {}, "less than min_replicas"),
-        (["--bind", "nowhere"], {}, "'nowhere' is no address"),
+        (["--bind", "nowhere"], {}, "'nowhere' is not a valid address"),
         (["--timeout_ms", "10"], {}, "timeout_ms is 10"),
         (["--heartbeat_timeout_ms", "1"], {}, "heartbeat_timeout_ms is 1"),
         (["--quorum_tick_ms", "0"], {}, "quorum_tick_ms is 0"),
@@ -351,15 +351,15 @@ def test_the_daemon_starts_fast_serves_and_ends_on_sigterm(members: list[FakeMem
         start(members, address, "ab")
         status = run_cli("status", "--story", "--address", address)
         assert status.returncode == 0
-        assert "a, b; base step 0" in status.stdout
+        assert "a, b; formed at step 0" in status.stdout
         assert "formed" in status.stdout
         gone = run_cli("gone", "--address", address, "--job-id", "job", "b")
-        assert gone.stdout == "noted\n"
+        assert gone.stdout == "marked as dead\n"
         settle(members[:1], "a")
         daemon.send_signal(signal.SIGTERM)
         _, errors = daemon.communicate(timeout=10)
         assert daemon.returncode == 0, errors
-        assert "formed: a, b; first quorum" in errors
+        assert "formed with a, b: first quorum" in errors
         assert (tmp_path / "s" / "q.sqlite").exists()
     finally:
         daemon.kill()

@@ -162,6 +162,6 @@ def test_a_store_is_durable_whatever_the_default_is_and_opens_without_its_reserv
     database.executescript("PRAGMA synchronous = OFF; PRAGMA max_page_count = 10")
     monkeypatch.setattr(sqlite3, "connect", lambda *_, **__: database)
     store = SqliteStorage(tmp_path / "store")
-    assert store.store("job", None, Record(5, QUORUM)) and "no room in reserve" in caplog.text
+    assert store.store("job", None, Record(5, QUORUM)) and "cannot reserve disk space" in caplog.text
     assert database.execute("PRAGMA synchronous").fetchone() == (2,)
     store.close()

@@ -149,7 +149,7 @@ def test_a_failed_commit_gets_a_new_id_for_the_same_members() -> None:
     assert a.members == b.members == "a b"
     assert a.answer.quorum_id > first.id
     again = driver.ask_all("a b", 1)[0]
-    assert "a reports a fault" in driver.quorum.reason
+    assert "a reported a fault" in driver.quorum.reason
     assert again.answer.quorum_id == a.answer.quorum_id
 
 
@@ -433,7 +433,7 @@ def test_a_question_of_a_known_or_a_retired_replica_fills_no_log() -> None:
     driver.core.handle(Withdrawn(90), 0)
     assert driver.core.view(0).peers[0].position.progress.phase == "train"
     driver.exit_seen("b")
-    assert driver.core.handle(Asked(91, Participant("b")), 0) == [Refusal(91, "its exit was reported")]
+    assert driver.core.handle(Asked(91, Participant("b")), 0) == [Refusal(91, "the process exited")]
 
 
 def test_a_replica_outlives_its_question_but_not_its_connection() -> None:

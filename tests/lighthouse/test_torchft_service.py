@@ -217,7 +217,7 @@ def test_status_and_the_word_of_an_operator(callers: list[Caller]) -> None:
         for call in [a.ask(9), b.ask(9)]:
             quorum_of(call)
         text = describe(fetch_status(server.address()))
-        assert "job torchft (torchft's managers: they ask at every step)" in text
+        assert "job torchft (torchft's managers: they request a quorum in every step)" in text
         assert "member    b at http://b:9: step 9, train" in text
         call = a.ask(10)
         assert report_exit(server.address(), "torchft", Process("b", ""))
@@ -245,7 +245,7 @@ def test_our_member_in_torchfts_job_is_turned_away_with_a_sentence() -> None:
         member = FakeMember(server.address(), "ours", job_id="torchft")
         try:
             member.wait_for(lambda m: m.retired())
-            assert "that of torchft's managers" in str(member.retired())
+            assert "reserved for torchft's managers" in str(member.retired())
         finally:
             member.close()
         assert not fetch_status(server.address()).jobs
@@ -255,7 +255,7 @@ def test_our_member_in_torchfts_job_is_turned_away_with_a_sentence() -> None:
     ("request_bytes", "text"),
     [
         (b"", "requester is missing"),
-        (b"\xff", "no valid LighthouseQuorumRequest"),
+        (b"\xff", "not a valid LighthouseQuorumRequest"),
         (
             pb.LighthouseQuorumRequest(requester=pb.QuorumMember(replica_id="")).SerializeToString(),
             "requester.replica_id",
@@ -291,7 +291,7 @@ def test_with_a_token_torchfts_managers_are_refused_and_told_why(caplog: pytest.
                 with pytest.raises(grpc.RpcError) as refused:
                     caller.beat_once(DEADLINE_S)
                 assert refused.value.code() is grpc.StatusCode.UNAUTHENTICATED  # pyright: ignore
-                assert "torchft's managers can send none" in refused.value.details()  # pyright: ignore
+                assert "torchft's managers cannot send" in refused.value.details()  # pyright: ignore
         finally:
             caller.close()
     assert sum("torchft's managers" in record.getMessage() for record in caplog.records) == 1, "one sentence"

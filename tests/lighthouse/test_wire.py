@@ -127,7 +127,7 @@ def two_of_a_name(up: pb.SessionUp) -> None:
         (lambda up: setattr(up.open.hello.position.head, "digest", "f" * 999), "digest has 999"),
         (two_of_a_name, "names a replica_id twice"),
         (lambda up: up.open.hello.quorum.SetInParent(), "hello.quorum.members has 0 entries"),
-        (lambda up: up.Clear(), "no body"),
+        (lambda up: up.Clear(), "unknown message type"),
     ],
 )
 def test_a_bad_opening_gets_a_sentence_that_names_the_field(spoil, sentence: str) -> None:  # type: ignore[no-untyped-def]

@@ -276,10 +276,10 @@ class Play:
         self._check(text in self.driver.quorum.reason, f"the reason is: {self.driver.quorum.reason}")
 
     def expect_roll_forward(self) -> None:
-        self.expect_reason("rolled forward")
+        self.expect_reason("all remaining groups had voted")
 
     def expect_retry(self) -> None:
-        self.expect_reason("goes on from step")
+        self.expect_reason("continuing from step")
 
     def expect_revoke(self, how: str, names: list[str] | None = None) -> None:
         """These (somebody, if nobody is named) were told since the last look to give up their quorum."""

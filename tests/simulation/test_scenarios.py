@@ -48,7 +48,10 @@ BEGIN = "given expected_replicas 2\njoin a b\nexpect quorum {a b}\n"
 @pytest.mark.parametrize(
     ("lines", "message"),
     [
-        ("expect still {a b c}", r"(?s)broken.txt:4: expect still .*\{a b\}.*story.*quorum \d+ of 2 formed"),
+        (
+            "expect still {a b c}",
+            r"(?s)broken.txt:4: expect still .*\{a b\}.*story.*quorum \d+ formed with a, b",
+        ),
         ("expect quorum {a b}", "new quorums: none"),
         ("expect base 1", "the base is step 0"),
         ("exit b\nexpect revoke boundary", "broken.txt:5: expect revoke boundary"),

@@ -123,20 +123,20 @@ def test_a_file_without_launch_starts_nothing(command: str, refusal: Refusal) ->
         ("status --jobid a", "did you mean --job-id?"),
         ("status --job a", "'--job' is not understood"),
         ("lighthouse --min_replica 2", "did you mean --min-replicas?"),
-        ("lighthouse --bind 127.0.0.1:70000", "is no address"),
-        ("lighthouse --bind 127.0.0.1:0 --http-bind 127.0.0.1:70000", "is no address"),
-        ("lighthouse --timeout-ms nan", "no whole number"),
+        ("lighthouse --bind 127.0.0.1:70000", "is not a valid address"),
+        ("lighthouse --bind 127.0.0.1:0 --http-bind 127.0.0.1:70000", "is not a valid address"),
+        ("lighthouse --timeout-ms nan", "not a whole number"),
         ("lighthouse --timeout-ms 3000000000", "more than 7 days"),
-        ("status --watch nan", "no number of seconds"),
-        ("top --every-s inf", "no number of seconds"),
-        ("chaos run.toml --for-s nan", "no number of seconds"),
+        ("status --watch nan", "not a number of seconds"),
+        ("top --every-s inf", "not a number of seconds"),
+        ("chaos run.toml --for-s nan", "not a number of seconds"),
         ("chaos run.toml --kinds kil_rank", "did you mean kill_rank?"),
-        ("slurm run.toml --minutes inf", "no whole number"),
+        ("slurm run.toml --minutes inf", "not a whole number"),
         ("skypilot run.toml --port 70000", "65535"),
         ("agent run.toml --host host-0-0 --folder out --launcher host:70000", "65535"),
         ("gone", "required: replica_id"),
-        ("gone 'a b' --job-id job", "'a b' is no name"),
-        ("drain 'a b'", "'a b' is no name"),
+        ("gone 'a b' --job-id job", "'a b' is not a valid name"),
+        ("drain 'a b'", "'a b' is not a valid name"),
         ("completion tcsh", "invalid choice"),
     ],
 )
@@ -151,9 +151,9 @@ def test_an_unknown_flag(command: str, refusal: Refusal) -> None:
 
 @pytest.mark.parametrize("command", WITH_ADDRESS)
 def test_a_wrong_address_or_job(command: str, refusal: Refusal) -> None:
-    assert "is no address" in refusal(f"{command} --address host:70000")
+    assert "is not a valid address" in refusal(f"{command} --address host:70000")
     assert "neither a run folder nor an address" in refusal(f"{command} --address nowhere")
-    assert "'a b' is no name" in refusal(f"{command} --job-id 'a b'")
+    assert "'a b' is not a valid name" in refusal(f"{command} --job-id 'a b'")
 
 
 @pytest.mark.parametrize("command", WITH_ADDRESS)
@@ -162,11 +162,13 @@ def test_a_closed_port_and_an_unknown_host_are_told_apart(
 ) -> None:
     said = refusal(f"{command} --address 127.0.0.1:{closed_port}", status=1)
     assert f"nothing listens on port {closed_port}" in said
-    assert "the name 'no.invalid' is not known" in refusal(f"{command} --address no.invalid:1", status=1)
+    assert "the host name 'no.invalid' cannot be resolved" in refusal(
+        f"{command} --address no.invalid:1", status=1
+    )
 
 
 def test_gone_needs_a_job(refusal: Refusal, capsys: pytest.CaptureFixture[str]) -> None:
     with LighthouseServer() as server:
-        assert "name one by --job-id" in refusal(f"gone replica_0 --address {server.address()}")
+        assert "select one with --job-id" in refusal(f"gone replica_0 --address {server.address()}")
         assert main(["gone", "replica_0", "--job-id", "job", "--address", server.address()]) == 0
     assert "no such process is known" in capsys.readouterr().out

@@ -47,7 +47,7 @@ OF_ONE = [
     (f'{SSH} \'["a", "a"]\'', "names a host twice"),
     (f'{SSH} \'["a", "-oProxyCommand=x"]\'', "launch.hosts has '-oProxyCommand=x'"),
     ("slurm --minutes 0", "--minutes is 0"),
-    ("slurm --minutes 1.5", "'1.5' is no whole number"),
+    ("slurm --minutes 1.5", "'1.5' is not a whole number"),
     ("slurm --links 0", "--links is 0"),
     ("slurm --minutes 5", "--warning-s is 300"),
     ("slurm --warning-s 0", "--warning-s is 0"),

@@ -136,7 +136,7 @@ def test_without_a_launcher_the_lighthouse_reports_the_run_and_takes_an_operator
     # Both are frozen, since the Lighthouse forgets a process as soon as others have gone on without it.
     kill([group.pid for group in groups], signal.SIGSTOP)
     kill([groups[1].pid])
-    assert run.tool("gone", "replica_1") == "noted\n"
+    assert run.tool("gone", "replica_1") == "marked as dead\n"
     run.until(lambda: report()["groups"][1]["state"] == "lost", "the loss")
     frozen_at = report()["steps"]
     kill([groups[0].pid], signal.SIGCONT)

@@ -78,7 +78,9 @@ def check_looks(page: Any, name: str = "") -> None:
     assert found.violations_count == 0, found.generate_report()
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     if name and (folder := os.environ.get("SCREENSHOTS")):
-        page.screenshot(path=f"{folder}/{name}.png", full_page=name == "wide")
+        bands = page.locator("section", has=page.locator("#bands")).bounding_box()
+        first_screen = {"x": 0, "y": 0, "width": 1280, "height": bands["y"] + bands["height"] + 8}
+        page.screenshot(path=f"{folder}/{name}.png", clip=first_screen if name == "wide" else None)
 
 
 def ask(link: str, path: str, token: str = "", body: bytes | None = None, **headers: str) -> int:
@@ -97,7 +99,7 @@ def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
     run = make_run(3, 'env = { SLOW = "replica_2" }')
     run.launch()
     run.await_all()
-    link, write_link = run.tool("page", "run").strip(), run.tool("page", "run", "--write").strip()
+    link, write_link = run.tool("dashboard", "run").strip(), run.tool("page", "run", "--write").strip()
     page, wrong = visit(browser, write_link, viewport={"width": 1280, "height": 900})
     page.get_by_text("slow:").wait_for()
     assert (
@@ -115,13 +117,13 @@ def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
         for row in page.locator("details tbody tr").all_inner_texts()
     }
     logged = {
-        "restarted": run.life("replica_1"),
-        "state fetched": run.events("replica_1.0", "fetched", since)[0],
-        "in sync": run.events("replica_1.0", "in_sync", since)[0],
-        "joiner's first commit": run.events("replica_1.0", "commit", since, contributed=True)[0],
+        "group restarted": run.life("replica_1"),
+        "state downloaded from peers": run.events("replica_1.0", "fetched", since)[0],
+        "group caught up": run.events("replica_1.0", "in_sync", since)[0],
+        "group contributed again": run.events("replica_1.0", "commit", since, contributed=True)[0],
     }
     for name, told in logged.items():  # An offset of clocks is estimated, which a busy machine can mislead.
-        assert shown[name] - shown["detected"] == pytest.approx(
+        assert shown[name] - shown["failure detected"] == pytest.approx(
             told["time"] - run.events("launcher", "exit")[0]["time"], abs=0.5
         )
     check_looks(page, "wide")
@@ -220,7 +222,7 @@ def test_two_jobs_under_tls_of_which_one_falls_silent(
         assert top.await_text("0 of 1 groups train").count("groups train") == 1, "nothing stale"
         await_state("a", "training")
         await_state("b", "silent")
-        page.get_by_role("button", name="Declare gone of_b").wait_for()
+        page.get_by_role("button", name="Mark dead of_b").wait_for()
         kill([groups["b"].pid], signal.SIGCONT)
         await_state("b", "training")
         page.locator("#stop").click()
@@ -276,10 +278,10 @@ def test_a_group_that_comes_back_during_the_question_is_not_declared_gone(
     history = history_of(begin(["a", "b"], 9), step(["a", "b"], 1, 3), [death])
     with served(history) as (link, server):
         page, wrong = visit(browser, link)
-        page.get_by_role("button", name="Declare gone b").click()
+        page.get_by_role("button", name="Mark dead b").click()
         page.locator("#yes").click()
         page.get_by_text("the launcher's dashboard is read-only").wait_for()
-        page.get_by_role("button", name="Declare gone b").click()
+        page.get_by_role("button", name="Mark dead b").click()
         history.add(event("launcher", 5, "spawn", replica_id="b", incarnation="b", hosts=["spare"], life=2))
         server.refresh(history, time.monotonic() + 3_600)
         page.locator('tr[data-key="b"]', has_text="starting").filter(has_text="spare").wait_for()
@@ -295,6 +297,7 @@ def test_a_saved_report_needs_no_network_and_no_label_is_cut_off(
 ) -> None:
     report = report_of(with_a_death(), "job")
     report["points"][-1]["loss"] = 0.00001158
+    report["groups"][-1]["last_failure"]["what"] += " with a long reason" * 20
     (tmp_path / "report.html").write_text(document(report))
     page, wrong = visit(
         browser,
@@ -304,6 +307,7 @@ def test_a_saved_report_needs_no_network_and_no_label_is_cut_off(
         offline=True,
     )
     lefts = page.evaluate("[...document.querySelectorAll('svg text')].map((text) => text.getBBox().x)")
-    assert len(lefts) == 12 and min(lefts) >= 0
+    assert len(lefts) == 15 and min(lefts) >= 0
+    assert width < 1280 or page.evaluate("groups.scrollWidth <= groups.parentNode.clientWidth")
     check_looks(page)
     assert wrong == []

@@ -60,6 +60,13 @@ def test_every_second_is_accounted_for_by_its_cause() -> None:
     ]
 
 
+@pytest.mark.parametrize(("launcher", "steps_wanted"), [([], 50), (list(begin(ALL, 100)), 100)])
+def test_the_time_left_comes_from_the_launcher_or_else_from_a_trainer(launcher, steps_wanted) -> None:
+    plan = event("a", 5, "plan", steps_wanted=50, steps_per_commit=1)
+    report = report_of(history_of(launcher, [plan], *(step(ALL, n, 8 + 2 * n) for n in range(1, 11))))
+    assert (report["steps_wanted"], report["eta_s"]) == (steps_wanted, 2 * (steps_wanted - 10))
+
+
 def test_a_run_that_stands_still_does_not_look_well() -> None:
     report = report_of(with_a_death(), "job", BEGAN + 72 + 180)
     assert (report["since_commit_s"], report["goodput_now"], report["steps_per_s"]) == (180, 0.1, 0.1)

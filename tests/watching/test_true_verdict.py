@@ -168,7 +168,7 @@ def test_a_total_loss_counts_the_steps_that_it_undid(has_lighthouse_log):
     again = steps(5, 12, late_s=6, quorum_id=2)
     report = report_of(history_of(start(), steps(1, 9), told * has_lighthouse_log, quorums, again))
     assert (report["total_loss_count"], report["rolled_back_step_count"]) == (1, 5)
-    assert not any("survivors: 0" in line or "LINEAGES" in line for line in report["summary"])
+    assert not any("survivors: 0" in line or "FORKED" in line for line in report["summary"])
 
 
 def test_messages_decide_nothing():

@@ -1,4 +1,4 @@
-"""Checkpoint-restart: one failure stops everybody, and the work since the last checkpoint is done again."""
+"""Checkpoint-restart: any failure stops all groups, which repeat the work since the last checkpoint."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torchft_plus.goodput.scenario import Scenario
 
 
 def run_checkpoint(scenario: Scenario, failures: Sequence[Failure]) -> Account:
-    """One run. A failure is noticed at once, and checkpoints cost nothing: both are in this policy's favour."""
+    """Simulate one run. Detection is instant and checkpoints are free, both of which favor this policy."""
     ledger = Ledger(scenario.replicas, scenario.checkpoint_steps)
     start_s = 0.0
     for failure in failures:

@@ -24,9 +24,9 @@ from torchft_plus.goodput.study import Study, run_study
 UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 _DESCRIPTION = """\
-Goodput of a run under a failure rate: this system beside torchft-like policies, restarts from checkpoints
+Estimate goodput at a given failure rate. Compares this system with torchft-like policies, restarts from checkpoints
 (at full size, elastic, or from cloud storage), and a single controller that rolls back to a snapshot.
-Goodput: committed steps x contributing groups, over what all groups would have committed undisturbed.
+Goodput is committed steps x contributing groups, divided by the same product for a run without failures.
 docs/simulation.md says what is real, what is modelled, and every assumption.
 """
 
@@ -61,15 +61,18 @@ def _parser() -> Parser:
         "simulate", _DESCRIPTION, f"presets:{presets}\n\n{STATUSES}", argument_default=argparse.SUPPRESS
     )
     parser.add_argument(
-        "--json", action="store_true", default=False, help="print each seed's account as JSON"
+        "--json", action="store_true", default=False, help="print each seed's results as JSON"
     )
     default = Scenario()
     parser.add_argument("--preset", choices=list(PRESETS), default=None, help="start from a known cluster")
     parser.add_argument("--policy", default=",".join(POLICIES), help="comma-separated; default: %(default)s")
     parser.add_argument("--seeds", type=int, default=20, help="runs, each with its own failures; default: 20")
-    parser.add_argument("--first-seed", type=int, default=0, help="the first of them; default: 0")
+    parser.add_argument("--first-seed", type=int, default=0, help="the first random seed; default: 0")
     parser.add_argument(
-        "--trials", type=int, default=6, help="deaths played through the real cores; default: 6"
+        "--trials",
+        type=int,
+        default=6,
+        help="failures simulated with the real protocol code to measure recovery time; default: 6",
     )
     parser.add_argument("--out", type=Path, default=None, help="folder for table, JSON and plot")
     parser.add_argument("--replicas", type=int, help=f"replica groups; default: {default.replicas}")
@@ -79,7 +82,7 @@ def _parser() -> Parser:
         type=_seconds,
         dest="mtbf_s",
         help='mean time between failures of the whole cluster at full strength, as "180s", "3.1h", "2d" or "never"; '
-        "of one group: divide by --replicas; default: 1h",
+        "for one group's MTBF, pass it divided by --replicas; default: 1h",
     )
     parser.add_argument(
         "--regular",
@@ -87,11 +90,11 @@ def _parser() -> Parser:
         help="failures at equal intervals, not at random times",
     )
     for name, what in (
-        ("step-seconds", "an undisturbed step"),
-        ("restart-seconds", "from a death until the new program has built its model"),
-        ("reconfigure-seconds", "setting up communicators (ours and torchft-like)"),
+        ("step-seconds", "step time without failures"),
+        ("restart-seconds", "time from a failure until the restarted process has built its model"),
+        ("reconfigure-seconds", "time to set up communicators (ours and torchft-like)"),
         ("snapshot-seconds", "the pause for a copy of the state into host memory"),
-        ("lighthouse-restart-seconds", "how long a dead Lighthouse is away"),
+        ("lighthouse-restart-seconds", "time to restart a failed Lighthouse"),
     ):
         field = name.replace("-seconds", "_s").replace("-", "_")
         parser.add_argument(
@@ -99,11 +102,11 @@ def _parser() -> Parser:
         )
     for name, what in (
         ("state-gb", "size of a group's state"),
-        ("bandwidth-gbps", "gigabits a second at which a group reads a state"),
-        ("cloud-gbps", "gigabits a second to and from cloud storage, for a whole state"),
-        ("checkpoint-minutes", "from checkpoint to checkpoint"),
-        ("silent-share", "share of failures that only silence tells"),
-        ("reduce-share", "share of a step spent in the reduction after the backward"),
+        ("bandwidth-gbps", "gigabits per second at which a group reads a state"),
+        ("cloud-gbps", "gigabits per second to and from cloud storage, for a whole state"),
+        ("checkpoint-minutes", "interval between checkpoints"),
+        ("silent-share", "share of failures that only a heartbeat timeout detects"),
+        ("reduce-share", "share of a step spent in the reduction after the backward pass"),
         ("apply-share", "share of a step spent in the optimizer"),
     ):
         shown = getattr(default, name.replace("-", "_"))
@@ -114,7 +117,7 @@ def _parser() -> Parser:
     parser.add_argument(
         "--window-loss",
         choices=["any", "sync"],
-        help="with --sync-every: a death costs the window at any time (default), or in its sync only",
+        help="with --sync-every: a failure costs the window at any time (default), or in its sync only",
     )
     parser.add_argument(
         "--lighthouse-mtbf", type=_seconds, dest="lighthouse_mtbf_s", help="as --mtbf; default: never"
@@ -123,7 +126,7 @@ def _parser() -> Parser:
 
 
 def _seconds(text: str) -> float:
-    """A time with its unit, in seconds."""
+    """Parse a duration with a unit, such as "5m", into seconds."""
     if text == "never":
         return math.inf
     try:
@@ -160,11 +163,13 @@ def _write(study: Study, folder: Path) -> str:
     png = (
         ", goodput.png"
         if draw_png(study, folder / "goodput.png")
-        else " (a PNG too with: pip install 'torchft-plus[plots]')"
+        else " (for a PNG as well: pip install 'torchft-plus[plots]')"
     )
     return f"\n{folder}: goodput.txt, goodput.json, goodput.svg{png}"
 
 
 COMMANDS = {
-    "simulate": Command("goodput under a failure rate, beside other ways to survive", _parser, _simulate)
+    "simulate": Command(
+        "estimate goodput at a failure rate, compared with other approaches", _parser, _simulate
+    )
 }

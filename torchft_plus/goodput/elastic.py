@@ -1,7 +1,7 @@
-"""A run whose groups come and go: what is common to our policy and to the torchft-like ones.
+"""The base of our policy and the torchft-like ones: a run in which groups leave and rejoin.
 
 Time goes from event to event; between events steps are counted by arithmetic. A *unit* is what is committed at once: a
-step, or a window of steps. The unit under way commits at ``finish_s``, with the gradients of ``contributors``.
+step, or a window of steps. The current unit commits at ``finish_s``, with the gradients of ``contributors``.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ class Elastic(ABC):
         self.unit_s = unit_steps * scenario.step_s
         self.reduce_s = scenario.reduce_share * scenario.step_s
         self.compute_s = scenario.step_s - self.reduce_s
-        """What of a step can hide the building of a quorum."""
+        """The part of a step that can overlap with forming a quorum."""
         cadence = max(1, round(scenario.checkpoint_steps / unit_steps)) * unit_steps
         self.ledger = Ledger(scenario.replicas, cadence)
         self.now_s = 0.0
         self.finish_s = self.unit_s
         self.contributors = set(range(scenario.replicas))
         self.doomed = False
-        """The unit under way will not be committed."""
+        """The current unit will not be committed."""
         self.lighthouse_back_s = 0.0
         self._restarting: dict[int, float] = {}
-        """Groups without a program, or that wait for somebody to load a checkpoint: since when it is up."""
+        """When each group that is restarting, or waiting for another to load a checkpoint, has its process running."""
         self._events: list[tuple[float, int, str, int]] = []
         self._number = 0
 
@@ -50,15 +50,15 @@ class Elastic(ABC):
 
     @abstractmethod
     def died(self, failure: Failure) -> None:
-        """A contributor has died and others are left."""
+        """Handle the death of a contributor while other contributors remain."""
 
     @abstractmethod
     def returned(self, group: int) -> None:
-        """The program of ``group`` is up again, and there is somebody to join."""
+        """Handle the restart of ``group`` while other groups are training."""
 
     @abstractmethod
     def forget(self, group: int) -> None:
-        """A group that joins, and does not contribute yet, is gone again."""
+        """Handle the death of a group that was joining and not yet contributing."""
 
     @abstractmethod
     def waits(self) -> bool:
@@ -70,16 +70,16 @@ class Elastic(ABC):
 
     @abstractmethod
     def happened(self, kind: str, group: int, at_s: float) -> None:
-        """An event that the policy has noted with ``at``."""
+        """Handle an event that the policy scheduled with ``at``."""
 
     # --- what a policy can do -------------------------------------------------------------------------------
 
     def delay(self, seconds: float) -> None:
-        """Everybody waits: the unit under way ends later."""
+        """Stall all groups, which delays the end of the current unit."""
         self.finish_s += max(0.0, seconds)
 
     def at(self, at_s: float, kind: str, group: int) -> None:
-        """Note an event."""
+        """Schedule an event."""
         self._number += 1
         heapq.heappush(self._events, (at_s, self._number, kind, group))
 
@@ -89,20 +89,20 @@ class Elastic(ABC):
         self.contributors.add(group)
 
     def restart_s(self) -> float:
-        """From a death until the new program may ask for a quorum."""
+        """Return the seconds from a death until the restarted process can request a quorum."""
         return self.scenario.restart_s
 
     def all_die(self) -> None:
-        """Every program ends."""
+        """Kill all groups."""
         for group in range(self.scenario.replicas):
             if group not in self._restarting:
                 self._restart(group)
-        self._go_back()
+        self._roll_back()
 
     # --- the run --------------------------------------------------------------------------------------------
 
     def run(self, failures: Sequence[Failure]) -> Account:
-        """Play the whole run."""
+        """Simulate the whole run."""
         for failure in failures:
             self._play_until(failure.at_s)
             self._strike(failure)
@@ -117,7 +117,7 @@ class Elastic(ABC):
         self.ledger.note_time(self.now_s, len(self.contributors))
 
     def _computed_s(self) -> float:
-        """What is computed of the unit under way."""
+        """Return the seconds already spent on the current unit."""
         return max(0.0, self.now_s - (self.finish_s - self.unit_s))
 
     def _play_until(self, until_s: float) -> None:
@@ -135,7 +135,7 @@ class Elastic(ABC):
         self.now_s = max(self.now_s, until_s)
 
     def _finish_units(self, until_s: float) -> None:
-        """The unit under way ends, and as many after it as nobody disturbs."""
+        """Finish the current unit, and all following units up to the next event."""
         if self.doomed:
             self.ledger.lost_steps += self.unit_steps
             self.doomed = False
@@ -157,7 +157,7 @@ class Elastic(ABC):
                 self.returned(group)
         elif kind == "loaded":
             if not self.contributors and self._first_loaded() == (at_s, group):
-                self._go_on(group)
+                self._resume(group)
         else:
             self.happened(kind, group, at_s)
 
@@ -173,7 +173,7 @@ class Elastic(ABC):
         if contributed and self.contributors:
             self.died(failure)
         elif contributed:
-            self._go_back()
+            self._roll_back()
         elif not self.contributors:
             self._plan_load()
 
@@ -183,10 +183,10 @@ class Elastic(ABC):
         self._restarting[group] = self.now_s + self.restart_s()
         self.at(self._restarting[group], "ready", group)
 
-    # --- nobody has the state -------------------------------------------------------------------------------
+    # --- no group has state - -------------------------------------------------------------------------------
 
-    def _go_back(self) -> None:
-        """Everybody who is up loads a checkpoint; the first to have it goes on, the others join it."""
+    def _roll_back(self) -> None:
+        """Roll back to the last checkpoint. The first group to load it resumes training, and the others join it."""
         self.ledger.total_losses += 1
         self.ledger.roll_back()
         self.ledger.lost_steps += self._computed_s() / self.scenario.step_s
@@ -204,7 +204,7 @@ class Elastic(ABC):
         at_s, group = self._first_loaded()
         self.at(at_s, "loaded", group)
 
-    def _go_on(self, group: int) -> None:
+    def _resume(self, group: int) -> None:
         self._note_time()
         del self._restarting[group]
         self.contributors.add(group)

@@ -1,4 +1,4 @@
-"""When what fails, by seed; the same for every policy."""
+"""Draws a run's failures from a seed. All policies see the same failures."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Failure:
 
 
 def failures_of(scenario: Scenario, seed: int) -> list[Failure]:
-    """The failures of one run in the order of time.
+    """Return one run's failures in time order.
 
     A group fails at the same rate whether it trains, restarts or waits.
     """

@@ -11,24 +11,24 @@ class Account:
     """The result of one run under one policy."""
 
     goodput: float
-    """Committed steps x contributors, over what the full membership would have committed undisturbed."""
+    """Committed steps x contributors, divided by the same product for a run without failures."""
     steps: int
-    """Committed, and not rolled back."""
+    """Steps that were committed and not rolled back."""
     lost_steps: float
-    """Computed by groups that did not die, and never committed (or rolled back): in steps of the run."""
+    """Steps that healthy groups computed, but that were never committed or were rolled back."""
     stall_s: float
-    """Time in which nobody computed although the run was not over."""
+    """Seconds in which no group was computing."""
     failures: int
-    """Of groups."""
+    """The number of group failures."""
     total_losses: int
-    """Every group was without the state at once: the run went back to a checkpoint."""
+    """How often all groups lost the state, so that the run resumed from a checkpoint."""
     seconds_with: tuple[float, ...]
     """Index k: time with k contributing groups."""
 
 
 @dataclass(slots=True)
 class Ledger:
-    """Counts of one run; ``commit`` in the order of time."""
+    """The counters of one run. Call ``commit`` in time order."""
 
     replicas: int
     checkpoint_steps: int
@@ -48,7 +48,7 @@ class Ledger:
         self.seconds_with = [0.0] * (self.replicas + 1)
 
     def commit(self, steps: int, contributors: int) -> None:
-        """So many more steps, one after the other; checkpoints are written at multiples of ``checkpoint_steps``."""
+        """Commit ``steps`` consecutive steps. Checkpoints are written at multiples of ``checkpoint_steps``."""
         saved = (self.steps + steps) // self.checkpoint_steps * self.checkpoint_steps
         unsaved = self.steps + steps - saved
         if saved > self.steps:
@@ -65,13 +65,13 @@ class Ledger:
         self.steps, self.since_checkpoint = saved, 0
 
     def take_back(self, steps: int) -> None:
-        """Go back further, over so many steps of all groups: their checkpoint was not complete."""
+        """Roll back ``steps`` more steps of all groups, because their checkpoint was incomplete."""
         self.lost_steps += steps
         self.weighted -= steps * self.replicas
         self.steps -= steps
 
     def note_time(self, now_s: float, contributors: int) -> None:
-        """Until now there were so many contributing groups."""
+        """Attribute the time since the last call to ``contributors`` contributing groups."""
         self.seconds_with[contributors] += now_s - self._since_s
         self._since_s = now_s
 
@@ -90,5 +90,5 @@ class Ledger:
 
 
 def whole(duration_s: float, unit_s: float) -> int:
-    """How many units fit; what is short of one by rounding only counts."""
+    """Return how many whole units fit into the duration, allowing for rounding errors."""
     return max(0, math.floor(duration_s / unit_s + 1e-9))

@@ -1,4 +1,4 @@
-"""Our policy: no survivor loses a step, nobody waits for a download. Recovery times come from the real cores."""
+"""Our policy: survivors lose no step and never wait for a download. Recovery times come from the real cores."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Ours(Elastic):
 
     Args:
         recovery: measured times, from which each failure and each return draws.
-        seed: of the draws.
+        seed: the random seed for those draws.
     """
 
     def __init__(self, scenario: Scenario, recovery: Recovery, seed: int) -> None:
@@ -24,32 +24,32 @@ class Ours(Elastic):
         self._random = Random(f"ours {seed}")
         self._asking: set[int] = set()
         self._joined_s: dict[int, float] = {}
-        """Takes part with zeros and fetches, since when."""
+        """When each joiner began to download the state. It contributes zeros meanwhile."""
         self._fetched: set[int] = set()
 
     def died(self, failure: Failure) -> None:
-        """The step under way is reduced again among those who are left, as soon as their quorum is there."""
+        """Retry the current step's reduction among the survivors, once their new quorum has formed."""
         pool = self._recovery.silent_s if failure.silent else self._recovery.death_s
         begin_s = max(self.now_s, self.lighthouse_back_s)
         quorum_s = begin_s + self._draw(pool) + self.scenario.reconfigure_s
         self.delay(quorum_s - (self.finish_s - self.reduce_s))
 
     def returned(self, group: int) -> None:
-        """It asks, and takes part with zeros from the next boundary on."""
+        """Request a quorum for the group, which joins at the next step boundary."""
         self._asking.add(group)
 
     def forget(self, group: int) -> None:
-        """A joiner contributes nothing, so its death costs a round that computing hides."""
+        """Drop a joiner. It contributes nothing, and the quorum change overlaps with compute, so its death is free."""
         self._asking.discard(group)
         self._joined_s.pop(group, None)
         self._fetched.discard(group)
 
     def waits(self) -> bool:
-        """Somebody asks or has fetched."""
+        """Return True if a group wants to join or has finished its download."""
         return bool(self._asking or self._fetched)
 
     def boundary(self) -> None:
-        """Whoever has fetched replays and is in sync; whoever asks becomes a member."""
+        """Let groups that have finished downloading replay and contribute, and admit the groups that want to join."""
         scenario = self.scenario
         replays = [self.now_s - self._joined_s.pop(group) for group in self._fetched]
         if replays:
@@ -65,7 +65,7 @@ class Ours(Elastic):
             self._asking.clear()
 
     def happened(self, kind: str, group: int, at_s: float) -> None:
-        """A fetch has ended, if it is not one of an earlier life."""
+        """Mark a download as finished, unless it belongs to an earlier incarnation."""
         if group in self._joined_s and at_s == self._joined_s[group] + self.scenario.transfer_s:
             self._fetched.add(group)
 

@@ -1,4 +1,4 @@
-"""The plot of a study: goodput of each policy with its spread. SVG by hand; PNG if matplotlib is installed."""
+"""The plot of a study: goodput of each policy with its spread. Writes SVG, and PNG if matplotlib is installed."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def draw_svg(study: Study) -> str:
 
 
 def draw_png(study: Study, path: Path) -> bool:
-    """The same as PNG; False if matplotlib is not installed."""
+    """Write the plot as a PNG. Return False if matplotlib is not installed."""
     if importlib.util.find_spec("matplotlib") is None:
         return False
     figure_module: Any = importlib.import_module("matplotlib.figure")

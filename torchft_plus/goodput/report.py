@@ -42,19 +42,19 @@ def as_text(study: Study) -> str:
 
 
 def describe(study: Study) -> str:
-    """The scenario in one sentence."""
+    """Describe the scenario in one line."""
     s = study.scenario
     kind = "" if math.isinf(s.mtbf_s) else f", one failure per {s.mtbf_s:g} s of the whole cluster"
     window = f", torchft-like policies average every {s.sync_every} steps" if s.sync_every > 1 else ""
     window += f" (window lost: {s.window_loss})" if s.sync_every > 1 else ""
     return (
         f"{s.replicas} groups, {s.hours:g} h{kind}, steps of {s.step_s:g} s, restart {s.restart_s:g} s, state "
-        f"{s.state_gb:g} GB at {s.bandwidth_gbps:g} Gb/s, checkpoint each {s.checkpoint_minutes:g} min{window}"
+        f"{s.state_gb:g} GB at {s.bandwidth_gbps:g} Gb/s, checkpoint every {s.checkpoint_minutes:g} min{window}"
     )
 
 
 def as_json(study: Study) -> dict[str, Any]:
-    """Everything: scenario, measured recovery times, and each seed's account under each policy."""
+    """Return the scenario, the measured recovery times, and each seed's result under each policy."""
     scenario = {
         name: value if not isinstance(value, float) or math.isfinite(value) else None
         for name, value in asdict(study.scenario).items()
@@ -75,7 +75,7 @@ def _failures(study: Study) -> float:
 
 
 def _times(study: Study, accounts: Sequence[Account]) -> str:
-    """Largest shares first in k, those below 0.05 % left out."""
+    """Format the share of time for each contributor count, highest count first. Omit shares below 0.05 %."""
     duration_s = study.scenario.duration_s
     shares = [
         (k, 100 * mean([account.seconds_with[k] for account in accounts]) / duration_s)

@@ -1,4 +1,4 @@
-"""Three more ways to survive a failure, in all of which everybody goes back to a saved state (docs/simulation.md)."""
+"""Three policies that recover by rolling all groups back to a saved state (docs/simulation.md)."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ _SNAPSHOT_SHARE = 0.01
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """Times are in seconds."""
+    """The parameters of a rollback policy. Times are in seconds."""
 
     save_steps: int
     pause_s: float
-    """Of all, for each save."""
+    """How long all groups pause for each save."""
     upload_s: float
-    """A save counts only so long after it."""
+    """The delay until a save is durable."""
     recover_s: float
     """From a failure to the next step."""
     rejoin_s: float | None
-    """All pause so long when a group is back; None: they have waited for it."""
+    """How long all groups pause when a group returns. None if they wait for the group instead."""
 
 
 def _elastic(s: Scenario) -> Way:
-    """Any change of membership restarts all workers. Before one that is no failure they save, which is in their favour."""
+    """Restart all workers at any membership change. They save before a planned change, which favors this policy."""
     return Way(s.checkpoint_steps, 0.0, 0.0, s.restart_s / 2 + s.transfer_s, s.restart_s / 2 + s.transfer_s)
 
 
@@ -55,7 +55,7 @@ WAYS: dict[str, Callable[[Scenario], Way]] = {
 
 
 def run_rollback(scenario: Scenario, way: Way, failures: Sequence[Failure]) -> Account:
-    """One run. A failure is noticed at once, which is in these policies' favour."""
+    """Simulate one run. Detection is instant, which favors these policies."""
     run = _Run(scenario, way)
     for failure in failures:
         if failure.group is not None:
@@ -73,14 +73,14 @@ class _Run:
         self._now_s = self._ready_s = self._begun_s = 0.0
         """``_begun_s`` is how much of the present step is computed."""
         self._saved_steps = 0
-        """What the last recovery went back to, which is certainly uploaded."""
+        """The step to which the last recovery rolled back. Its checkpoint is certainly uploaded."""
         self._back_s: dict[int, float] = {}
 
     def advance(self, until_s: float) -> None:
         while self._back_s and (back_s := min(self._back_s.values())) <= until_s:
             self._train(back_s)
             self._back_s = {group: at_s for group, at_s in self._back_s.items() if at_s > back_s}
-            # Who comes while all restart anyway is taken in for nothing.
+            # A group that returns during a restart joins at no extra cost.
             if back_s >= self._ready_s:
                 self._ready_s = back_s + (self._way.rejoin_s or 0.0)
         self._train(until_s)

@@ -1,4 +1,4 @@
-"""How long our recovery takes: deaths and returns played through our production code in ``torchft_plus.simulator``.
+"""Measures our recovery times by running failures and restarts through the production code in ``torchft_plus.simulator``.
 
 The oracles check the promises after every event: a survivor that lost a gradient would end the trial.
 """
@@ -12,18 +12,18 @@ from lighthouse.common.timeouts import Timeouts
 from torchft_plus.simulator.world import Settings
 
 COMPUTE_MS = 20
-"""Short, so that computing hides nothing of what is measured."""
+"""Short, so that compute time does not hide the recovery time."""
 LIMIT_MS = 60_000
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """Seconds, one value a trial."""
+    """Recovery times in seconds, one per trial."""
 
     death_s: tuple[float, ...]
-    """From a death that breaks connections to the survivors' first commit without the dead."""
+    """From a death that breaks connections to the survivors' first commit without that group."""
     silent_s: tuple[float, ...]
-    """The same for a death that only silence tells."""
+    """The same for a death that only the heartbeat timeout detects."""
     join_s: tuple[float, ...]
     """Longest gap between two commits while a group joins, fetches and gets in sync."""
 
@@ -32,7 +32,7 @@ def measure(replicas: int, trials: int, seed: int) -> Recovery:
     """Play ``trials`` deaths of each kind, and as many returns, in quorums of ``replicas`` groups.
 
     Raises:
-        AssertionError: a promise was broken, or a trial did not come to its end.
+        AssertionError: a promise was broken, or a trial did not finish.
     """
     if replicas == 1:
         return Recovery((), (), ())
@@ -82,12 +82,12 @@ class _Trial:
         victim = self._launcher.groups[f"replica_{world.between((0, replicas - 1))}"]
         killed_ms, quorums = world.now_ms, len(cluster.quorums.by_id)
         victim.end("killed", silently=silent)
-        self._until(lambda: self._committed_under(quorums), "the survivors go on")
+        self._until(lambda: self._committed_under(quorums), "the survivors continue")
         death_s = (world.now_ms - killed_ms) / 1_000
         self._commits_ms = [world.now_ms]
         cluster.steps.calm_steps = 0
         self._launcher.start(victim.process.replica_id)
-        self._until(lambda: cluster.steps.calm_steps >= 3, "the returned one contributes")
+        self._until(lambda: cluster.steps.calm_steps >= 3, "the restarted group contributes")
         assert cluster.steps.lost_gradients == 0, "a survivor lost a gradient"
         gaps = [after - before for before, after in zip(self._commits_ms, self._commits_ms[1:], strict=False)]
         return death_s, max(gaps) / 1_000
@@ -111,5 +111,5 @@ class _Trial:
 
         if not world.scheduler.run(world.now_ms + LIMIT_MS, look):
             raise AssertionError(
-                f"seed {world.settings.seed}: within {LIMIT_MS} ms it did not happen that {what}"
+                f"seed {world.settings.seed}: timed out after {LIMIT_MS} ms waiting until {what}"
             )

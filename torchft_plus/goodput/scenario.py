@@ -1,4 +1,4 @@
-"""What is simulated: cluster, failures and times, checked; and the presets."""
+"""The validated parameters of a simulation, and the presets."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from torchft_plus.config import ConfigError
 
 POLICIES = ("ours", "torchft", "torchft-tuned", "checkpoint", "elastic", "cloud-async", "controller")
 MAX_REPLICAS = 64
-"""The recovery rounds are played by all groups with each other: the work grows with the square."""
+"""Simulating a recovery involves every pair of groups, so its cost is quadratic."""
 MAX_FAILURES = 1_000_000
-"""Expected in one run."""
+"""The limit on the expected number of failures in one run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """One cluster and its failures. Units are last in each name; every time is one of the modelled run."""
+    """One cluster and its failures. Each name ends in its unit, and all times are simulated."""
 
     replicas: int = 16
     hours: float = 24.0
@@ -38,7 +38,7 @@ class Scenario:
     window_loss: str = "any"
     """When a death costs survivors the window: at "any" time, or only during the "sync" at its end."""
     silent_share: float = 0.1
-    """Share of failures that leave no trace but silence (power loss, broken network card)."""
+    """Share of failures that only the heartbeat timeout detects (power loss, broken network card)."""
     reduce_share: float = 0.1
     """Share of a step after the backward, in which the rest of the gradients is reduced and voted upon."""
     apply_share: float = 0.02
@@ -46,7 +46,7 @@ class Scenario:
     reconfigure_s: float = 1.0
     """Setting up the communicators of a new quorum, of ours and of the torchft-like policies."""
     snapshot_s: float = 1.0
-    """All pause so long to copy the state into host memory, for an asynchronous checkpoint or a snapshot."""
+    """How long all groups pause to copy the state into host memory, for an asynchronous checkpoint or a snapshot."""
     cloud_gbps: float = 0.0
     """Gigabits a second at which a whole state goes to cloud storage and back; 0: a quarter of ``bandwidth_gbps``."""
     lighthouse_mtbf_s: float = math.inf
@@ -89,9 +89,9 @@ class Scenario:
             f"more than {MAX_FAILURES} failures are expected in {self.hours:g} h: give fewer hours or a longer time",
         )
 
-    def _check(self, name: str, good: bool, mend: str) -> None:
+    def _check(self, name: str, good: bool, fix: str) -> None:
         if not good:
-            raise ConfigError(f"{name} is {getattr(self, name)}: {mend}")
+            raise ConfigError(f"{name} is {getattr(self, name)}: {fix}")
 
     @property
     def duration_s(self) -> float:
@@ -111,7 +111,7 @@ class Scenario:
 
 @dataclass(frozen=True, slots=True)
 class Preset:
-    """A known cluster: what it stands for, and the scenario."""
+    """A named scenario and its description."""
 
     about: str
     values: Mapping[str, float | int | bool]
@@ -132,7 +132,7 @@ PRESETS = {
         },
     ),
     "crash-every-180s": Preset(
-        "one node of 16 groups crashes every 180 s in the mean; the torchft-like policies average every 20 steps",
+        "one node of 16 groups crashes every 180 s on average; the torchft-like policies average every 20 steps",
         {
             "replicas": 16,
             "hours": 24,
@@ -146,7 +146,7 @@ PRESETS = {
         },
     ),
     "spot": Preset(
-        "8 groups on machines that may be taken back: each is lost every 4 hours in the mean",
+        "8 groups on preemptible machines, each lost every 4 hours on average",
         {
             "replicas": 8,
             "hours": 72,

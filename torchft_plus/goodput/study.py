@@ -1,4 +1,4 @@
-"""All seeds under all policies."""
+"""Runs a scenario for all seeds and policies."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from torchft_plus.goodput.torchft import DEFAULT, TUNED, Torchft
 
 @dataclass(frozen=True, slots=True)
 class Study:
-    """A scenario and what came out of it: for each policy one account a seed."""
+    """A scenario and its results, with one account per policy and seed."""
 
     scenario: Scenario
     seeds: int
@@ -39,7 +39,7 @@ def run_study(
 
     Args:
         trials: deaths of each kind that are played through the real cores (only if "ours" is asked for).
-        follow: is handed the seeds, and may show how far they have come.
+        follow: wraps the iteration over the seeds, for example in a progress bar.
 
     Raises:
         AssertionError: the real cores broke a promise in a trial.
@@ -72,4 +72,4 @@ def run_policy(
         case "elastic" | "cloud-async" | "controller":
             return run_rollback(scenario, WAYS[policy](scenario), failures)
         case _:
-            raise ValueError(f"no policy is called {policy!r}")
+            raise ValueError(f"unknown policy {policy!r}")

@@ -1,6 +1,6 @@
-"""A torchft-like policy: the step (or window) is lost by all, a death is told by silence, a joiner is waited for.
+"""A torchft-like policy: a failure costs all groups the step (or window) and a heartbeat timeout, and all wait for a joiner.
 
-The figures are measured ones of torchft 0.2.0 (docs/simulation.md).
+The figures were measured with torchft 0.2.0 (docs/simulation.md).
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from torchft_plus.goodput.scenario import Scenario
 
 @dataclass(frozen=True, slots=True)
 class TorchftSettings:
-    """Seconds."""
+    """The timeouts of a torchft-like policy, in seconds."""
 
     heartbeat_timeout_s: float
     quorum_timeout_s: float | None
-    """After which everybody dies if the Lighthouse does not answer; None: they try again."""
+    """All trainers exit if the Lighthouse is unreachable for this long. None means that they keep retrying."""
     reconnect_s: float
     """From the return of the Lighthouse to the next quorum."""
 
@@ -34,7 +34,7 @@ class Torchft(Elastic):
         super().__init__(scenario, scenario.sync_every)
         self._settings = settings
         self._quorum_s = 0.0
-        """Before this the dead are still waited for."""
+        """No quorum forms before this time, when the dead group's heartbeat times out."""
         self._changed = False
         self._expires_s: float | None = None
         self._asking: set[int] = set()
@@ -52,11 +52,11 @@ class Torchft(Elastic):
         self._quorum_s = max(self._quorum_s, silent_until_s)
 
     def returned(self, group: int) -> None:
-        """It is in the next quorum."""
+        """Admit the group to the next quorum."""
         self._asking.add(group)
 
     def forget(self, group: int) -> None:
-        """Gone again."""
+        """Drop a group that died while joining."""
         if group in self._healing:
             self._changed = True
             self._quorum_s = max(self._quorum_s, self.now_s + self._settings.heartbeat_timeout_s)
@@ -72,7 +72,7 @@ class Torchft(Elastic):
         return self._changed or bool(self._asking or self._healing) or self.now_s < self.lighthouse_back_s
 
     def boundary(self) -> None:
-        """A new quorum: whoever is healed contributes, whoever joins is waited for."""
+        """Form a new quorum. Healed groups start to contribute, and all groups wait for the joiners' download."""
         if self.now_s < self.lighthouse_back_s and self._settings.quorum_timeout_s is not None:
             self.finish_s = NEVER
             self._expires_s = self.now_s + self._settings.quorum_timeout_s
@@ -91,6 +91,6 @@ class Torchft(Elastic):
         self._healing, self._asking, self._changed = self._asking, set(), False
 
     def happened(self, kind: str, group: int, at_s: float) -> None:
-        """The quorum was asked for in vain: every trainer ends."""
+        """Kill all trainers if their quorum request has timed out."""
         if at_s == self._expires_s and self.finish_s == NEVER and self.contributors:
             self.all_die()

@@ -1,5 +1,5 @@
 
-// The curves, and the bands of membership.
+// The curves and the membership chart.
 
 function curve(report, key, title) {
   const points = report.points.filter((point) => point[key] !== null);
@@ -8,30 +8,35 @@ function curve(report, key, title) {
   const values = points.map((point) => point[key]);
   const low = key === "loss" ? Math.min(...values) : 0;
   const high = Math.max(...values, low + 1e-12);
-  const x = (time) => left + (width - left - 2) * (time - report.began) / (report.time - report.began || 1);
+  // After a rollback, steps repeat and the curve doubles back.
+  const steps = points.map((point) => point.step);
+  const [first, last] = [Math.min(...steps), Math.max(...steps)];
+  const unit = report.steps_per_commit > 1 ? "sync" : "step";
+  const x = (step) => left + (width - left - 2) * Math.max(0, Math.min(1, (step - first) / (last - first || 1)));
   const y = (value) => bottom - (bottom - top) * (value - low) / (high - low);
-  const label = `${title} over time, from ${number(values[0])} to ${number(values.at(-1))}`;
+  const label = `${title} by ${unit}, from ${number(values[0])} to ${number(values.at(-1))}`;
   const drawn = element("svg", { viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": label });
   for (const value of [low, high]) {
     drawn.append(element("line", { x1: left, x2: width, y1: y(value), y2: y(value) }));
     drawn.append(element("text", { x: left - 4, y: y(value) + 4, "text-anchor": "end" }, number(value)));
   }
   drawn.append(
-    element("text", { x: left, y: height - 4 }, clock(report.began)),
-    element("text", { x: width, y: height - 4, "text-anchor": "end" }, clock(report.time)),
-    element("polyline", { points: points.map((point) => `${x(point.time).toFixed(1)},${y(point[key]).toFixed(1)}`).join(" ") }),
-    ...report.failures.map(({ time }) => element("line", { class: "failure", x1: x(time), x2: x(time), y1: top, y2: bottom })),
+    element("text", { x: left, y: height - 4 }, count(first)),
+    element("text", { x: (left + width) / 2, y: height - 4, "text-anchor": "middle" }, unit),
+    element("text", { x: width, y: height - 4, "text-anchor": "end" }, count(last)),
+    element("polyline", { points: points.map((point) => `${x(point.step).toFixed(1)},${y(point[key]).toFixed(1)}`).join(" ") }),
+    ...report.failures.map(({ step }) => element("line", { class: "failure", x1: x(step), x2: x(step), y1: top, y2: bottom })),
   );
   return element("figure", { "data-key": key }, element("figcaption", {}, title), drawn);
 }
 
 function drawCurves(report) {
-  const speed = report.tokens ? ["tokens_per_s", "Committed tokens a second"] : ["steps_per_s", "Committed steps a second"];
+  const speed = report.tokens ? ["tokens_per_s", "Committed tokens per second"] : ["steps_per_s", "Committed steps per second"];
   const curves = [["loss", "Loss"], speed, ["members", "Contributing groups"]].map((one) => curve(report, ...one));
   update(byId("curves"), ...curves.filter(Boolean));
 }
 
-// A row for each group. With many, a row is thinner than a pixel, so what is not training is drawn last and at least three high.
+// One row per group. Rows can be thinner than a pixel, so states other than training are drawn last, at least 3 pixels high.
 function drawBands(report) {
   const canvas = byId("bands");
   const style = getComputedStyle(canvas);
@@ -60,7 +65,7 @@ function drawBands(report) {
   pen.fillText(clock(report.began), left, height - 3);
   pen.textAlign = "right";
   pen.fillText(clock(report.time), width, height - 3);
-  canvas.setAttribute("aria-label", `The state of each group over time. The list of failures tells the same in words.`);
+  canvas.setAttribute("aria-label", `The state of each group over time. The Failures section gives the same information as text.`);
   const tones = Object.entries(Object.groupBy(Object.keys(TONES), (state) => TONES[state]));
   update(byId("legend"), ...tones.map(([tone, states]) => element("li", { class: `state ${tone}` }, states.join(", "))));
 }

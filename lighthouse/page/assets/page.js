@@ -1,11 +1,11 @@
 
-// The sections of the page, and where their report comes from: the file itself, or the server's stream.
+// Draws the dashboard from a report, which is embedded in the file or streamed from the server.
 
 const ROWS = 32;
 const ACTIONS = {
-  drain: ["Drain", "It leaves after its step. A launcher moves it to spare hosts, or goes on without it."],
-  gone: ["Declare gone", "Only if its process is certainly dead. One that is merely cut off could go on by itself."],
-  stop: ["Stop", "All groups leave after their step. TorchTitan writes a checkpoint first, if it has checkpoints enabled."],
+  drain: ["Drain", "The group leaves after its current step. A launcher moves it to spare hosts, or continues without it."],
+  gone: ["Mark dead", "Do this only if the process is certainly dead. A group that is only partitioned could keep training on its own."],
+  stop: ["Stop", "All groups leave after their current step. TorchTitan first writes a checkpoint, if checkpoints are enabled."],
 };
 const view = { report: null, mayWrite: false, rows: ROWS, job: "", stream: null };
 const seemsGone = (group) => ["lost", "silent", "frozen", "restarting"].includes(group.state);
@@ -16,12 +16,12 @@ function drawGlance(report) {
   const figures = {
     [`${unit} committed`]: count(report.steps) + (report.steps_wanted ? ` / ${count(report.steps_wanted)}` : ""),
     "Groups training": report.state === "running" ? `${count(training)} / ${count(report.groups.length)}` : "–",
-    [`${unit} a second`]: number(report.steps_per_s),
-    "Tokens a second": number(report.tokens_per_s),
+    [`${unit} per second`]: number(report.steps_per_s),
+    "Tokens per second": number(report.tokens_per_s),
     "Goodput now": report.state === "running" ? percent(report.goodput_now) : "–",
     "Goodput of the run": percent(report.goodput),
     "Loss": number(report.loss),
-    "Time left": duration(report.eta_s),
+    ...(report.state === "running" ? { "Time left": duration(report.eta_s) } : { "Run time": duration(report.time - report.began) }),
   };
   const items = Object.entries(figures).map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value)));
   update(byId("glance"), ...items);
@@ -33,16 +33,16 @@ function groupRow(group) {
   const action = seemsGone(group) ? "gone" : "drain";
   const label = `${ACTIONS[action][0]} ${name}`;
   const button = element("button", { "data-action": action, "data-group": name, "aria-label": label }, `${ACTIONS[action][0]}…`);
-  const progress = fetch?.size_bytes ? `${megabytes(fetch.done_bytes)} of ${megabytes(fetch.size_bytes)}, ${megabytes(fetch.bytes_per_s)}/s` : "begun";
+  const progress = fetch?.size_bytes ? `${megabytes(fetch.done_bytes)} of ${megabytes(fetch.size_bytes)}, ${megabytes(fetch.bytes_per_s)}/s` : "started";
   return row([
     name,
     element("span", { class: `state ${TONES[group.state]}` }, group.state),
-    group.hosts.join(", ") || "–",
+    element("td", { class: "wraps" }, group.hosts.join(", ") || "–"),
     count(group.step),
     duration(group.own_step_s) + (group.own_tokens_per_s ? `, ${number(group.own_tokens_per_s)} tokens/s` : ""),
     element("td", {}, duration(group.delay_s), slow),
     count(group.restarts),
-    failure ? `${clock(failure.time)} ${failure.what}` : "–",
+    element("td", { class: "wraps" }, failure ? `${clock(failure.time)} ${failure.what}` : "–"),
     fetch ? progress : "–",
     ...(view.mayWrite ? [group.state === "left" || view.report.state !== "running" ? "–" : button] : []),
   ], name);
@@ -54,9 +54,9 @@ function drawGroups(report) {
   const isCut = groups.length > view.rows;
   const isWell = (group) => Number(group.state === "training" && !group.slow_share);
   if (isCut) groups = groups.sort((one, other) => isWell(one) - isWell(other)).slice(0, view.rows);
-  const heads = ["Group", "State", "Hosts", "Step", "Own step", "Others waited", "Restarts", "Last failure", "Fetch"];
+  const heads = ["Group", "State", "Hosts", "Step", "Compute time", "Delay caused", "Restarts", "Last failure", "State download"];
   update(byId("groups"), ...tableParts(view.mayWrite ? [...heads, "Action"] : heads, groups.map(groupRow)));
-  update(byId("shown"), `${count(groups.length)} of ${count(report.groups.length)}${isCut ? ", those in trouble first" : ""}`);
+  update(byId("shown"), `${count(groups.length)} of ${count(report.groups.length)}${isCut ? ", unhealthy groups first" : ""}`);
   byId("more").hidden = !isCut;
 }
 
@@ -65,29 +65,31 @@ function failureDetails(failure, index) {
   const whole = moments.at(-1)?.after_s || 1;
   const rows = moments.map((moment, place) => row([
     `+${moment.after_s.toFixed(3)} s`,
-    element("td", {}, moment.name, moment.note ? element("span", { class: "faint" }, ` (${moment.note})`) : null),
+    element("td", {}, moment.label, moment.detail ? element("span", { class: "faint" }, ` (${moment.detail})`) : null),
     bar(Math.max(0, moments[place - 1]?.after_s ?? 0) / whole, Math.max(0, moment.after_s) / whole),
   ]));
   const back = moments.find((moment) => moment.name === "joiner's first commit");
-  const end = back ? `back after ${duration(back.after_s)}` : failure.failed_again ? "failed again" : "not back";
-  const gap = failure.gap_s === null ? "" : `; the others' longest step took ${duration(failure.gap_s)}`;
+  const end = back ? `back after ${duration(back.after_s)}` : failure.failed_again ? "failed again" : "not recovered";
+  const gap = failure.gap_s === null ? "" : `; the survivors' longest step took ${duration(failure.gap_s)}`;
   const title = `${clock(failure.time)} ${failure.what} after step ${count(failure.step)}: ${end}${gap}`;
   const attributes = { "data-key": `${failure.replica_id} ${failure.time}`, ...(index < 2 && { open: "" }) };
-  const table = element("table", {}, ...tableParts(["After", "What", "Span"], rows));
-  return element("details", attributes, element("summary", {}, title), rows.length ? table : element("p", { class: "faint" }, "Nothing has followed."));
+  const table = element("table", {}, ...tableParts(["After", "Event", "Duration"], rows));
+  const message = failure.message ? element("p", { class: "faint" }, `Last message: ${failure.message}`) : null;
+  const timeline = rows.length ? table : element("p", { class: "faint" }, "No events since the failure.");
+  return element("details", attributes, element("summary", {}, title), message, timeline);
 }
 
 function drawLists(report) {
   const failures = report.failures.toReversed().map(failureDetails);
-  const told = report.failure_count > failures.length ? `The last ${failures.length} of ${count(report.failure_count)}.` : "";
-  update(byId("failures"), ...failures, element("p", { class: "faint" }, failures.length ? told : "None."));
+  const truncated = report.failure_count > failures.length ? `The last ${failures.length} of ${count(report.failure_count)}.` : "";
+  update(byId("failures"), ...failures, element("p", { class: "faint" }, failures.length ? truncated : "None."));
   const total = Object.values(report.account_s).reduce((sum, seconds) => sum + seconds, 0) || 1;
   const spent = Object.entries(report.account_s).map(([cause, s]) => row([cause, duration(s), percent(s / total), bar(0, s / total)]));
   update(byId("account"), ...tableParts(["Spent on", "Time", "Share", "Bar"], spent));
   const hosts = report.hosts.slice(0, 8).map((host) => row([host.host, count(host.failures), duration(host.delay_s)]));
-  update(byId("hosts"), ...tableParts(["Host", "Failures", "Others waited"], hosts));
+  update(byId("hosts"), ...tableParts(["Host", "Failures", "Delay caused"], hosts));
   const decisions = report.decisions.toReversed().map(({ time, text }) => element("li", {}, element("time", {}, clock(time)), ` ${text}`));
-  update(byId("decisions"), ...(decisions.length ? decisions : [element("li", {}, "Nothing is recorded.")]));
+  update(byId("decisions"), ...(decisions.length ? decisions : [element("li", {}, "No decisions are recorded.")]));
   update(byId("summary"), report.summary.join("\n"));
 }
 
@@ -95,21 +97,21 @@ function draw() {
   const { report } = view;
   byId("run").hidden = !report?.began;
   byId("stop").hidden = !(view.mayWrite && report?.state === "running");
-  if (!report?.began) return say("No run has begun yet.");
+  if (!report?.began) return setStatus("No run has started yet.");
   const state = report.exit_code === null ? "" : `, exit status ${report.exit_code}`;
-  const waiting = report.waiting ? `; the Lighthouse waits ${report.waiting}` : "";
-  say(`${report.job_id || "The run"}: ${report.state}${state}${view.stream ? waiting : `, as of ${clock(report.time)}`}`);
+  const waiting = report.waiting ? `; the Lighthouse is waiting ${report.waiting}` : "";
+  setStatus(`${report.job_id || "The run"}: ${report.state}${state}${view.stream ? waiting : `, as of ${clock(report.time)}`}`);
   for (const part of [drawGlance, drawCurves, drawGroups, drawBands, drawLists]) part(report);
 }
 
-const say = (text) => update(byId("status"), text);
+const setStatus = (text) => update(byId("status"), text);
 
 function notice(text) {
   byId("notice").hidden = !text;
   update(byId("notice"), text);
 }
 
-// The token is taken out of the address, so that neither the history nor a screenshot has it.
+// Removes the token from the URL, so that it appears in neither the browser history nor screenshots.
 function authorization() {
   const given = new URLSearchParams(location.hash.slice(1)).get("token");
   if (given) {
@@ -127,13 +129,13 @@ function take(message) {
   draw();
 }
 
-// EventSource cannot send a header, so the stream is read by hand. Returns false if asking again cannot help.
+// EventSource cannot send a header, so the stream is read by hand. Returns false if retrying cannot help.
 async function readStream(stream) {
   let silence = setTimeout(() => stream.abort(), 15000);
   const response = await fetch(`api/events?job=${encodeURIComponent(view.job)}`, { headers: authorization(), signal: stream.signal });
   if (!response.ok) {
     notice(await response.text());
-    say("Refused.");
+    setStatus("Access denied.");
     return false;
   }
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -150,13 +152,13 @@ async function readStream(stream) {
 async function watch() {
   view.stream?.abort();
   const stream = (view.stream = new AbortController());
-  const goesOn = await readStream(stream).catch((error) => {
+  const shouldRetry = await readStream(stream).catch((error) => {
     if (error.name !== "AbortError" && error.name !== "TypeError") console.error(error);
     return true;
   });
-  if (!goesOn || stream !== view.stream) return;
+  if (!shouldRetry || stream !== view.stream) return;
   document.body.dataset.live = "no";
-  say(`The Lighthouse does not answer; trying again.${view.report ? ` This is as of ${clock(view.report.time)}.` : ""}`);
+  setStatus(`The Lighthouse does not answer; retrying.${view.report ? ` Showing data as of ${clock(view.report.time)}.` : ""}`);
   setTimeout(() => stream === view.stream && watch(), 1000);
 }
 
@@ -170,12 +172,12 @@ function ask(action, group) {
   dialog.returnValue = "no";
   dialog.onclose = () => {
     if (dialog.returnValue !== "yes") return;
-    // An action names a group and no process, and the next one may have started while the question was open.
+    // An action names a group, not a process, and the group may have restarted while the dialog was open.
     if (action === "gone" && !view.report.groups.some((one) => one.replica_id === group && seemsGone(one))) {
       return notice(`${group} has come back meanwhile, so nothing was done.`);
     }
     fetch("api/action", { method: "POST", headers: { ...authorization(), "Content-Type": "application/json" }, body })
-      .then((response) => response.text(), () => "The Lighthouse did not answer: it may not have been done.")
+      .then((response) => response.text(), () => "The Lighthouse did not answer: the action may not have been carried out.")
       .then(notice);
   };
   dialog.showModal();

@@ -1,4 +1,4 @@
-// Small parts of the page. All text goes in as text, and never as markup: names and reasons come from the run.
+// DOM and formatting helpers. Text is never inserted as markup, because names and reasons come from the run.
 "use strict";
 
 const byId = (id) => document.getElementById(id);
@@ -15,7 +15,7 @@ function element(name, attributes = {}, ...children) {
   return made;
 }
 
-// Gives `parent` these children, and keeps the nodes that are there, so that focus, selection and open details stay.
+// Updates the children of `parent` in place, which preserves focus, selection and open details.
 function update(parent, ...children) {
   children.forEach((child, index) => {
     const old = parent.childNodes[index];

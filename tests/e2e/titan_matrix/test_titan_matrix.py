@@ -129,7 +129,7 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
     assert summary["steps"] * summary["steps_per_commit"] == int(os.readlink(folder / "end")), said
     assert summary["digests"]["compared"] and not summary["divergences"], said
     # How long a step takes on a busy machine is not the matter here.
-    reservations = [one for one in summary["reservations"] if "stood still" not in one]
+    reservations = [one for one in summary["reservations"] if "stalled for" not in one]
     assert reservations == (["steps were skipped", "batches were lost"] if row.not_finite else []), said
     spawns = [
         one["replica_id"] for one in lines(folder / "events" / "launcher.jsonl") if one["kind"] == "spawn"

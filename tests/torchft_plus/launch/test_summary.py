@@ -91,7 +91,7 @@ def test_the_time_line_of_a_kill() -> None:
         "joiner's first commit": 5.1,
     }
     notes = {m.name: m.note for m in failure.moments}
-    assert notes["survivors' first commit"] == "step 4, reduced again"
+    assert notes["survivors' first commit"] == "step 4, all-reduce retried"
     assert notes["state fetched"] == "step 6, 100.0 MB, 500 MB/s"  # both ranks
     assert failure.gap_s == pytest.approx(1.4) and failure.normal_step_s == 1.0
     text = "\n".join(summary_lines(summary))
@@ -109,7 +109,7 @@ def test_in_a_run_with_windows_the_words_are_about_syncs() -> None:
     assert summary.exit_code == 4
     text = "\n".join(summary_lines(summary))
     assert "9 of 9 syncs committed (180 inner steps)" in text
-    assert "replica_1 killed after sync 3" in text and "sync 4, reduced again" in text
+    assert "replica_1 killed after sync 3" in text and "sync 4, all-reduce retried" in text
     assert "longest gap between syncs: 1.400 s; a normal window takes 1.000 s" in text
     assert "Inner steps lost by survivors: 20." in text
     assert "step 4" not in text
@@ -129,7 +129,7 @@ def test_a_death_of_its_own_and_one_that_nobody_heals() -> None:
     (failure,) = judge(events).failures
     assert failure.what == "replica_1.1 died (exit status 7)"
     assert not failure.injected and not failure.healed
-    assert "it had not contributed again when the run ended" in "\n".join(summary_lines(judge(events)))
+    assert " had not contributed again when the run ended" in "\n".join(summary_lines(judge(events)))
 
 
 def test_an_exit_in_the_life_of_a_fault_belongs_to_the_fault() -> None:
@@ -164,7 +164,7 @@ def test_two_groups_at_once_do_not_spoil_each_others_gap() -> None:
 @pytest.mark.parametrize(
     ("events", "expected", "code", "words"),
     [
-        ([], False, 0, "none were compared"),
+        ([], False, 0, "no comparison was logged"),
         ([], True, 3, "NO DIGESTS COMPARED"),
         ([digest("replica_0.0", 1, "a")], True, 3, "NO DIGESTS COMPARED"),
         ([digest("replica_0.0", 1, "a"), digest("replica_1.0", 1, "a")], True, 0, "1 compared, all equal"),
@@ -181,7 +181,12 @@ def test_two_groups_at_once_do_not_spoil_each_others_gap() -> None:
             "NO DIGESTS",
         ),  # other head
         ([digest("replica_0.0", 4, "a"), digest("replica_1.0", 4, "b")], False, 3, "first at step 4"),
-        ([digest("replica_0.0", 4, "a"), digest("replica_0.0", 4, "b")], False, 0, "none were compared"),
+        (
+            [digest("replica_0.0", 4, "a"), digest("replica_0.0", 4, "b")],
+            False,
+            0,
+            "no comparison was logged",
+        ),
     ],
 )
 def test_the_comparison_of_digests(events: list[Event], expected: bool, code: int, words: str) -> None:
@@ -212,7 +217,7 @@ def test_two_lineages_are_found_unless_a_loss_was_announced() -> None:
     events = [commit("replica_0.0", 1.0, 1, 1), commit("replica_1.0", 1.0, 1, 2)]
     summary = judge(events)
     assert summary.exit_code == 3 and summary.forked_steps == [1]
-    assert "TWO LINEAGES" in "\n".join(summary_lines(summary))
+    assert "TRAINING FORKED" in "\n".join(summary_lines(summary))
     announced = event(
         "lighthouse", 0.9, "announce", cause="total_loss", text="total loss: 4 steps are done again"
     )
@@ -285,7 +290,7 @@ def test_a_difference_that_nobody_can_decide() -> None:
     assert summary.exit_code == 5
     assert "REPLICAS DIFFERED: at step 4" in "\n".join(summary_lines(summary))
     warned = judge([divergence("replica_0.0", 4.5, 4, "warn", condemned=[])])
-    assert warned.exit_code == 3 and "the run went on" in "\n".join(summary_lines(warned))
+    assert warned.exit_code == 3 and "the run continued" in "\n".join(summary_lines(warned))
 
 
 def test_by_default_the_summary_says_what_was_checked() -> None:

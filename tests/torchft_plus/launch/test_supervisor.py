@@ -119,7 +119,7 @@ def test_a_late_comer_does_not_start_the_training_anew(tmp_path: Path) -> None:
     run = launch(tmp_path, more=chaos, FAKE_START_S="600", table="stop_grace_s = 1")
     status, output = run.finish()
     assert status == 0, output
-    assert "it had not contributed again when the run ended" in output
+    assert " had not contributed again when the run ended" in output
 
 
 def test_a_terminated_group_is_not_taken_for_finished(tmp_path: Path) -> None:
@@ -127,7 +127,7 @@ def test_a_terminated_group_is_not_taken_for_finished(tmp_path: Path) -> None:
     status, output = run.finish()
     assert status == 0, output
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_0"]) == 2
-    assert run.summary()["failures"][0]["what"] == "replica_0 told to leave"
+    assert run.summary()["failures"][0]["what"] == "replica_0 asked to leave"
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
     summary = judge([replace(one, time=21.2) if one.time == 8.3 else one for one in GOOD])
     assert summary.failures[0].gap_s == pytest.approx(14.0)
     assert (summary.stall_count, summary.stalls[0].cause) == (1, "replica_1 killed")
-    assert "stood still for up to 14.0 s" in summary_lines(summary)[-1]
+    assert "stalled for up to 14.0 s" in summary_lines(summary)[-1]
 
 
 @pytest.mark.parametrize(
@@ -33,11 +33,11 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
     [
         (
             event("lighthouse", 9, "lost", replica_id="replica_1", reason="overdue"),
-            "counted out (overdue)",
+            "evicted (overdue)",
             "without replica_1",
         ),
         (event("replica_1.0", 9, "catching_up"), "replica_1 was left behind", "without replica_1"),
-        (event("replica_1.0", 9, "end", done=False), "replica_1 was told to leave", "without replica_1"),
+        (event("replica_1.0", 9, "end", done=False), "replica_1 was asked to leave", "without replica_1"),
         (event("launcher", 9, "spawn", replica_id="replica_2"), "replica_2", "without replica_2"),
         (
             event("replica_0.0", 9, "skip", step=9, reason="NaN"),
@@ -45,7 +45,11 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
             "steps were skipped",
         ),
         (event("replica_1.0", 9, "samples_lost", text="batches 3 to 5"), "batches 3 to 5", "samples may"),
-        (event("replica_1.0", 9, "nonfinite", step=9), "replica_1 had gradients", "batches were lost"),
+        (
+            event("replica_1.0", 9, "nonfinite", step=9),
+            "replica_1 had non-finite gradients",
+            "batches were lost",
+        ),
         (
             event("replica_0.0", 9, "not_saved", text="disk full"),
             "disk full",
@@ -54,8 +58,8 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
         (event("replica_0.0", 9, "not_saved", text="disk full", last=True), "disk full", "status 8"),
         (
             event("replica_0.0", 9, "dropped", lines=5, unseen=2),
-            "5 x a line is missing",
-            "2 events were not seen",
+            "5 x a line could not be written",
+            "2 events were dropped in transit",
         ),
         (commit("replica_0.0", 9.3, 9, 3), "9 of 10", "without replica_1"),
         (event("replica_0.0", 9, "saving", last=True), "was not written", "status 8"),
@@ -70,7 +74,7 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
             "TOTAL LOSS",
             "status 4",
         ),
-        (commit("replica_0.0", 30, 9, 3), "no group was absent", "stood still"),
+        (commit("replica_0.0", 30, 9, 3), "no group was absent", "stalled for"),
         (
             event("replica_0.0", 9, "away", activity="saving"),
             "left the quorum while it was saving",
@@ -109,4 +113,4 @@ def test_progress_is_a_new_step_with_a_contribution() -> None:
 def test_a_group_that_is_told_to_leave_while_it_is_busy_is_told_of() -> None:
     away = event("replica_1.0", 9, "away", activity="validating")
     summary = judge([*GOOD, away, event("replica_1.0", 9.5, "end", done=False)])
-    assert summary.failures[-1].what == "replica_1 was told to leave"
+    assert summary.failures[-1].what == "replica_1 was asked to leave"

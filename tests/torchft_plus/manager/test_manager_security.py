@@ -36,8 +36,8 @@ def cases(folder: Path) -> Cases:
     return [
         ("wrong token", Security(TOKEN), Security(OTHER_TOKEN), "TORCHFT_PLUS_TOKEN_FILE"),
         ("no token", Security(TOKEN), Security(), "TORCHFT_PLUS_TOKEN_FILE"),
-        ("no TLS", Security(tls=ours), Security(), "wants TLS"),
-        ("TLS to one without", Security(), Security(tls=ours), "speaks no TLS"),
+        ("no TLS", Security(tls=ours), Security(), "requires TLS"),
+        ("TLS to one without", Security(), Security(tls=ours), "does not use TLS"),
         ("another authority", Security(tls=ours), Security(tls=theirs), "is not accepted"),
         (
             "certificate of another authority",

@@ -83,7 +83,7 @@ def test_security_comes_from_the_environment() -> None:
     found = resolve({"TORCHFT_LIGHTHOUSE": "https://127.0.0.1:1", "TORCHFT_PLUS_TOKEN": token})
     assert found.security.token == token
     assert token not in repr(found)
-    with pytest.raises(SettingsError, match="TORCHFT_PLUS_TOKEN holds no token"):
+    with pytest.raises(SettingsError, match="TORCHFT_PLUS_TOKEN is not a valid token"):
         resolve({"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "TORCHFT_PLUS_TOKEN": "short"})
 
 

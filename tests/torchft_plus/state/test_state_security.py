@@ -94,8 +94,8 @@ def test_every_mismatch_ends_a_fetch_with_a_sentence(tmp_path: Path) -> None:
     cases = [
         (Security(TOKEN), Security(OTHER_TOKEN), "TORCHFT_PLUS_TOKEN_FILE"),
         (Security(), Security(TOKEN), "TORCHFT_PLUS_TOKEN_FILE"),
-        (Security(tls=ours), Security(), "wants TLS"),
-        (Security(), Security(tls=ours), "speaks no TLS"),
+        (Security(tls=ours), Security(), "requires TLS"),
+        (Security(), Security(tls=ours), "does not use TLS"),
         (Security(tls=ours), Security(tls=theirs), "is not accepted"),
         (Security(tls=ours), Security(tls=mixed(theirs, ours)), "not accepted"),
     ]

@@ -208,11 +208,11 @@ class QuorumOracle:
             self.world.fail("P2", f"training goes on from {base}, which nobody has committed")
         self.lineage = chain.until(base)
 
-    def _announced(self, lighthouse: LighthouseView, text: str) -> None:
+    def _announced(self, lighthouse: LighthouseView, text: str, lost_quorum_id: int | None) -> None:
         """The Lighthouse tells everybody something: a total loss only when it is one, and with its size."""
         if not text.startswith("total loss"):
             return
-        if text.startswith("total loss: nobody holds any state"):
+        if text.startswith("total loss: no group has any state"):
             for group in self.groups:
                 core = group.core
                 if group.alive and core is not None and core.in_sync and lighthouse.counts(group.process):
@@ -222,9 +222,7 @@ class QuorumOracle:
             if said is None or int(said[1]) > max(0, lost_steps):
                 self.world.fail("L5", f"{lost_steps} steps are lost, but: {text}")
             self._owed = None
-        elif (named := re.search(r"there was a quorum (\d+)", text)) is None or int(
-            named[1]
-        ) not in self._forgotten:
+        elif lost_quorum_id not in self._forgotten:
             self.world.fail("L5", f"nothing is lost, but: {text}")
 
     def _silent_for_good(self, group: GroupView) -> bool:
@@ -252,7 +250,7 @@ class QuorumOracle:
             self.world.trace("lighthouse", "{}", effect.text)
             fields = effect.fields
             if effect.kind == "announce":
-                self._announced(lighthouse, fields["text"])
+                self._announced(lighthouse, fields["text"], fields.get("lost_quorum_id"))
             elif effect.kind == "lost":
                 self._lost(Process(fields["replica_id"], fields["incarnation"]), fields["reason"])
 
