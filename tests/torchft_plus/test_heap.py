@@ -1,12 +1,15 @@
-"""Each case runs in a process of its own, since freezing is for good."""
+"""Each case that freezes the heap runs in its own process, since freezing is permanent."""
 
 from __future__ import annotations
 
 import itertools
 import subprocess
 import sys
+import threading
 
 import pytest
+
+from torchft_plus.process import heap
 
 PROGRAM = """
 import gc, sys
@@ -33,6 +36,31 @@ def thaws(*actions: str) -> bool:
 @pytest.mark.parametrize("actions", [*itertools.permutations(["make", "ours", "theirs"])], ids="-".join)
 def test_an_object_is_found_whoever_has_frozen_it(actions: tuple[str, ...]) -> None:
     thaws(*actions, "make")
+
+
+def test_a_search_holds_no_tuple_that_is_still_being_built() -> None:
+    """Another thread finishes its tuple in the middle of the search, which fails if the search holds a reference to it."""
+    started, resume, built = threading.Event(), threading.Event(), []
+
+    def items():
+        yield 1
+        started.set()
+        assert resume.wait(60)
+
+    builder = threading.Thread(target=lambda: built.append(tuple(items())))
+
+    class Interrupts(type):
+        def __subclasscheck__(cls, other: type) -> bool:
+            resume.set()
+            builder.join(60)
+            return super().__subclasscheck__(other)
+
+    class Wanted(metaclass=Interrupts): ...
+
+    wanted = Wanted()
+    builder.start()
+    assert started.wait(60)
+    assert heap.instances_of(Wanted) == [wanted] and built == [(1,)]
 
 
 def test_what_a_zygote_has_frozen_is_touched_only_if_it_has_such_an_object() -> None:

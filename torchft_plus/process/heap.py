@@ -14,7 +14,8 @@ T = TypeVar("T")
 _frozen_classes: set[int] = set()
 """The ids of the classes, including base classes, that had instances when ``freeze`` ran."""
 _witnesses: list[list[object]] = []
-"""An object created just after ``freeze``. As long as the collector sees it, nothing else has called ``gc.freeze``."""
+"""A list of ``_MARK``, created just after ``freeze``. As long as the collector sees it, nothing else has called ``gc.freeze``."""
+_MARK = object()
 
 
 def freeze() -> None:
@@ -23,19 +24,23 @@ def freeze() -> None:
     gc.collect()
     _frozen_classes.update(id(base) for one in set(map(type, gc.get_objects())) for base in one.__mro__)
     gc.freeze()
-    _witnesses[:] = [[]]
+    _witnesses[:] = [[_MARK]]
 
 
 def instances_of(kind: type[T]) -> list[T]:
-    """Return all instances of ``kind`` in no particular order, including those that ``gc.freeze`` hides."""
-    objects = gc.get_objects()
+    """Return all instances of the Python class ``kind`` in no particular order, including those that ``gc.freeze`` hides."""
+    classes: list[type] = [kind]
+    for one in classes:
+        classes += type.__subclasses__(one)
+    # An instance refers to its class. ``gc.get_objects`` would also return tuples that other threads are still building,
+    # and the extra reference makes those threads fail with a SystemError.
+    objects = gc.get_referrers(_MARK, *classes)
     is_complete = id(kind) not in _frozen_classes and not set(map(id, _witnesses)).isdisjoint(
         map(id, objects)
     )
     if not is_complete and gc.get_freeze_count():
-        del objects
         gc.unfreeze()
-        objects = gc.get_objects()
+        objects = gc.get_referrers(*classes)
         gc.freeze()
     # By type, and not by isinstance: proxies and lazy objects compute their __class__.
     return [cast("T", one) for one in objects if issubclass(type(one), kind)]
