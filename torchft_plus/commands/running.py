@@ -70,6 +70,11 @@ def file_parser(command: str, description: str, epilog: str = STATUSES) -> Parse
 def _check_parser() -> Parser:
     parser = file_parser("check", "Check a run file without starting anything.")
     parser.add_argument("--json", action="store_true", help="print the result as one line of JSON")
+    parser.add_argument(
+        "--require-files",
+        action="store_true",
+        help="for a cluster run, make a missing tokenizer or dataset an error instead of a warning",
+    )
     return parser
 
 
@@ -77,7 +82,8 @@ def _check(options: argparse.Namespace) -> int:
     checked = RunFile.load(options.file, options.overrides)
     if checked.has_launch:
         checked = for_launcher(checked, os.environ)
-    unchecked, groups = check(checked, thorough=True), checked.fault_tolerance.group_size or 1
+    unchecked = check(checked, thorough=True, require_files=options.require_files)
+    groups = checked.fault_tolerance.group_size or 1
     if options.json:
         print(
             json.dumps(

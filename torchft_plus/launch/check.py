@@ -19,7 +19,7 @@ from torchft_plus.device.environment import VISIBLE, slice_devices
 from torchft_plus.launch.program import entry_point
 
 
-def check(run: RunFile, *, thorough: bool) -> list[str]:
+def check(run: RunFile, *, thorough: bool, require_files: bool = True) -> list[str]:
     """Check what ``RunFile.load`` has not: the trainer's part and, for a file with [launch], this machine.
 
     If nothing is wrong, the file's warnings are printed to standard error.
@@ -27,6 +27,8 @@ def check(run: RunFile, *, thorough: bool) -> list[str]:
     Args:
         run: the run file, with its paths expanded by ``run_paths.for_launcher``.
         thorough: include the checks that import torch and torchtitan, which takes seconds. ``run`` leaves them to the ranks.
+        require_files: with False, a cluster run's missing tokenizer or dataset is only a warning, since this machine may
+            not be part of the cluster.
 
     Returns:
         Descriptions of what was not checked.
@@ -52,7 +54,10 @@ def check(run: RunFile, *, thorough: bool) -> list[str]:
         # Imported here: a launcher for other trainers needs no torchtitan.
         from torchft_plus.titan.check import check_run
 
-        unchecked += check_run(run, warnings, thorough=thorough, elsewhere=not run.has_launch)
+        require_files |= run.launch.is_local
+        unchecked += check_run(
+            run, warnings, thorough=thorough, elsewhere=not run.has_launch, require_files=require_files
+        )
     else:
         tables = "".join(f", and [{name}], which is left to it" for name in run.training)
         unchecked.append(f"the program itself{tables}")

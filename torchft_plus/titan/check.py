@@ -20,7 +20,9 @@ from torchft_plus.titan.config import TitanConfig, read, share_batch
 _DEGREES = ("data_parallel_replicate", "context_parallel", "tensor_parallel", "pipeline_parallel")
 
 
-def check_run(run: RunFile, warnings: list[str], *, thorough: bool, elsewhere: bool) -> list[str]:
+def check_run(
+    run: RunFile, warnings: list[str], *, thorough: bool, elsewhere: bool, require_files: bool = True
+) -> list[str]:
     """Run the TorchTitan part of ``launch.check.check``, and return descriptions of what was not checked.
 
     Args:
@@ -29,6 +31,7 @@ def check_run(run: RunFile, warnings: list[str], *, thorough: bool, elsewhere: b
         thorough: Also import torchtitan and build its config.
         elsewhere: The run executes on another machine, so the tokenizer, the data and the variables in their paths
             need not exist here.
+        require_files: With False, a missing tokenizer or dataset is only a warning.
     """
     version = versions.check_installed()
     environment = {
@@ -50,7 +53,12 @@ def check_run(run: RunFile, warnings: list[str], *, thorough: bool, elsewhere: b
         if thorough:
             load_adapter(version).settings(config)
     if not elsewhere:
-        _check_files(config)
+        try:
+            _check_files(config)
+        except ConfigError as error:
+            if require_files:
+                raise
+            warnings.append(f"the run cannot start unless its hosts have what this machine lacks: {error}")
     warnings += config.warnings
     return ["the contents of data, tokenizer and checkpoints", "whether the model fits into memory"]
 
@@ -137,5 +145,5 @@ def _check_files(config: TitanConfig) -> None:
             raise ConfigError(
                 f"{key} is {path!r}, which does not exist: correct the path. For a debug model,"
                 " `python -m torchft_plus.titan.assets --out outputs/assets` creates a small tokenizer and dataset;"
-                " for a real one, see docs/torchtitan.md."
+                " for a real one, see docs/fault-injection.md#get-the-tokenizer-and-the-data."
             )
