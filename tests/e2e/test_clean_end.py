@@ -29,7 +29,7 @@ def run(make_cluster, tmp_path, ends):
 
 def test_a_build_is_cancelled_when_its_members_leave(make_cluster, tmp_path):
     cluster = run(make_cluster, tmp_path, ["", "builds", "absent"])
-    assert "was not built" not in cluster.logs()
+    assert "could not build the communicator" not in cluster.logs()
 
 
 def test_no_quorum_is_formed_for_groups_that_are_shutting_down(make_cluster, tmp_path):

@@ -125,7 +125,7 @@ def test_an_audit_names_who_computes_wrong(make_cluster: MakeCluster, tolerance:
         cluster.kill(victim)
         cluster.start(victim, wrong=("scale", "element", "bit")[number % 3])
         assert cluster.wait(victim) == exit_status.FAILED_AUDIT
-        assert f"ranks [0] of {victim} (led from 127.0.0.1" in cluster.events(victim, "fatal")[-1]["reason"]
+        assert f"ranks [0] of {victim} (leader at 127.0.0.1" in cluster.events(victim, "fatal")[-1]["reason"]
         bring_in(cluster, victim)
     assert sum(len(cluster.events(group, "fatal")) for group in "abc") == times
     assert_as_without_failures(cluster)

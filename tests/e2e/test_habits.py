@@ -10,7 +10,7 @@ from cluster import MakeCluster, finish, started
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(500)]
 SCRIPT = Path(__file__).parent / "habits_trainer.py"
 GROUPS = ["replica_0", "replica_1", "replica_2"]
-WAITED_FOR = "let the others wait"
+WAITED_FOR = "all groups will wait"
 
 
 @pytest.mark.parametrize(

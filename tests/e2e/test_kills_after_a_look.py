@@ -59,7 +59,7 @@ def test_what_a_script_has_copied_is_what_all_commit(
     end(cluster, GROUPS)
     cluster.assert_digests_equal(GROUPS, ranks, at_least=10)
     reasons = {event["reason"] for group in GROUPS for event in cluster.events(group, "skip")}
-    assert all("had been shown results" in reason for reason in reasons), reasons
+    assert all("had already read was redone" in reason for reason in reasons), reasons
     applied = {e["step"] for e in cluster.events("replica_1", "commit")}
     applied -= {e["step"] for e in cluster.events("replica_1", "skip")}
     # How many waits of 2 ms end in time is up to the machine.

@@ -106,7 +106,7 @@ def test_a_hung_sole_holder_ends_when_another_waits_for_it(make_cluster: MakeClu
     cluster = started(make_cluster, [A], timeout_ms=6_000, busy_timeout_ms=6_000, hang_at=4)
     cluster.start(B)
     assert cluster.wait(A) == 75
-    assert "standing still after step 3 for 6000 ms" in cluster.events(A, "fatal")[0]["reason"]
+    assert "stalled for 6000 ms after step 3" in cluster.events(A, "fatal")[0]["reason"]
     assert "weeks_trainer.py" in (cluster.folder / f"{A}.0.log").read_text(), "the log says where"
 
 

@@ -77,7 +77,7 @@ TABLE: tuple[Known, ...] = (
     ),
     Known(
         "replicas differ, option",
-        r"torchft-plus: replicas .* differ at step \d+ in the option '.* lr': .*: set the options of all optimizers alike",
+        r"torchft-plus: replicas .* differ at step \d+ in the option '.* lr': .*: use the same optimizer options",
         "learning rates follow each group's own loss; torch's wrapper does not notice",
         "the metric that the scheduler is given: average it first",
         _parts_ways,
@@ -85,7 +85,7 @@ TABLE: tuple[Known, ...] = (
     ),
     Known(
         "replicas differ",
-        r"torchft-plus: replicas .*differ at step \d+ in '.*(no majority says who is right|again after it was healed)",
+        r"torchft-plus: replicas .*differ at step \d+ in '.*(there is no majority|again after it was healed)",
         "the script keeps a state of its own that a group that comes back does not receive",
         "the state that is not registered",
         _parts_ways,

@@ -69,7 +69,7 @@ class _Reporter:
         try:
             tell_events_of(process, *place, batch, timeout_s=_SEND_S, security=settings.security)
         except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
-            logger.debug("the Lighthouse was not told of the crash: %s", error)
+            logger.debug("could not report the crash to the Lighthouse: %s", error)
 
 
 _reporter = _Reporter()

@@ -12,14 +12,16 @@ from types import FrameType
 from typing import Any
 
 import torch
+import xxhash
 
 from lighthouse.common.messages import Head
 from torchft_plus.communicators.base import Backend
+from torchft_plus.device.threads import note_training_thread
 from torchft_plus.manager import process_end
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
-from torchft_plus.manager.registration import describe, refuse_unregistered
+from torchft_plus.manager.memory_table import memory_table
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
 from torchft_plus.manager.training.generators import GlobalGenerators
@@ -65,13 +67,18 @@ class Manager:
         self._unapplied = False
         """The last step was committed, and ``record_or_step`` has not been called since."""
         self._pace = Pace()
-        self.state = StateRegistry(shard=f"rank {settings.group_rank} of {settings.group_world_size}")
+        self.state = StateRegistry(
+            shard=f"rank {settings.group_rank} of {settings.group_world_size}",
+            kept_buffers=lambda: [one for part in self.attached for one in part.kept_buffers()],
+            kept_at_boundary=lambda: [pair for part in self.attached for pair in part.buffers_at_boundary()],
+        )
         """Registry of all state that a joining group must receive."""
-        self.state.watchlist.kept = lambda: [one for part in self.attached for one in part.kept_buffers()]
-        self.state.kept_at_boundary = lambda: [
-            pair for part in self.attached for pair in part.buffers_at_boundary()
-        ]
-        self._runtime = Runtime(backend, settings, self.state)
+        self._runtime = Runtime(
+            backend,
+            settings,
+            self.state,
+            reduced_buffers=lambda: [one for part in self.attached for one in part.reduced_buffers()],
+        )
         if standby.was_one():
             self._runtime.rely_on_peers()
         self._loop, self._agent, self._healing = (
@@ -81,9 +88,6 @@ class Manager:
         )
         self.events = self._runtime.events
         """This rank's event log."""
-        self._runtime.catch_up.buffers = lambda: [
-            one for part in self.attached for one in part.reduced_buffers()
-        ]
         self._data = StepData(self.events)
         self._generators = GlobalGenerators()
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
@@ -96,7 +100,9 @@ class Manager:
     def attach(self, reduction: AttachedReduction) -> None:
         """Make ``reduction`` part of every step. Call before the first step."""
         if self.started:
-            raise ManagerError("attach() after the first step: wrap the model before training starts")
+            raise ManagerError(
+                "attach() was called after the first step: wrap the model before training starts"
+            )
         if self.attached:
             reduction.follow(self.attached[-1])
         self._runtime.recorded.follow(reduction)
@@ -110,7 +116,9 @@ class Manager:
             ManagerError: the first step has already begun.
         """
         if self.started:
-            raise ManagerError("data is made after the first step: make it before training starts")
+            raise ManagerError(
+                "the data loader was created after the first step: create it before training starts"
+            )
         self._data.add(data)
 
     def add_reader(self, reader: Reader) -> None:
@@ -129,9 +137,9 @@ class Manager:
         """Let the quorum assign micro-batches to this group (see ``ConstantBatch``). Call before the first step."""
         if self.started or self._loop.core.batch.shards:
             raise ManagerError(
-                "a constant batch is set up twice, or after the first step: do it once, before"
+                "ConstantBatch was set up twice, or after the first step: create it once, before training starts"
             )
-        self._loop.core.batch = policy
+        self._loop.core.use_shards(policy)
         return ShardStep(self._loop, self._runtime.touch)
 
     # --- windows of inner steps (DiLoCo, LocalSGD) -----------------------------------------------------------------
@@ -143,7 +151,9 @@ class Manager:
         waits for its state between two syncs, and takes part in a sync only if the other groups have reached it.
         """
         if self.started:
-            raise ManagerError("use_windows() after the first step: decide before training starts")
+            raise ManagerError(
+                "use_windows() was called after the first step: call it before training starts"
+            )
         self.windowed = True
 
     def inner_step_done(self) -> None:
@@ -170,15 +180,15 @@ class Manager:
             ManagerError: another rank of this group did not make this call within ``timeout_ms``.
         """
         poll = pb.RankPoll(count=inner_steps, ready=ready, least_peers=least_peers, grace_ms=grace_ms)
-        return self._loop.poll(poll, self._runtime.settings.timeouts.timeout_ms)
+        return self._loop.poll(poll, self._runtime.timeouts.current.timeout_ms)
 
     def leave_if_told(self) -> None:
         """Raise ``Left`` if this group was asked to leave (SIGTERM), without waiting for the sync.
 
         Call between two inner steps. Like ``window_is_due``, this is a collective over the ranks of the group.
         """
-        if self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.settings.timeouts.timeout_ms):
-            self._loop.core.ended = True
+        if self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.timeouts.current.timeout_ms):
+            self._loop.core.end()
             raise Left(self._runtime.mailbox.save_is_wanted)
 
     def launch_step(self, weight: float) -> None:
@@ -188,7 +198,7 @@ class Manager:
             weight: weight of this group's contribution. With 0 the group contributes nothing.
         """
         if not self.in_step:
-            raise ManagerError("launch_step() without start_step()")
+            raise ManagerError("launch_step() was called without start_step()")
         self._loop.launch(weight)
 
     # --- the step --------------------------------------------------------------------------------------------------
@@ -225,11 +235,11 @@ class Manager:
         self._runtime.touch("start")
         if not self.state.holds_state and not self._loop.core.catching_up and self.started:
             raise ManagerError(
-                "the step before this one left the state half changed: this group ends, and gets it from others"
+                "the previous step left the state partly updated: restart this group, so that it fetches the state from its peers"
             )
         self._healing.end_if_it_fails_for_ever()
         self._pace.step_begins(time.monotonic())
-        if self._loop.core.leaving and self._loop.try_to_leave(self._runtime.settings.timeouts.shutdown_ms):
+        if self._loop.core.leaving and self._loop.try_to_leave(self._runtime.timeouts.current.shutdown_ms):
             self._compare_last_state()
             raise Left(self._runtime.mailbox.save_is_wanted)
         if not self.started:
@@ -252,8 +262,8 @@ class Manager:
                 self._caught_up(report)
         elif was_catching_up and self._runtime.fetcher.report is not None:
             raise ManagerError(
-                "this group has received the state of the others, and cannot take it up, because its steps begin within a "
-                "backward: call the DistributedDataParallel itself, and not its module"
+                "this group cannot load the state that it fetched, because its steps begin inside a backward pass: "
+                "call the DistributedDataParallel itself, not its .module"
             )
         if not (self.in_step or self._loop.core.catching_up or in_backward):
             # Once a gradient arrives, a forward may have changed this group's buffers.
@@ -287,11 +297,11 @@ class Manager:
             ManagerError: this group cannot continue.
         """
         if not self.in_step:
-            raise ManagerError("finish_step() without start_step()")
+            raise ManagerError("finish_step() was called without start_step()")
         self._runtime.touch("reduce")
         self._pace.compute_ends(time.monotonic())
         senders = DEFAULT_SHAPE.ranks_in_a_frame(self._runtime.settings.group_world_size, self.quorum_size())
-        reader_states = [] if self._loop.core.catching_up else self._runtime.readers.news(senders)
+        reader_states = [] if self._loop.core.catching_up else self._runtime.readers.unsent_states(senders)
         outcome = self._data.finish(self._loop, scalars or {}, positions or {}, reader_states)
         if outcome.top_up:
             return outcome
@@ -345,7 +355,7 @@ class Manager:
                     result = step()
             except BaseException as error:
                 self.state.tear(
-                    f"the optimizer's step {self._loop.core.head.step} ended by {type(error).__name__} half way"
+                    f"optimizer step {self._loop.core.head.step} was interrupted by {type(error).__name__}"
                 )
                 self._runtime.server.withdraw()
                 raise
@@ -422,7 +432,7 @@ class Manager:
 
     def timeout_ms(self) -> int:
         """Return how long a group may keep the others waiting, in milliseconds."""
-        return self._runtime.settings.timeouts.timeout_ms
+        return self._runtime.timeouts.current.timeout_ms
 
     def refusals(self) -> int:
         """Return how many steps of this process were not committed."""
@@ -446,8 +456,10 @@ class Manager:
             reader_states: this rank's ``reader_states`` from the checkpoint.
         """
         if self.started:
-            raise ManagerError("restore_head() after the first step")
-        self._loop.core.head = head
+            raise ManagerError(
+                "restore_head() was called after the first step: load the checkpoint before training starts"
+            )
+        self._loop.core.restore(head)
         self._data.positions.update(positions or {})
         self._runtime.readers.set_values(reader_states or {})
         if isinstance(self._agent, LeaderAgent):
@@ -476,8 +488,8 @@ class Manager:
             return
         self._shut = True
         self._agent.shutting_down = True
-        self._tell_end()
-        timeout_ms = self._runtime.settings.timeouts.shutdown_ms if wait else 0
+        self._log_end()
+        timeout_ms = self._runtime.timeouts.current.shutdown_ms if wait else 0
         self._compare_last_state()
         self._runtime.leave(timeout_ms, confirmed=self.started and wait)
 
@@ -493,17 +505,18 @@ class Manager:
         if self._shut:
             return
         self._shut = True
-        self._tell_end(reason)
+        self._log_end(reason)
         if isinstance(process_end.unhandled_exception(), RegistrationError | UnsupportedStateError):
             # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
-            self._loop.core.ended, reason = True, None
+            self._loop.core.end()
+            reason = None
         self._runtime.abandon(reason)
 
     def _compare_last_state(self) -> None:
         if self.started and not (self._loop.core.catching_up or self.in_step):
             self._runtime.sentinel.whole(self._loop.core.head)
 
-    def _tell_end(self, exception: str | None = None) -> None:
+    def _log_end(self, exception: str | None = None) -> None:
         if exception is not None:
             self.events.emit("fatal", reason=exception)
         else:  # Exit status 0 does not tell a launcher whether the script was done, or was made to leave.
@@ -521,17 +534,54 @@ class Manager:
     def _first_start(self) -> None:
         if self.windowed and self._data:
             raise ManagerError(
-                "data that follows the steps gives each one its batch, and a window of inner steps (DiLoCo, LocalSGD) takes"
-                " many: read it by DistributedSampler, and finish_step(positions=...) if its place is to be kept"
+                "this data loader gives one batch per committed step, but a DiLoCo or LocalSGD window needs many: use "
+                "DistributedSampler, and pass finish_step(positions=...) to keep the data position"
             )
-        refuse_unregistered(self.state, self.attached)
+        self._refuse_unregistered()
         self._runtime.readers.seek_now()
-        ready = describe(self._runtime, self.state, self.attached, self.windowed)
+        self._healing.start(windowed=self.windowed)
+        note_training_thread()
+        # Every rank builds the table, whatever its log level, because a script's state_dict may be a collective.
+        logger.info("%s", memory_table(self.state, self.attached, self._runtime.catch_up.max_bytes))
+        ready = self._ready_report()
         if standby.is_waiting():
             self._runtime.stand_by(ready, standby.wait)
         else:
             self._agent.report(pb.RankFrame(ready=ready))
         self.started = True
+
+    def _refuse_unregistered(self) -> None:
+        """Raise RegistrationError if a recovering group could not receive some tensors, and would keep its own."""
+        for reduction in self.attached:
+            missing = self.state.missing(reduction.reduced_parameters())
+            if missing:
+                raise RegistrationError(
+                    f"parameter {missing[0]!r} and {len(missing) - 1} others are averaged but not registered, so a group "
+                    'that restarts would not receive them: call manager.state.register_module("model", model) '
+                    "before the first step"
+                )
+        if (name := self.state.expanded()) is not None:
+            raise RegistrationError(
+                f"tensor {name!r} was expanded, so its elements share memory and a restarted group could not receive it:"
+                " create it with .clone(), or register it as a buffer with persistent=False"
+            )
+
+    def _ready_report(self) -> pb.RankReady:
+        """Build the report of what all replicas must have in common. Call once everything is registered."""
+        # The digest reads the whole state. Skip it if the group will fetch the state, because it is never compared.
+        initial_digest, batch = self.state.digest() if self._runtime.has_state else "", self._loop.core.batch
+        parts = [f"{name}={value}" for name, value in sorted(self.state.signature().items())]
+        parts += [
+            *(reduction.digest() for reduction in self._loop.reductions),
+            batch.SerializeToString().hex(),
+        ]
+        return pb.RankReady(
+            initial_digest=initial_digest,
+            layout_digest=xxhash.xxh3_64("\n".join(parts).encode()).hexdigest(),
+            state_address=",".join(self._runtime.server.addresses),
+            windowed=self.windowed,
+            batch=batch,
+        )
 
     def _caught_up(self, report: FetchReport) -> None:
         """Finish catching up, after the fetch in ``report`` has brought this group in sync."""
@@ -547,11 +597,11 @@ class Manager:
     def _on_sigterm(self, signum: int, frame: FrameType | None) -> None:
         del frame
         logger.info(
-            "%s: %s finishes its step and leaves",
+            "%s: %s will finish its step and leave gracefully",
             signal.Signals(signum).name,
             self._runtime.settings.replica_id,
         )
         if not self.started and not self._shut:
-            self._loop.core.ended = True
+            self._loop.core.end()
             raise Left(self._runtime.mailbox.save_is_wanted)
         self._agent.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))

@@ -91,7 +91,7 @@ def end_managers(reason: str | None) -> None:
         try:
             ending.end(reason)
         except Exception:  # the exit status must remain the script's
-            logger.exception("a part of torchft_plus did not end well")
+            logger.exception("a torchft_plus component failed to shut down")
 
 
 def _end_all() -> None:
@@ -107,7 +107,10 @@ def _end_later(error: BaseException) -> None:
     def watch() -> None:
         if not _ended.wait(LINGER_S):
             threads = [one.name for one in threading.enumerate() if not one.daemon and one.is_alive()]
-            logger.warning("threads of the script (%s) go on after its exception: ended", ", ".join(threads))
+            logger.warning(
+                "exiting after an unhandled exception, although these threads of the script are still running: %s",
+                ", ".join(threads),
+            )
             _exit(error)
 
     threading.Thread(target=watch, name="torchft_plus-end", daemon=True).start()

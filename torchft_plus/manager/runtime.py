@@ -5,17 +5,16 @@ from __future__ import annotations
 import logging
 import os
 import socket
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 
+from torch import Tensor
 from torch.distributed import Store, TCPStore
 
 from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Progress
 from lighthouse.common.strangers import raise_descriptor_limit
-from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.base import Backend
 from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.device.threads import note_training_thread
@@ -27,7 +26,7 @@ from torchft_plus.manager.agent.event_relay import UnsentEvents
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.agent.mailbox import Mailbox
 from torchft_plus.manager.agent.system import SYSTEM, System
-from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.manager.state_settings import StateSettings
 from torchft_plus.manager.training.fetcher import Fetcher
 from torchft_plus.manager.training.healing import Healing
@@ -38,7 +37,6 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.process import standby
 from torchft_plus.reduce.recorded import RecordedOperations
 from torchft_plus.sentinel.sentinel import Sentinel
-from torchft_plus.sentinel.slices import MAX_SLICES
 from torchft_plus.sentinel.whole import WholeDigest
 from torchft_plus.state.donor.server import StateServer
 from torchft_plus.state.joiner.catch_up import CatchUp
@@ -60,15 +58,23 @@ class Runtime:
         settings: This rank's settings.
         state: The state that the rank serves and fetches.
         system: Provides the clock, threads and network.
+        reduced_buffers: Returns the model's buffers that every committed step sets.
 
     Raises:
         SettingsError: If a setting is invalid on this host.
     """
 
     def __init__(
-        self, backend: Backend, settings: Settings, state: StateRegistry, system: System = SYSTEM
+        self,
+        backend: Backend,
+        settings: Settings,
+        state: StateRegistry,
+        system: System = SYSTEM,
+        reduced_buffers: Callable[[], Sequence[Tensor]] = tuple,
     ) -> None:
         self._system = system
+        self._reduced_buffers = reduced_buffers
+        self.timeouts = SharedTimeouts(settings.timeouts)
         self.settings = settings
         self._backend, self._state = backend, state
         self.has_state = True
@@ -78,7 +84,6 @@ class Runtime:
         self.events, self.server, self.catch_up, self.sentinel, whole, transport = self._make_state_parts(
             state
         )
-        timeouts = settings.timeouts
         self.mailbox = Mailbox(system)
         self.readers = Readers(settings.group_rank, self.mailbox.wake)
         state.on_manifest = self.mailbox.wake
@@ -87,15 +92,15 @@ class Runtime:
             backend,
             settings.job_id,
             settings.group_rank,
-            timeouts,
+            self.timeouts,
             lambda frame: self.agent.report(frame),
             self.mailbox.wake,
-            lambda sentence: self.agent.group_lost(sentence),
+            lambda message: self.agent.group_lost(message),
             system,
         )
         self.fetcher = Fetcher(
             state,
-            timeouts.transfer_stall_ms,
+            self.timeouts,
             self.events,
             lambda reason: self.healing.fetch_failed(reason),
             self.mailbox.wake,
@@ -103,7 +108,7 @@ class Runtime:
             transport,
             system,
         )
-        dispatcher = Dispatcher(self.mailbox, self.communicators, self.server, self._adopt_timeout)
+        dispatcher = Dispatcher(self.mailbox, self.communicators, self.server, self.timeouts)
         self.agent = self._make_agent(dispatcher)
         self.loop = StepLoop(
             self.agent,
@@ -124,9 +129,9 @@ class Runtime:
             self.fetcher,
             self.readers,
             self.agent,
-            timeouts.transfer_stall_ms,
+            self.timeouts,
         )
-        self.agent.start(2 * timeouts.timeout_ms)
+        self.agent.start(2 * settings.timeouts.timeout_ms)
         self.agent.relay_events(self.unsent_events)
 
     def touch(self, phase: str | None = None) -> None:
@@ -170,8 +175,8 @@ class Runtime:
             self.agent.report(pb.RankFrame(bye=pb.RankBye()))
         communicator = self.communicators.current()
         if communicator is not None:
-            communicator.abort("the process ends")
-        self.agent.close(END_MS, in_good_order=reason is None)
+            communicator.abort("the process is exiting")
+        self.agent.close(END_MS, gracefully=reason is None)
         if isinstance(self.agent, LeaderAgent):
             self.agent.report_end(END_MS)
         self._close(END_MS)
@@ -191,10 +196,6 @@ class Runtime:
     def _make_state_parts(self, state: StateRegistry) -> StateParts:
         """Build the components that touch tensors or files. The simulator replaces them with test doubles."""
         settings, timeouts = self.settings, self.settings.timeouts
-        if (settings.digest_every or 0) > MAX_SLICES:
-            raise SettingsError(
-                f"digest_every is {settings.digest_every}: it must be 0 to {MAX_SLICES}, or None"
-            )
         transfers = StateSettings.resolve(settings, note_training_thread())
         raise_descriptor_limit()
         name = f"{settings.replica_id}.{settings.group_rank}"
@@ -212,9 +213,13 @@ class Runtime:
             security=settings.security,
         )
         logger.info("%s serves its state at %s (%s)", name, " and ".join(server.addresses), transfers.why)
-        catch_up = CatchUp(state, transfers.catch_up_max_bytes)
+        catch_up = CatchUp(
+            state,
+            transfers.catch_up_max_bytes,
+            buffers=self._reduced_buffers,
+            checks_load=settings.digest_every != 0 and settings.on_divergence != "warn",
+        )
         limit_steps(catch_up, settings.catch_up_max_steps)
-        catch_up.checks_load = settings.digest_every != 0 and settings.on_divergence != "warn"
         sentinel = Sentinel(
             state, settings.digest_every, settings.on_divergence == "warn", events.emit, RegistrationError
         )
@@ -242,16 +247,11 @@ class Runtime:
             store = TCPStore(host, port, is_master=False, timeout=wait)
         if settings.group_rank > 0:
             assert store is not None
-            return RankAgent(settings, dispatcher, self.events, store)
+            return RankAgent(settings, dispatcher, self.events, store, self._system, self.timeouts)
         self._communicator_store, address = serve_store(settings.bind_host, settings.timeouts.timeout_ms)
-        return LeaderAgent(settings, dispatcher, self.events, store, address, self._progress)
-
-    def _adopt_timeout(self, timeout_ms: int) -> None:
-        """Adopt the Lighthouse's ``timeout_ms``, which overrides this rank's. Runs on the agent thread."""
-        outage_limit_ms = max(timeout_ms, self.settings.outage_limit_ms)
-        timeouts = self.communicators.timeouts = Timeouts(timeout_ms, outage_limit_ms)
-        self.settings = replace(self.settings, timeouts=timeouts)
-        self.server.stall_ms = self.fetcher.stall_ms = self.healing.stall_ms = timeouts.transfer_stall_ms
+        return LeaderAgent(
+            settings, dispatcher, self.events, store, address, self._progress, self._system, self.timeouts
+        )
 
     def _progress(self) -> Progress:
         return Progress(self.loop.core.head.step, self._phase, self._counter)

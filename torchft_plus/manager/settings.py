@@ -28,6 +28,16 @@ class SettingsError(ValueError):
     """A setting is missing or wrong. The message names the setting and the fix."""
 
 
+@dataclass(slots=True)
+class SharedTimeouts:
+    """The timeouts in force on one rank. Components keep this object and read ``current`` at each use.
+
+    The agent thread replaces ``current`` when the Lighthouse sends its own values.
+    """
+
+    current: Timeouts
+
+
 @dataclass(frozen=True, kw_only=True)
 class Settings(Options):
     """A rank's options, its identity in the run, and the addresses that it uses."""
@@ -45,7 +55,7 @@ class Settings(Options):
     bind_was_given: bool
     min_replica_size: int
     timeouts: Timeouts
-    """The timeouts in force: those of the options, until the Lighthouse sends its own."""
+    """The configured timeouts. The Lighthouse's override them later: see ``SharedTimeouts``."""
     security: Security
 
     @classmethod
@@ -74,20 +84,20 @@ class Settings(Options):
         lighthouse_address = lighthouse_address or env.get("TORCHFT_LIGHTHOUSE", "")
         if not lighthouse_address:
             raise SettingsError(
-                "no Lighthouse: set TORCHFT_LIGHTHOUSE=host:port, or pass lighthouse_addr "
+                "no Lighthouse address: set TORCHFT_LIGHTHOUSE=host:port, or pass lighthouse_addr "
                 "(start one with `torchft-plus lighthouse --bind 127.0.0.1:29510`)"
             )
         rank = _integer(env, "RANK", 0) if group_rank is None else group_rank
         world_size = _integer(env, "WORLD_SIZE", 1) if group_world_size is None else group_world_size
         if not 0 <= rank < world_size:
             raise SettingsError(
-                f"rank {rank} is not within a group of WORLD_SIZE {world_size}: set RANK below it"
+                f"rank {rank} is out of range for WORLD_SIZE {world_size}: set RANK to a value from 0 to {world_size - 1}"
             )
         host = store_host or env.get("MASTER_ADDR", "")
         port = _integer(env, "MASTER_PORT", 0) if store_port is None else store_port
         if world_size > 1 and not (host and port):
             raise SettingsError(
-                "MASTER_ADDR and MASTER_PORT are needed to find the other ranks of the group: start it by torchrun"
+                "MASTER_ADDR and MASTER_PORT are needed to find the other ranks of the group: launch the script with torchrun"
             )
         name = replica_id or env.get("REPLICA_ID") or f"replica_{uuid.uuid4().hex[:8]}"
         warn_of_keywords(options)
@@ -152,7 +162,7 @@ def _own_host(lighthouse_address: str, timeout_ms: int) -> str:
         return _route(lighthouse_address, timeout_ms)
     except socket.gaierror as error:
         raise ConnectionError(
-            f"the name in the Lighthouse's address {lighthouse_address!r} was not known within {timeout_ms} ms"
+            f"the host name in the Lighthouse address {lighthouse_address!r} did not resolve within {timeout_ms} ms"
             f" ({error.strerror}): correct TORCHFT_LIGHTHOUSE, or start the Lighthouse first"
         ) from error
     except (ValueError, OSError) as error:
@@ -175,7 +185,7 @@ def _route(address: str, timeout_ms: int) -> str:
                 raise
             if not attempt:
                 logger.warning(
-                    "the Lighthouse's name %r is not known yet: trying for %d ms", host, timeout_ms
+                    "the Lighthouse's host name %r does not resolve yet: retrying for %d ms", host, timeout_ms
                 )
             time.sleep(_LOOK_UP_S / len(choices))
     raise AssertionError("the loop has no end")

@@ -64,7 +64,7 @@ def _hosts(
             return (numeric(name),), f"{name} of state_interfaces"
         except ValueError as error:
             raise ValueError(
-                f"state_interfaces has {name!r}: give an interface of this host that has an address"
+                f"state_interfaces has {name!r}: name a network interface of this host that has an IP address"
             ) from error
     if gpu is not None and not settings.bind_was_given and not is_loopback(settings.bind_host):
         name = nearest_interface(pci_address(gpu), local_rank, numeric)

@@ -46,7 +46,7 @@ The launcher's own deadline expires first, unless the lost rank has only stalled
 """
 
 
-class _Life:
+class _Incarnation:
     """One call of the program."""
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class _Life:
         self.deadline.daemon = True
 
 
-_present: list[_Life] = []
+_present: list[_Incarnation] = []
 
 
 def run(program: Callable[[], T]) -> T:
@@ -81,35 +81,42 @@ def run(program: Callable[[], T]) -> T:
     if not os.environ.get(standby.SURVIVOR_VARIABLE):
         return program()
     while True:
-        _present[:] = [life := _Life()]
+        _present[:] = [incarnation := _Incarnation()]
         try:
             return program()
         except Exception as error:
-            process_end.end_managers(life.lost or f"{type(error).__name__}: {error}".splitlines()[0][:500])
-            _break_connections(life)
+            process_end.end_managers(
+                incarnation.lost or f"{type(error).__name__}: {error}".splitlines()[0][:500]
+            )
+            _break_connections(incarnation)
             if not select.select([0], [], [], ORDER_S)[0]:
-                if life.lost:
-                    exit_status.end_now(f"{life.lost}; the group ends, its launcher restarts it")
+                if incarnation.lost:
+                    exit_status.end_now(
+                        f"{incarnation.lost}; exiting so that the launcher restarts the group"
+                    )
                 raise
-            logger.warning("another rank has died, and this one goes on with its successor (%s)", error)
+            logger.warning(
+                "another rank of this group died; this rank keeps its process and restarts the program (%s)",
+                error,
+            )
             traceback.clear_frames(error.__traceback__)
         finally:
             _present.clear()
-            life.deadline.cancel()
+            incarnation.deadline.cancel()
         _release()
         _take_order()
 
 
-def outlives_group(sentence: str) -> bool:
+def outlives_group(reason: str) -> bool:
     """Handle the loss of another rank (agent thread).
 
     Return True if this process survives it. Its collectives then fail immediately.
     """
-    for life in _present:
-        if not life.lost:
-            life.lost = sentence
-            life.deadline.start()
-            _break_connections(life)
+    for incarnation in _present:
+        if not incarnation.lost:
+            incarnation.lost = reason
+            incarnation.deadline.start()
+            _break_connections(incarnation)
         return True
     return False
 
@@ -129,9 +136,9 @@ def keep_shard(state: StateRegistry, head: Head) -> None:
             (parameter._post_accumulate_grad_hooks or {}).clear()
 
 
-def _break_connections(life: _Life) -> None:
+def _break_connections(incarnation: _Incarnation) -> None:
     """Fail pending collectives by breaking their sockets. gloo has no abort, and a rank may wait for a live peer."""
-    break_connections(life.spared)
+    break_connections(incarnation.spared)
     if dist.is_initialized() and "nccl" in dist.get_backend_config():
         with contextlib.suppress(RuntimeError, AssertionError):
             dist.distributed_c10d._abort_process_group()  # pyright: ignore[reportPrivateUsage]
@@ -157,5 +164,5 @@ def _take_order() -> None:
         os.write(0, standby.READY)
     except (OSError, ValueError):
         exit_status.end_now(
-            "this rank has lost its launcher: a wrapper must pass the standard input on to it"
+            "this rank has lost its launcher: a wrapper script must forward standard input to the rank"
         )

@@ -17,7 +17,7 @@ class PeerHead(_message.Message):
     def __init__(self, step: _Optional[int] = ..., quorum_id: _Optional[int] = ..., digest: _Optional[str] = ...) -> None: ...
 
 class PeerFrame(_message.Message):
-    __slots__ = ("hello", "block", "vote", "fenced", "waiting", "rendezvous", "hellos", "tally", "progress", "origin")
+    __slots__ = ("hello", "block", "vote", "fenced", "waiting", "rendezvous", "hellos", "tally", "progress", "moving", "origin")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     BLOCK_FIELD_NUMBER: _ClassVar[int]
     VOTE_FIELD_NUMBER: _ClassVar[int]
@@ -27,6 +27,7 @@ class PeerFrame(_message.Message):
     HELLOS_FIELD_NUMBER: _ClassVar[int]
     TALLY_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    MOVING_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     hello: PeerHello
     block: ControlBlock
@@ -37,8 +38,9 @@ class PeerFrame(_message.Message):
     hellos: PeerHellos
     tally: PeerTally
     progress: PeerProgress
+    moving: PeerMoving
     origin: int
-    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., block: _Optional[_Union[ControlBlock, _Mapping]] = ..., vote: _Optional[_Union[PeerVote, _Mapping]] = ..., fenced: _Optional[_Union[PeerFenced, _Mapping]] = ..., waiting: _Optional[_Union[PeerWaiting, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., hellos: _Optional[_Union[PeerHellos, _Mapping]] = ..., tally: _Optional[_Union[PeerTally, _Mapping]] = ..., progress: _Optional[_Union[PeerProgress, _Mapping]] = ..., origin: _Optional[int] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., block: _Optional[_Union[ControlBlock, _Mapping]] = ..., vote: _Optional[_Union[PeerVote, _Mapping]] = ..., fenced: _Optional[_Union[PeerFenced, _Mapping]] = ..., waiting: _Optional[_Union[PeerWaiting, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., hellos: _Optional[_Union[PeerHellos, _Mapping]] = ..., tally: _Optional[_Union[PeerTally, _Mapping]] = ..., progress: _Optional[_Union[PeerProgress, _Mapping]] = ..., moving: _Optional[_Union[PeerMoving, _Mapping]] = ..., origin: _Optional[int] = ...) -> None: ...
 
 class PeerHellos(_message.Message):
     __slots__ = ("by_rank",)
@@ -299,6 +301,12 @@ class PeerWaiting(_message.Message):
     group_rank: int
     def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., operations: _Optional[int] = ..., group_rank: _Optional[int] = ...) -> None: ...
 
+class PeerMoving(_message.Message):
+    __slots__ = ("step",)
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    def __init__(self, step: _Optional[int] = ...) -> None: ...
+
 class PeerVote(_message.Message):
     __slots__ = ("quorum_id", "step", "round")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
@@ -362,7 +370,7 @@ class Attempt(_message.Message):
     def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
 class RankFrame(_message.Message):
-    __slots__ = ("hello", "ready", "posted", "done", "configured", "boundary", "fetch_failed", "leave_wanted", "heartbeat", "bye", "poll", "waiting", "busy", "rendezvous", "events", "recovery")
+    __slots__ = ("hello", "ready", "posted", "done", "configured", "boundary", "fetch_failed", "leave_wanted", "heartbeat", "bye", "poll", "waiting", "busy", "rendezvous", "events", "recovery", "moving")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
     POSTED_FIELD_NUMBER: _ClassVar[int]
@@ -379,6 +387,7 @@ class RankFrame(_message.Message):
     RENDEZVOUS_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     RECOVERY_FIELD_NUMBER: _ClassVar[int]
+    MOVING_FIELD_NUMBER: _ClassVar[int]
     hello: RankHello
     ready: RankReady
     posted: RankPosted
@@ -395,7 +404,8 @@ class RankFrame(_message.Message):
     rendezvous: RendezvousValue
     events: RankEvents
     recovery: RankRecovery
-    def __init__(self, hello: _Optional[_Union[RankHello, _Mapping]] = ..., ready: _Optional[_Union[RankReady, _Mapping]] = ..., posted: _Optional[_Union[RankPosted, _Mapping]] = ..., done: _Optional[_Union[RankDone, _Mapping]] = ..., configured: _Optional[_Union[RankConfigured, _Mapping]] = ..., boundary: _Optional[_Union[RankBoundary, _Mapping]] = ..., fetch_failed: _Optional[_Union[RankFetchFailed, _Mapping]] = ..., leave_wanted: _Optional[_Union[RankLeaveWanted, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., bye: _Optional[_Union[RankBye, _Mapping]] = ..., poll: _Optional[_Union[RankPoll, _Mapping]] = ..., waiting: _Optional[_Union[RankWaiting, _Mapping]] = ..., busy: _Optional[_Union[RankBusy, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., events: _Optional[_Union[RankEvents, _Mapping]] = ..., recovery: _Optional[_Union[RankRecovery, _Mapping]] = ...) -> None: ...
+    moving: RankMoving
+    def __init__(self, hello: _Optional[_Union[RankHello, _Mapping]] = ..., ready: _Optional[_Union[RankReady, _Mapping]] = ..., posted: _Optional[_Union[RankPosted, _Mapping]] = ..., done: _Optional[_Union[RankDone, _Mapping]] = ..., configured: _Optional[_Union[RankConfigured, _Mapping]] = ..., boundary: _Optional[_Union[RankBoundary, _Mapping]] = ..., fetch_failed: _Optional[_Union[RankFetchFailed, _Mapping]] = ..., leave_wanted: _Optional[_Union[RankLeaveWanted, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., bye: _Optional[_Union[RankBye, _Mapping]] = ..., poll: _Optional[_Union[RankPoll, _Mapping]] = ..., waiting: _Optional[_Union[RankWaiting, _Mapping]] = ..., busy: _Optional[_Union[RankBusy, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., events: _Optional[_Union[RankEvents, _Mapping]] = ..., recovery: _Optional[_Union[RankRecovery, _Mapping]] = ..., moving: _Optional[_Union[RankMoving, _Mapping]] = ...) -> None: ...
 
 class RankEvents(_message.Message):
     __slots__ = ("lines",)
@@ -573,6 +583,14 @@ class RankBusy(_message.Message):
     ready: bool
     def __init__(self, activity: _Optional[str] = ..., ready: bool = ...) -> None: ...
 
+class RankMoving(_message.Message):
+    __slots__ = ("quorum_id", "fetching")
+    QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
+    FETCHING_FIELD_NUMBER: _ClassVar[int]
+    quorum_id: int
+    fetching: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., fetching: bool = ...) -> None: ...
+
 class RankLeaveWanted(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
@@ -586,7 +604,7 @@ class RankBye(_message.Message):
     def __init__(self) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check")
+    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew")
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
@@ -603,6 +621,7 @@ class Command(_message.Message):
     RENDEZVOUS_FIELD_NUMBER: _ClassVar[int]
     SAVE_FIELD_NUMBER: _ClassVar[int]
     CHECK_FIELD_NUMBER: _ClassVar[int]
+    RENEW_FIELD_NUMBER: _ClassVar[int]
     configure: ConfigureCommand
     abort: AbortCommand
     retry: RetryCommand
@@ -619,7 +638,8 @@ class Command(_message.Message):
     rendezvous: RendezvousValue
     save: SaveCommand
     check: CheckCommand
-    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ...) -> None: ...
+    renew: RenewCommand
+    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ...) -> None: ...
 
 class SaveCommand(_message.Message):
     __slots__ = ()
@@ -776,10 +796,18 @@ class PinCommand(_message.Message):
     def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., on: bool = ..., readers: _Optional[int] = ...) -> None: ...
 
 class TimeoutCommand(_message.Message):
-    __slots__ = ("timeout_ms",)
+    __slots__ = ("timeout_ms", "outage_limit_ms", "heartbeat_override_ms")
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    OUTAGE_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_OVERRIDE_MS_FIELD_NUMBER: _ClassVar[int]
     timeout_ms: int
-    def __init__(self, timeout_ms: _Optional[int] = ...) -> None: ...
+    outage_limit_ms: int
+    heartbeat_override_ms: int
+    def __init__(self, timeout_ms: _Optional[int] = ..., outage_limit_ms: _Optional[int] = ..., heartbeat_override_ms: _Optional[int] = ...) -> None: ...
+
+class RenewCommand(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class LeftCommand(_message.Message):
     __slots__ = ()

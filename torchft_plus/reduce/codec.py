@@ -133,7 +133,7 @@ class Fp8Codec(_ScaledCodec):
     def __init__(self) -> None:
         dtype = _float8()
         if dtype is None:
-            raise ValueError("codec is 'fp8', and this torch has no float8_e4m3fn: use 'int8'")
+            raise ValueError("codec is 'fp8', but this version of torch has no float8_e4m3fn: use 'int8'")
         super().__init__("fp8", dtype, _FP8_MOST)
 
 
@@ -149,7 +149,7 @@ def codec(name: str) -> Codec:
     """
     if name not in _CODECS:
         near = difflib.get_close_matches(name.lower(), NAMES, n=1, cutoff=0.4)
-        hint = f"did you mean {near[0]!r}?" if near else f"known are {', '.join(NAMES)}"
+        hint = f"did you mean {near[0]!r}?" if near else f"choose from {', '.join(NAMES)}"
         raise ValueError(f"codec {name!r} is unknown: {hint}")
     return _CODECS[name]()
 

@@ -100,7 +100,7 @@ def plan(
     """
     if bucket_bytes <= 0 or first_bucket_bytes <= 0:
         raise ValueError(
-            f"bucket sizes are {bucket_bytes} and {first_bucket_bytes} bytes: they must be above 0"
+            f"bucket sizes are {bucket_bytes} and {first_bucket_bytes} bytes: both must be above 0"
         )
     groups = _cut(entries, bucket_bytes, min(first_bucket_bytes, bucket_bytes))
     buckets = tuple(_bucket(entries, group, flags) for group in groups)

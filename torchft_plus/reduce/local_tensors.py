@@ -55,7 +55,7 @@ def local_gradient(name: str, parameter: Parameter) -> torch.Tensor | None:
     expected = local_part(parameter.detach()).shape
     if gradient.shape != expected:
         raise ValueError(
-            f"the gradient of {name} has the local shape {tuple(gradient.shape)}, its parameter {tuple(expected)}: "
+            f"the gradient of {name} has the local shape {tuple(gradient.shape)}, but its parameter has {tuple(expected)}: "
             "redistribute it to the parameter's placements"
         )
     return gradient

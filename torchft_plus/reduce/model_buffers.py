@@ -164,8 +164,8 @@ class ModelBuffers:
         for place in persistent_buffers(self._module):
             if place.name not in known:
                 raise ValueError(
-                    f"buffer {place.name} has come since the model was wrapped, so no replica averages it: register it "
-                    "with a tensor before DistributedDataParallel(...), with persistent=False if it is no state, or wrap "
+                    f"buffer {place.name} was added after the model was wrapped, so it is not averaged: register it "
+                    "with a tensor before DistributedDataParallel(...), or with persistent=False if it is not state, or wrap "
                     'with buffers="local"'
                 )
         self._number = self._count_bound()
@@ -191,6 +191,6 @@ def _entry(place: BufferPlace) -> TensorSpec:
     dtype = torch.uint8 if tensor.dtype == torch.bool else tensor.dtype
     if dtype not in REDUCIBLE and dtype not in _INTEGERS:
         raise ValueError(
-            f"buffer {place.name} has dtype {tensor.dtype}, which cannot be reduced: declare it local"
+            f'buffer {place.name} has dtype {tensor.dtype}, which cannot be reduced: wrap with buffers="local"'
         )
     return TensorSpec(place.name, tuple(tensor.shape), dtype, tensor.device.type)

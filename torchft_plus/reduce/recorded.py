@@ -199,7 +199,7 @@ class RecordedOperations:
             early = predecessor is not None and not predecessor.is_posted() and not predecessor.may_post()
             if early and now:
                 raise RuntimeError(
-                    "the result of an allreduce is asked for before the step's backward, and comes only after its gradients: "
+                    "the result of an allreduce was requested before the backward pass, but is only available after it: "
                     "wait for it after loss.backward(). To normalise by tokens, use manager.set_weight(tokens) instead"
                 )
             posted = self._release()
@@ -257,8 +257,8 @@ class RecordedOperations:
         with self._lock:
             if self._predecessor is not None:
                 self._predecessor.post(communicator)
-            anew = communicator is not self._communicator or self._retry
-            posted = self._post_all(communicator) if anew else self._post_rest(communicator)
+            from_start = communicator is not self._communicator or self._retry
+            posted = self._post_all(communicator) if from_start else self._post_rest(communicator)
             operations = tuple(work.operation for work in self._works)
         _watch(posted)
         return Posted(operations)
@@ -335,22 +335,24 @@ def _watch(posted: Sequence[RecordedWork]) -> None:
 def _check(tensor: torch.Tensor, op: ReduceOp.RedOpType, codec: Codec | None) -> None:
     if codec is not None and (op not in (ReduceOp.SUM, ReduceOp.AVG) or not tensor.is_floating_point()):
         raise ValueError(
-            f"a quantised {op.name if op in NEUTRAL else op} of {tensor.dtype} is not offered: "
-            "quantise sums and averages of floating tensors"
+            f"a quantised {op.name if op in NEUTRAL else op} of {tensor.dtype} is not supported: "
+            "only sums and averages of floating-point tensors can be quantised"
         )
     if op not in NEUTRAL:
         known = ", ".join(one.name for one in NEUTRAL)
-        raise ValueError(f"reduce_op is {op}, which cannot be repeated among survivors: use one of {known}")
+        raise ValueError(
+            f"reduce_op is {op}, which cannot be retried after a group fails: use one of {known}"
+        )
     if tensor.dtype not in REDUCIBLE_DTYPES:
         raise ValueError(
-            f"the tensor is {tensor.dtype}, which not every backend reduces: cast it to one that is"
+            f"the tensor is {tensor.dtype}, which not every backend can reduce: cast it to a common dtype such as float32 or int64"
         )
     floating = tensor.is_floating_point()
     if op == ReduceOp.AVG and not floating:
         raise ValueError(
-            f"the average of {tensor.dtype} is not a {tensor.dtype}: use a sum, or a floating tensor"
+            f"the average of {tensor.dtype} cannot be stored as {tensor.dtype}: use a sum, or a floating-point tensor"
         )
     if op in _BITWISE and floating:
-        raise ValueError(f"reduce_op is {op.name} on {tensor.dtype}: it needs integers")
+        raise ValueError(f"reduce_op is {op.name} on {tensor.dtype}: this operation needs an integer tensor")
     if tensor.layout != torch.strided:
-        raise ValueError(f"the tensor is {tensor.layout}: reduce a dense one")
+        raise ValueError(f"the tensor is {tensor.layout}: only dense tensors can be reduced")

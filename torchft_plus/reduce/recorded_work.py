@@ -28,7 +28,7 @@ PATIENCE_S = 0.1
 """A wait longer than this, in seconds, is reported to the repeater."""
 
 _NO_OPERATION = ended(
-    CommunicatorError("there is no communicator yet: the operation is posted when there is one")
+    CommunicatorError("there is no communicator yet: the operation will start once the quorum is ready")
 )
 
 

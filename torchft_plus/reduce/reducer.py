@@ -97,12 +97,14 @@ class GradientReducer:
         late_changes: bool = False,
     ) -> None:
         if error_feedback and codec is None:
-            raise ValueError("error_feedback is set without a codec: nothing is lost that could be fed back")
+            raise ValueError(
+                "error_feedback is set without a codec: pass a codec, or leave error_feedback out"
+            )
         distinct = _distinct(parameters)
         trainable = [named for named in distinct if named[1].requires_grad]
         frozen = [named for named in distinct if not named[1].requires_grad and may_be_averaged(named[1])]
         if not trainable:
-            raise ValueError("parameters holds no trainable parameter: pass what the optimizer gets")
+            raise ValueError("no trainable parameter was given: pass the same parameters as to the optimizer")
         self._parameters = trainable + frozen
         entries = [gradient_entry(name, parameter) for name, parameter in self._parameters]
         self._dtypes = [entry.dtype for entry in entries]
@@ -144,7 +146,7 @@ class GradientReducer:
         watched = late_changes or module is not None
         self._late = LateChanges([parameter for _, parameter in self._parameters], hooks) if watched else None
         logger.info(
-            "gradients are averaged in %d buckets; their staging takes %d bytes on %s",
+            "gradients are averaged in %d buckets; their staging buffers take %d bytes on %s",
             len(self._buckets),
             self._layout.size_bytes + self._buffers.layout.size_bytes,
             device,
@@ -166,7 +168,7 @@ class GradientReducer:
         encoded_bytes = 0 if self._codec is None else self._codec.payload_bytes(values_bytes // 4)
         return {
             "device, always: buckets": self.staging_bytes,
-            "device, always: the model's buffers as of before the step": sum(
+            "device, always: copies of the model's buffers from before the step": sum(
                 one.nbytes for one in self._buffers.all()
             ),
             "device, within a step: encoded parts, at most": 3 * encoded_bytes,

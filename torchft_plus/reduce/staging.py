@@ -173,7 +173,7 @@ class CompressedBucket(StagedBucket):
 
     def post(self, communicator: Communicator, op: ReduceOp.RedOpType = ReduceOp.SUM) -> None:
         """Start the reduction, which is a sum."""
-        assert op == ReduceOp.SUM, "a codec knows sums only"
+        assert op == ReduceOp.SUM, "a codec supports only sums"
         flags = self.bucket.elements - self.bucket.flags_offset
         keep_error = self._error_feedback and self._contributes
         self._reduction = CompressedReduction(

@@ -53,7 +53,7 @@ class WithinGroup:
             self._check("")
             waited_s = time.monotonic() - started_s
             if 1000 * waited_s > self._timeout_ms:
-                self._fail(f"not all of them reached the same step within {self._timeout_ms} ms")
+                self._fail(f"not all ranks reached the same step within {self._timeout_ms} ms")
             time.sleep(min(_LOOK_S, max(_POLL_S, waited_s / 10)))
         return [json.loads(text) for text in self._store.multi_get(keys)]
 

@@ -1,1 +1,1 @@
-"""The sentinel: a run finds out by itself that its replicas differ, names who, and heals or ends (promise P11)."""
+"""The sentinel detects replicas that diverge, names them, and heals them or ends the run (promise P11)."""

@@ -1,4 +1,4 @@
-"""A thread that digests memory of the host, so that training does not wait for it."""
+"""A thread that digests host memory, so that training does not wait for it."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from torchft_plus.sentinel.shared import Bytes, version_of
 from torchft_plus.state.model.digest import host_digest
 
 Result = Callable[[int | None, float], None]
-"""Takes the digest, or None if the memory was written meanwhile, and the processor seconds that it took."""
+"""Receives the digest (None if the memory was modified meanwhile) and the CPU seconds spent."""
 
 
 def digest_now(data: Sequence[Bytes]) -> tuple[int | None, float]:
-    """Digest of some memory of the host, and the processor seconds that it took.
+    """Return the digest of host memory and the CPU seconds spent.
 
-    None if it was written meanwhile by somebody whom version counters tell of.
+    The digest is None if a version counter shows that the memory was modified meanwhile.
     """
     versions = [version_of(one.watched) for one in data]
     started = time.thread_time()
@@ -36,7 +36,7 @@ class Hasher:
         self._thread: threading.Thread | None = None
 
     def submit(self, data: Sequence[Bytes], result: Result) -> None:
-        """Digest ``data`` soon; ``result`` is called on the thread."""
+        """Queue ``data``. ``result`` is called on the hasher's thread."""
         with self._condition:
             self._open_jobs += 1
         if self._thread is None:
@@ -45,7 +45,7 @@ class Hasher:
         self._jobs.put((data, result))
 
     def drain(self, timeout_s: float) -> bool:
-        """Wait until all that was submitted is done; False if it is not in time."""
+        """Wait for all submitted jobs. Return False on timeout."""
         with self._condition:
             return self._condition.wait_for(lambda: self._open_jobs == 0, timeout_s)
 

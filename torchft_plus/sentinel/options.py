@@ -1,4 +1,4 @@
-"""Options of the optimizers as text: the same text for the same value, on all replicas."""
+"""Formats optimizer options as text that is equal on all replicas for equal values."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import torch
 import xxhash
 
 _FIXED = frozenset({float, int, bool, str, type(None), torch.Tensor})
-"""Types of options that stay what they are; of a tensor only the type counts here."""
+"""Option types that cannot change in place. For a tensor, only its type is compared here."""
 
 
 def option_text(value: object) -> str:
-    """One option as text: floats by their bits; of what is no plain value only the type counts."""
+    """Format one option. Floats are exact, and other objects are represented by their type."""
     if isinstance(value, bool) or value is None:
         return str(value)
     if isinstance(value, float):
@@ -31,7 +31,7 @@ def option_text(value: object) -> str:
 
 
 def option_values(optimizers: Iterable[tuple[str, torch.optim.Optimizer]]) -> dict[str, str]:
-    """Every option of every parameter group, by "optimizer group 0 lr"."""
+    """Return all options of all parameter groups, with keys like "optimizer group 0 lr"."""
     return {
         f"{name} group {index} {key}": option_text(option)
         for name, optimizer in optimizers
@@ -42,22 +42,22 @@ def option_values(optimizers: Iterable[tuple[str, torch.optim.Optimizer]]) -> di
 
 
 def options_digest(values: Mapping[str, str]) -> int:
-    """Never 0, which stands for no digest."""
+    """Return a digest of ``values``. It is never 0, which means no digest."""
     text = "\0".join(f"{name}={values[name]}" for name in sorted(values))
     return xxhash.xxh3_64_intdigest(text.encode()) or 1
 
 
 class OptionsDigest:
-    """``options_digest`` of some optimizers. Options mostly stay the same objects, so they are seldom written out."""
+    """Caches ``options_digest``, and recomputes it only when an option may have changed."""
 
     def __init__(self) -> None:
         self._seen: list[object] = []
         self._fixed = False
-        """None of them can be changed in place."""
+        """True if no option can change in place."""
         self._digest = 0
 
     def of(self, optimizers: Sequence[tuple[str, torch.optim.Optimizer]]) -> int:
-        """The digest as of now."""
+        """Return the current digest."""
         seen: list[object] = []
         for name, optimizer in optimizers:
             for group in optimizer.param_groups:

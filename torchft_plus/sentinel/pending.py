@@ -1,4 +1,4 @@
-"""A digest that is being made: of one slice of the state, as of one head."""
+"""A digest in progress, of one slice of the state at one head."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ from torchft_plus.sentinel.shared import Bytes
 from torchft_plus.state.model.digest import combine, device_digest, host_digest, unsigned
 
 INLINE_BYTES = 1 << 20
-"""To hand so much over to another thread takes as long as to digest it."""
+"""Up to this size, digesting inline is faster than handing the work to another thread."""
 
 
 class Pending:
-    """The digest of some units. Made and asked on the training thread; nobody waits for it but ``Hasher.drain``.
+    """The digest of some units. Create and query it on the training thread.
 
-    What a forward may change is digested (and kept, for ``kept``) before the constructor returns; what lies on an
-    accelerator, by kernels in the order of the current stream.
+    Parts that a forward pass may change are digested, and copied into ``kept``, before the constructor returns. Parts on
+    an accelerator are digested by kernels on the current stream.
 
     Args:
-        label: everything but the digest.
-        units: bytes of each unit, as of now.
-        hasher: digests what is large and lies on the host.
+        label: Identifies the slice and the head.
+        units: The current bytes of each unit.
+        hasher: Digests large host tensors in the background.
     """
 
     def __init__(self, label: pb.SliceDigest, units: Sequence[Sequence[Bytes]], hasher: Hasher) -> None:
         self.label = label
         self.kept: dict[str, list[torch.Tensor]] = {}
-        """Copies of what a forward may have changed since, by the name of the part."""
+        """Copies of the parts that a forward pass may change, by name."""
         self.size_bytes = sum(len(one.data) for unit in units for one in unit)
         self.host_bytes = 0
         self.seconds = 0.0
-        """Of a processor of the host, for ``host_bytes``."""
+        """CPU time spent on ``host_bytes``."""
         self._lock = threading.Lock()
         self._digests: list[int | None] = [None] * len(units)
         self._torn = False
@@ -85,17 +85,17 @@ class Pending:
 
     @property
     def ready(self) -> bool:
-        """It has come to an end."""
+        """Whether the digest is complete."""
         with self._lock:
             return self._open == 0 and (self._event is None or has_passed(self._event))
 
     def synchronize(self) -> None:
-        """Wait for the accelerator; the host's part is waited for with ``Hasher.drain``."""
+        """Wait for the accelerator. Use ``Hasher.drain`` to wait for the host."""
         if self._event is not None:
             self._event.synchronize()
 
     def result(self) -> int | None:
-        """The digest, once ``ready``; None if the memory was written while it was made."""
+        """Return the digest once ``ready``, or None if the memory was modified meanwhile."""
         if self._copied is not None:
             for number, value in zip(self._on_device, self._copied.tolist(), strict=True):
                 self._digests[number] = unsigned(value)
@@ -105,7 +105,7 @@ class Pending:
 
 
 def part_digest(data: Sequence[torch.Tensor]) -> int:
-    """Digest of the ranges of one part, at once."""
+    """Digest the byte ranges of one part synchronously."""
     parts = [
         host_digest([one]) if one.device.type == "cpu" else unsigned(int(device_digest(one).item()))
         for one in data

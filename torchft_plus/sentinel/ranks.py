@@ -1,8 +1,8 @@
 """Compares the parameters that several ranks of one group hold copies of.
 
 The comparison between groups pairs equal group ranks, so it misses ranks that differ in the same way in every group. Each
-rank names its digests in the step's scalars, which are summed over all ranks: the sums count who has which digest, and every
-rank of every group reads the same counts.
+rank puts its digests into the names of the step's scalars, which are summed over all ranks. The sums count the ranks with
+each digest, and every rank of every group reads the same counts.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from torchft_plus.state.model.memory import local_tensor
 
 PREFIX = "digest "
 WHOLE_STEPS = (1, 2, 8)
-"""After these steps everything is compared, since a script's mistake shows at once."""
+"""All copies are compared after these steps, because a mistake in a script shows early."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,13 +29,13 @@ class Copy:
     name: str
     tensor: torch.Tensor
     peers: str
-    """The same text on exactly those ranks."""
+    """A key that is equal on exactly those ranks."""
     strict: bool = True
-    """False if libraries that are not reproducible across devices keep it equal, so that the last bits may drift."""
+    """False if the copies depend on kernels that are not reproducible across devices, so the last bits may drift."""
 
 
 Digests = dict[str, dict[str, int]]
-"""By the label of the peers, and by name."""
+"""Digests by peer label, then by tensor name."""
 
 
 class RankComparison:
@@ -49,7 +49,7 @@ class RankComparison:
         self._taken: dict[str, dict[str, int | torch.Tensor]] = {}
 
     def step_begins(self, step: int | None, slices: int) -> None:
-        """Digest the slice that is due after ``step`` commits; nothing if that is None. It waits for no device."""
+        """Digest the slice that is due after ``step`` commits, unless ``step`` is None. Does not wait for the device."""
         self._taken = {}
         slices = 1 if step in WHOLE_STEPS else slices
         if not step or not slices:
@@ -66,14 +66,14 @@ class RankComparison:
         }
 
     def scalars(self) -> dict[str, float]:
-        """What this rank adds to the scalars of the step."""
+        """Return the scalars that this rank adds to the step."""
         return {
             f"{PREFIX}{label} {combine(list(digests.values())):x}": 1.0
             for label, digests in self.digests().items()
         }
 
     def tolerate(self, labels: Sequence[str]) -> None:
-        """Stop comparing these."""
+        """Stop comparing the copies with these labels."""
         for label in labels:
             self._copies.pop(label, None)
 
@@ -91,7 +91,7 @@ def differ_in_every_group(scalars: Mapping[str, float], contributors: int) -> bo
 
 
 def differences(ranks: Sequence[Digests]) -> dict[str, list[str]]:
-    """From the digests of all ranks of one group: the names of what differs, by label."""
+    """Return the names of the tensors that differ among a group's ranks, by label."""
     seen: dict[tuple[str, str], set[int]] = {}
     for digests in ranks:
         for label, named in digests.items():

@@ -1,4 +1,4 @@
-"""The sentinel of one rank: digests its share of the common state, and says what it found in the control blocks."""
+"""One rank's sentinel: digests its shard of the shared state, and adds the digests to the control blocks."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from torchft_plus.state.model.sources import OptimizerSource
 logger = logging.getLogger(__name__)
 
 KEPT_DIGESTS = 4
-"""Each block repeats the last digests: whoever's was not ready in time says it one step later."""
-WISH_EVERY = 16
+"""Each block repeats this many digests, so that one that was ready late is still compared."""
+PROPOSE_EVERY = 16
 DRAIN_S = 30.0
-"""For the rest of a digest, before the memory is changed."""
+"""How long an update waits for a digest in progress."""
 
 
 class Sentinel:
-    """What the Manager holds. All methods are for the training thread.
+    """Digests one rank's state at step boundaries. Training thread only.
 
     Args:
-        registry: the state.
-        every: digest all of it within so many commits; 0: never; None: as often as a thousandth of the time allows.
-        warns: this group would go on although replicas differ.
-        emit: writes an event.
-        refusal: what is raised for state that cannot be sent to another group.
+        registry: The state.
+        every: Digest the whole state within this many commits. 0 means never, and None as often as ``COST_SHARE`` allows.
+        warns: Whether this group continues when replicas differ.
+        emit: Writes an event.
+        refusal: The exception type for state that cannot be sent to another group.
     """
 
     def __init__(
@@ -63,28 +63,28 @@ class Sentinel:
         self._cadence = Cadence(every)
         self._hasher = Hasher()
         self._slices = 0
-        """Into how many the state was cut for the last digest."""
+        """The number of slices of the last digest."""
         self._last: Head | None = None
         self._pending: list[Pending] = []
-        self._said: deque[tuple[pb.SliceDigest, Pending]] = deque(maxlen=KEPT_DIGESTS)
+        self._recent: deque[tuple[pb.SliceDigest, Pending]] = deque(maxlen=KEPT_DIGESTS)
         self._whole: Head | None = None
-        """Of the last digest of all that is in the event log."""
+        """The head of the last whole-state digest in the event log."""
         self._torn = False
         """The optimizer is applying a step, or an exception has left it half applied."""
         self._inspected: pb.RankEvidence | None = None
         self._options = OptionsDigest()
-        self._wish = 0
+        self._proposal = 0
         self._evidence: pb.RankEvidence | None = None
-        """Of the digests in ``_said``, which change in few steps."""
+        """Cached evidence for ``_recent``, which rarely changes."""
 
     # --- at the ends of a step -----------------------------------------------------------------------------------
 
     def step_begins(self, head: Head, slices: int) -> None:
-        """The state is that of ``head``: hooks, projections and schedulers have run, and no forward has begun.
+        """Start the digest that is due. Call after hooks and schedulers have run, and before the forward pass.
 
         Args:
-            head: where this in-sync group stands.
-            slices: into how many all have agreed to cut the state; 0: no digest.
+            head: The head whose state this group holds.
+            slices: The number of slices that the quorum agreed on, or 0 for no digest.
         """
         if self._off:
             return
@@ -96,64 +96,64 @@ class Sentinel:
                 self._begin(head, slices)
         except StateError as error:
             raise self._refusal(str(error)) from error
-        except Exception as error:  # noqa: BLE001 - a registered callable of the user: the run goes on without a sentinel
-            self._give_up(error)
+        except Exception as error:  # noqa: BLE001 - A user's callable failed: training continues without the sentinel.
+            self._disable(error)
 
     def evidence(self) -> pb.RankEvidence:
-        """What this rank says in this round; good until the next call. Never waits."""
+        """Return this rank's evidence for the round, valid until the next call. Never blocks."""
         if self._off:
             return pb.RankEvidence()
         self._collect()
         if self._inspected is not None:
             return self._inspected
-        if self._evidence is None or not self._said:
-            self._evidence = pb.RankEvidence(digests=[digest for digest, _ in self._said])
+        if self._evidence is None or not self._recent:
+            self._evidence = pb.RankEvidence(digests=[digest for digest, _ in self._recent])
         self._evidence.options = self._options.of(self._optimizers())
         return self._evidence
 
     def fill(self, report: pb.RankPosted) -> None:
-        """Put this rank's evidence into what it posts."""
+        """Add this rank's evidence to its report."""
         if self._off:
             return
-        # With the caches cold after a backward, each line of Python counts against a thousandth of the step.
-        if not self._wish or self._cadence.step_seen % WISH_EVERY == 0:
+        # Caches are cold after a backward pass, so even this much Python counts against the time budget.
+        if not self._proposal or self._cadence.step_seen % PROPOSE_EVERY == 0:
             layout = self._shared.layout
             size_bytes, units = (layout.size_bytes, len(layout.units)) if layout is not None else (0, 0)
-            self._wish = self._cadence.wish(size_bytes, units)
+            self._proposal = self._cadence.proposal(size_bytes, units)
         report.evidence.CopyFrom(self.evidence())
-        report.digest_slices = self._wish
+        report.digest_slices = self._proposal
         report.warns = self._warns
 
     def retry(self, command: pb.RetryCommand) -> None:
-        """The round is repeated; with ``inspect`` to learn in what replicas differ. What was said before is not repeated."""
+        """Prepare for a repeated round. If ``command.inspect`` is set, digest each part to find those that differ."""
         self._inspected = (
             self._inspect(command.inspect) if command.HasField("inspect") and not self._off else None
         )
 
     def before_update(self) -> None:
-        """The state is about to change: what is being digested has to be done."""
+        """Wait for the digests in progress, because the state is about to change."""
         self._inspected = None
         if self._pending and not self._hasher.drain(DRAIN_S):
-            self._give_up(TimeoutError(f"a digest did not end within {DRAIN_S:g} s"))
+            self._disable(TimeoutError(f"a digest did not finish within {DRAIN_S:g} s"))
         self._collect()
 
     @contextmanager
     def applying(self) -> Generator[None]:
-        """While an optimizer applies a step. If an exception leaves it half applied, that state is not digested."""
+        """Wrap an optimizer step. If it raises, the partly updated state is not digested."""
         self._torn = True
         yield
         self._torn = False
 
     def reset(self) -> None:
-        """This group lacks the state from now on: nothing of it is compared."""
+        """Discard all digests, because this group no longer holds the state."""
         self.before_update()
         self._pending.clear()
-        self._said.clear()
+        self._recent.clear()
         self._shared.layout = None
         self._slices = 0
 
     def whole(self, head: Head) -> None:
-        """Write a digest of all of the state of ``head`` into the event log: training ends here, or stands still."""
+        """Write a digest of the whole state of ``head`` to the event log. Call when training ends or pauses."""
         unwinding = sys.exc_info()[0] is not None
         if self._off or self._torn or unwinding or not head.step or self._whole == head:
             return
@@ -161,17 +161,17 @@ class Sentinel:
         try:
             pending = self._start(head, self._lay_out(), 0, 1)
         except Exception as error:  # noqa: BLE001 - as above
-            self._give_up(error)
+            self._disable(error)
             return
         if pending is not None and self._hasher.drain(DRAIN_S):
             pending.synchronize()
-            self._tell(pending, pending.result())
+            self._log_digest(pending, pending.result())
 
     def close(self) -> None:
         """End the thread."""
         self._hasher.close(DRAIN_S)
 
-    # --- inside --------------------------------------------------------------------------------------------------
+    # --- internals-----------------------------------------------------------------------------------------------
 
     def _optimizers(self) -> list[tuple[str, Optimizer]]:
         sources = self._registry.sources.items()
@@ -185,7 +185,7 @@ class Sentinel:
             return
         started = time.thread_time()
         if layout is None or slice_ == 0 or slices != self._slices:
-            # Everybody does so at the same heads: what has come or gone shows there.
+            # All groups do this at the same heads, so added or removed state shows as a different layout.
             layout = self._lay_out()
             started = time.thread_time()
         self._slices = slices
@@ -201,7 +201,7 @@ class Sentinel:
         return layout
 
     def _start(self, head: Head, layout: Layout, slice_: int, slices: int) -> Pending | None:
-        """Begin a digest; None if the slice is empty, or the state is not laid out like this any more."""
+        """Start a digest. Return None if the slice is empty or the layout is out of date."""
         units: list[list[Bytes]] = []
         for number in units_of(layout, slice_, slices):
             found = self._shared.find(layout.units[number])
@@ -222,22 +222,22 @@ class Sentinel:
         return Pending(label, units, self._hasher)
 
     def _collect(self) -> None:
-        """Take what is ready, in order."""
+        """Collect the finished digests, in order."""
         while self._pending and self._pending[0].ready:
             pending = self._pending.pop(0)
             digest = pending.result()
             self._cadence.digested(pending.host_bytes, pending.seconds)
             if digest is None:
                 continue
-            said = pb.SliceDigest()
-            said.CopyFrom(pending.label)
-            said.digest = digest
-            self._said.append((said, pending))
+            labelled = pb.SliceDigest()
+            labelled.CopyFrom(pending.label)
+            labelled.digest = digest
+            self._recent.append((labelled, pending))
             self._evidence = None
             if self._every is not None:
-                self._tell(pending, digest)
+                self._log_digest(pending, digest)
 
-    def _tell(self, pending: Pending, digest: int | None) -> None:
+    def _log_digest(self, pending: Pending, digest: int | None) -> None:
         label = pending.label
         if digest is None:
             return
@@ -248,14 +248,19 @@ class Sentinel:
         self._emit("digest", **fields, **cut)
 
     def _inspect(self, label: pb.SliceDigest) -> pb.RankEvidence:
-        """Digests of the single parts of a slice, and all options."""
+        """Return a digest for each part of a slice, and all optimizer options."""
         evidence = pb.RankEvidence(option_values=option_values(self._optimizers()))
         self._hasher.drain(DRAIN_S)
         self._collect()
         kept = next(
-            (pending.kept for said, pending in reversed(self._said) if label_of(said) == label_of(label)), {}
+            (
+                pending.kept
+                for labelled, pending in reversed(self._recent)
+                if label_of(labelled) == label_of(label)
+            ),
+            {},
         )
-        self._said.clear()
+        self._recent.clear()
         evidence.options = options_digest(dict(evidence.option_values))
         if label.slices == 0:
             return evidence
@@ -268,14 +273,14 @@ class Sentinel:
         return evidence
 
     def _digests_of(self, unit: tuple[Part, ...], kept: dict[str, list[Tensor]]) -> dict[str, int]:
-        """Digests of the parts of a unit: what a forward may change as it was before, the rest as it is."""
+        """Digest each part of a unit. Parts that a forward pass may change are read from ``kept``."""
         if not unit[0].steady:
             return {part.name: part_digest(kept[part.name]) for part in unit if part.name in kept}
         found = self._shared.find(unit) or []
         return {one.part.place: part_digest([one.data]) for one in found}
 
     def _measure(self) -> None:
-        """Time the digest of a first unit, so that it is known how much of the state fits into a thousandth of a step."""
+        """Time the digest of the largest unit, to estimate how much of the state fits into the time budget."""
         layout = self._lay_out()
         if not layout.units:
             return
@@ -284,7 +289,7 @@ class Sentinel:
         self._shared.forget_fresh()
         if found is None:
             return
-        self._time(found)  # makes the table, and brings the code into the caches
+        self._time(found)  # Warm-up: builds the table and fills the caches.
         self._cadence.digested(max(1, sum(len(one.data) for one in found)), self._time(found))
 
     def _time(self, unit: list[Bytes]) -> float:
@@ -294,10 +299,10 @@ class Sentinel:
         pending.synchronize()
         return pending.seconds or time.perf_counter() - started
 
-    def _give_up(self, error: Exception) -> None:
+    def _disable(self, error: Exception) -> None:
         self._off = True
         self._pending.clear()
-        self._said.clear()
+        self._recent.clear()
         reason = f"the state cannot be digested: {type(error).__name__}: {error}"
-        logger.warning("%s; this group goes on without being compared", reason)
+        logger.warning("%s; this group continues without divergence checks", reason)
         self._emit("not_compared", reason=reason)

@@ -1,4 +1,4 @@
-"""The state that all replicas share, as the sentinel sees it: parts by name, and where their bytes lie now."""
+"""The state that all replicas share, as named parts whose current bytes can be looked up."""
 
 from __future__ import annotations
 
@@ -17,47 +17,47 @@ from torchft_plus.state.model.values import canonical
 HOST_UNIT_BYTES = 4 << 20
 DEVICE_UNIT_BYTES = 16 << 20
 OWN_VALUES = "torchft_plus"
-"""The Manager's own values: positions of the data belong to each group."""
+"""The Manager's own values. They are not compared, because data positions differ between groups."""
 VALUES = "plain values of "
 
 
 @dataclass(frozen=True, slots=True)
 class Bytes:
-    """The bytes of a part, as of now."""
+    """The current bytes of a part."""
 
     part: Part
     data: torch.Tensor
     """1-D uint8."""
     watched: torch.Tensor
-    """Whose version counter tells whether the bytes were written meanwhile."""
+    """The tensor whose version counter shows whether the bytes were modified."""
 
     @property
     def at_once(self) -> bool:
-        """A forward may change it, or it was made just for this: it is digested before anything else happens."""
+        """Whether the part must be digested immediately, because it is temporary or a forward pass may change it."""
         return not self.part.steady
 
 
 class SharedState:
-    """Lays the shared state out, and finds its parts.
+    """Computes the layout of the shared state, and looks up its parts.
 
-    Between two layouts the tensors of a part are looked up by name, which costs microseconds for each; what stands behind
-    a user's callable is one unit, since it can be asked only as a whole.
+    Between layouts, tensors are looked up by name, which takes microseconds each. State behind a user's callable is one
+    unit, because it can only be read as a whole.
 
     Args:
-        registry: the state.
+        registry: The state.
     """
 
     def __init__(self, registry: StateRegistry) -> None:
         self._registry = registry
         self._fresh: dict[str, torch.Tensor] = {}
-        """Tensors of the last ``lay_out``, which are those of now while nothing else has been done."""
+        """The tensors seen by the last ``lay_out``. Valid until ``forget_fresh``."""
         self.layout: Layout | None = None
 
     def lay_out(self) -> Layout:
-        """Take in all that is registered now. Plain values come first, then what stands behind callables.
+        """Compute the layout of everything registered. Plain values come first, then state behind callables.
 
         Raises:
-            StateError: something registered has become what could not have been registered.
+            StateError: Registered state now holds a value that cannot be sent.
         """
         values: list[Part] = []
         tensors: list[Part] = []
@@ -80,11 +80,11 @@ class SharedState:
         return self.layout
 
     def forget_fresh(self) -> None:
-        """What ``lay_out`` saw may have been replaced since."""
+        """Drop the tensors seen by ``lay_out``, which may be replaced from now on."""
         self._fresh = {}
 
     def find(self, parts: tuple[Part, ...]) -> list[Bytes] | None:
-        """The bytes of some parts, or None if one is not there any more, or has become another size."""
+        """Return the bytes of ``parts``, or None if one was removed or resized."""
         found: list[Bytes] = []
         captured: dict[str, Captured] = {}
         for part in parts:
@@ -128,7 +128,7 @@ class SharedState:
 
 
 def _option_tensors(name: str, source: Source) -> list[Part]:
-    """A learning rate that is a tensor: its bits are compared where it lies, and not fetched in every step."""
+    """Return the options that are tensors, such as ``lr``. They are digested on their device, not read in every step."""
     if not isinstance(source, OptimizerSource):
         return []
     return [
@@ -140,7 +140,7 @@ def _option_tensors(name: str, source: Source) -> list[Part]:
 
 
 def _plain_values(name: str, source: Source, captured: Captured) -> torch.Tensor | None:
-    """Digest of schedules, counters and what hangs between tensors. An optimizer's options are compared in every step."""
+    """Digest schedules, counters and other non-tensor values. Optimizer options are compared separately."""
     if not source.shared or name == OWN_VALUES:
         return None
     values = captured.values if isinstance(source, ValuesSource) else captured.tree
@@ -150,7 +150,7 @@ def _plain_values(name: str, source: Source, captured: Captured) -> torch.Tensor
 
 
 def _order(item: tuple[str, Source]) -> tuple[bool, str]:
-    """Callables first: a layout has just asked them, so that the first slice has them for nothing."""
+    """Sort callables first, so that the first slice can reuse the results that the layout has just read."""
     name, source = item
     return not isinstance(source, StateDictSource), name
 
@@ -166,5 +166,5 @@ def _kind(local: torch.Tensor) -> str:
 
 
 def version_of(tensor: torch.Tensor) -> int:
-    """How often a tensor was written; 0 for one that does not count."""
+    """Return a tensor's version counter, or 0 for an inference tensor, which has none."""
     return 0 if tensor.is_inference() else tensor._version

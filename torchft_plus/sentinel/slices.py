@@ -1,4 +1,4 @@
-"""Which part of the state is digested after which commit. Pure: a function of the state's layout and of the head alone."""
+"""Decides which part of the state is digested after each commit. Pure: depends only on the layout and the head."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from dataclasses import dataclass, replace
 
 import xxhash
 
+from torchft_plus.config.options import MAX_DIGEST_EVERY
+
 COST_SHARE = 0.0005
-"""Of a step's time that the digests may take: half of a thousandth. The other half is for what is said in every step."""
-MAX_SLICES = 1 << 20
+"""The share of a step's time that digests may take. Per-step bookkeeping may take as much again."""
+MAX_SLICES = MAX_DIGEST_EVERY
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,19 +27,19 @@ class Part:
     class_: str
     """Only parts of the same class are digested together."""
     whole: bool = False
-    """It can be had only together with its neighbours: their unit is not divided, whatever its size."""
+    """True if the part can only be read together with its neighbours, so their unit is never split."""
 
     steady: bool = True
-    """Nothing changes it between two updates; else a forward may."""
+    """True if only an update changes the part. Otherwise a forward pass may."""
 
     @property
     def place(self) -> str:
-        """Its name, with the range of bytes if it does not begin with the tensor."""
+        """The name, with the byte offset if the part is not the start of its tensor."""
         return self.name if not self.start else f"{self.name} from byte {self.start} on"
 
     @property
     def size_bytes(self) -> int:
-        """Its size."""
+        """Size of the part."""
         return self.end - self.start
 
 
@@ -47,7 +49,7 @@ class Layout:
 
     units: tuple[tuple[Part, ...], ...]
     digest: int
-    """Of all names, kinds and cuts: only digests of the same layout are compared."""
+    """Digest of all names, kinds and cuts. Only digests with the same layout are compared."""
 
     @property
     def size_bytes(self) -> int:
@@ -56,11 +58,11 @@ class Layout:
 
 
 def cut(parts: Sequence[Part], unit_bytes: int) -> Layout:
-    """Cut a state into units of at most ``unit_bytes``: large parts are divided, neighbours of one class put together.
+    """Cut a state into units of at most ``unit_bytes``, splitting large parts and merging neighbours of one class.
 
     Args:
-        parts: whole tensors, in an order that is the same on all groups.
-        unit_bytes: a multiple of 8.
+        parts: Whole tensors, in the same order on all groups.
+        unit_bytes: A multiple of 8.
     """
     units: list[tuple[Part, ...]] = []
     open_unit: list[Part] = []
@@ -91,7 +93,7 @@ def _divided(part: Part, unit_bytes: int) -> list[Part]:
 
 
 def slice_of(step: int, slices: int) -> int:
-    """Which slice is digested after the commit of ``step``: of the head alone, never of a counter."""
+    """Return the slice to digest after the commit of ``step``. It depends on no local counter, so all groups agree."""
     return step % slices
 
 
@@ -104,17 +106,17 @@ def units_of(layout: Layout, slice_: int, slices: int) -> list[int]:
 
 
 def wanted_slices(cost_s: float, step_s: float) -> int:
-    """Into how many slices to cut, so that the digests take at most ``COST_SHARE`` of the time.
+    """Return the number of slices for which digests take at most ``COST_SHARE`` of the time.
 
     Args:
-        cost_s: what it costs to digest all of the state once.
-        step_s: median time of a step.
+        cost_s: Time to digest the whole state once.
+        step_s: Median step time.
     """
     if step_s <= 0:
         return 1
     return max(1, min(MAX_SLICES, math.ceil(cost_s / (COST_SHARE * step_s))))
 
 
-def agreed_slices(wishes: Sequence[int]) -> int:
-    """Everyone takes the maximum; 0, without a wish, means that nothing is digested."""
-    return max(wishes, default=0)
+def agreed_slices(proposals: Sequence[int]) -> int:
+    """Return the largest proposal. 0 means that nothing is digested."""
+    return max(proposals, default=0)

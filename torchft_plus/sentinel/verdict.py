@@ -1,9 +1,8 @@
-"""The verdict on what the members of a quorum say about their state: a pure function of their control blocks.
+"""Decides from the control blocks whether replicas differ, and what to do about it. Pure.
 
-All members have the same blocks, so all come to the same verdict, before anybody votes for the step. Two rounds: if digests
-or options differ, the round is repeated, and everybody posts the digests of the single parts of the slice that differs and
-the values of all options. So the verdict names tensors and fields, and a digest that was torn (a script moved weights while
-they were read) accuses nobody.
+All members have the same blocks, so they reach the same verdict before they vote. If digests or options differ, the round
+is repeated with one digest per part of the slice, and with the values of all options. The verdict can thus name tensors
+and options, and a digest of weights that a script was modifying blames no group.
 """
 
 from __future__ import annotations
@@ -16,26 +15,26 @@ from enum import Enum
 from torchft_plus.pb import peer_pb2 as pb
 
 LAYOUT = "the layout of the state"
-"""A part that says which other ones there are."""
+"""The name under which the layout's own digest is compared."""
 _NAMED = 3
-"""So many tensors or fields are named in a sentence."""
-CURE = (
-    "the script changes it on each group by itself: average its gradients (DistributedDataParallel, Optimizer), register "
-    "what else its update depends on (a GradScaler, a counter: manager.state.register_values), or, if it "
-    "is to differ, register it with local_buffers=[...] or shared=False"
+"""The most tensors or options to name in one message."""
+ADVICE = (
+    "the script updates it separately on each group: average its gradients (DistributedDataParallel, Optimizer), register "
+    "any other state that its update depends on (a GradScaler, a counter: manager.state.register_values), or, if it "
+    "is meant to differ, register it with local_buffers=[...] or shared=False"
 )
 Label = tuple[int, int, int, int, int]
 """Step and quorum of the head, slice, number of slices, layout."""
 
 
 class Action(Enum):
-    """What follows from the blocks of a round."""
+    """The action that a round's blocks call for."""
 
     GO_ON = "go on"
     INSPECT = "inspect"  # repeat the round and post the parts
-    HEAL = "heal"  # the condemned take the state of the majority
+    HEAL = "heal"  # the diverged groups fetch the majority's state
     END = "end"
-    WARN = "warn"  # go on although replicas differ
+    WARN = "warn"  # continue although replicas differ
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,11 +66,11 @@ class Finding:
 
 
 def judge(blocks: Sequence[pb.ControlBlock], names: Sequence[str]) -> Finding:
-    """The verdict.
+    """Return the verdict of one round.
 
     Args:
-        blocks: of all members, by replica rank. Joiners say nothing.
-        names: their replica_ids.
+        blocks: The blocks of all members, by replica rank. Those of joiners have no evidence.
+        names: The members' replica ids.
     """
     if any(block.inspects for block in blocks):
         return _judge_parts(blocks, names)
@@ -92,7 +91,7 @@ def judge(blocks: Sequence[pb.ControlBlock], names: Sequence[str]) -> Finding:
 
 
 def label_of(digest: pb.SliceDigest) -> Label:
-    """Only digests with the same label are compared."""
+    """Return a digest's label. Only digests with equal labels are compared."""
     return (digest.step, digest.quorum_id, digest.slice, digest.slices, digest.layout)
 
 
@@ -103,33 +102,33 @@ def _labels(blocks: Sequence[pb.ControlBlock], group_rank: int) -> dict[Label, l
         if group_rank < len(block.evidence):
             for digest in block.evidence[group_rank].digests:
                 step, quorum_id, slice_, slices, layout = label_of(digest)
-                # At the start of a cycle everybody lays the state out anew, so there its layout is part of the state.
+                # All groups recompute the layout at the start of a cycle, so a different layout there is a divergence.
                 key = (step, quorum_id, slice_, slices, layout if slice_ else 0)
                 found.setdefault(key, []).append(digest)
-    # A slice that cannot exist is dropped here, once for each label, which is cheaper than at the border.
+    # A slice that cannot exist is dropped here, once for each label, which is cheaper than validating each frame.
     return {label: digests for label, digests in found.items() if label[2] < label[3]}
 
 
 def _options(blocks: Sequence[pb.ControlBlock], group_rank: int) -> set[int]:
-    said = [block.evidence[group_rank].options for block in blocks if group_rank < len(block.evidence)]
-    return {options for options in said if options}
+    reported = [block.evidence[group_rank].options for block in blocks if group_rank < len(block.evidence)]
+    return {options for options in reported if options}
 
 
 def _judge_parts(blocks: Sequence[pb.ControlBlock], names: Sequence[str]) -> Finding:
     differences: list[Difference] = []
     for group_rank in range(max(len(block.evidence) for block in blocks)):
-        said = {
+        reported = {
             rank: block.evidence[group_rank]
             for rank, block in enumerate(blocks)
             if group_rank < len(block.evidence)
         }
         parts = {
             rank: {name: f"{part:016x}" for name, part in zip(one.names, one.parts, strict=False)}
-            for rank, one in said.items()
+            for rank, one in reported.items()
             if one.names
         }
-        options = {rank: dict(one.option_values) for rank, one in said.items() if one.option_values}
-        # Who has no copy of what a forward has changed since leaves that out; it is missing only in another layout.
+        options = {rank: dict(one.option_values) for rank, one in reported.items() if one.option_values}
+        # A member omits a part that a forward pass has changed if it kept no copy. That is a difference only if the layouts differ.
         alike = len({one.get(LAYOUT) for one in parts.values()}) <= 1
         differences += _differences(group_rank, parts, is_option=False, missing=None if alike else "missing")
         differences += _differences(group_rank, options, is_option=True, missing="missing")
@@ -162,60 +161,62 @@ def _differences(
     found: list[Difference] = []
     for item in sorted({item for one in values.values() for item in one}):
         asked = {rank: one.get(item, missing) for rank, one in values.items()}
-        said = {rank: value for rank, value in asked.items() if value is not None}
-        counts = Counter(said.values()).most_common()
+        reported = {rank: value for rank, value in asked.items() if value is not None}
+        counts = Counter(reported.values()).most_common()
         if len(counts) < 2:
             continue
         value, count = counts[0]
         minority = (
-            tuple(rank for rank in sorted(said) if said[rank] != value) if 2 * count > len(said) else ()
+            tuple(rank for rank in sorted(reported) if reported[rank] != value)
+            if 2 * count > len(reported)
+            else ()
         )
-        found.append(Difference(group_rank, item, is_option, tuple(sorted(said.items())), minority))
+        found.append(Difference(group_rank, item, is_option, tuple(sorted(reported.items())), minority))
     return found
 
 
 def healed_entry(replica_id: str, group_rank: int, item: str) -> str:
-    """How a block says that this was healed."""
+    """Return the entry by which a block records that ``item`` was healed."""
     return f"{replica_id} {group_rank} {item}"
 
 
 def items_of(finding: Finding, rank: int | None = None) -> list[str]:
-    """What differs, options first; with ``rank`` only what that replica is condemned for."""
+    """Return the items that differ, options first. With ``rank``, only those in which that replica was outvoted."""
     chosen = [one for one in finding.differences if rank is None or rank in one.condemned]
     chosen.sort(key=lambda one: (not one.is_option, one.item))
     return list(dict.fromkeys(one.item for one in chosen))
 
 
-def sentence(finding: Finding, names: Sequence[str], step: int, equal_step: int | None) -> str:
-    """The verdict as a sentence.
+def describe(finding: Finding, names: Sequence[str], step: int, equal_step: int | None) -> str:
+    """Return the verdict as a message for the user.
 
     Args:
-        finding: with differences.
-        names: replica_ids by replica rank.
-        step: of the head at which members differ.
-        equal_step: the last step at which this part was compared and equal; None: not known.
+        finding: A finding with differences.
+        names: Replica ids by replica rank.
+        step: The step at which the members differ.
+        equal_step: The last step at which this part was found equal, or None if unknown.
     """
     since = "" if equal_step is None else f"; they were equal until step {equal_step}"
     if finding.action is Action.HEAL:
         parts = [f"{names[rank]} in {_list(items_of(finding, rank))}" for rank in sorted(finding.condemned)]
-        return f"at step {step} {' and '.join(parts)} differs from the majority{since}: it takes their state"
+        return f"at step {step} {' and '.join(parts)} differs from the majority{since}: fetching the majority's state"
     one = min(
         finding.differences, key=lambda d: (bool(d.condemned) and not finding.relapsed, not d.is_option)
     )
     if one.is_option:
-        said = ", ".join(f"{shown(value)} at {names[rank]}" for rank, value in one.values)
-        what = f"in the option {one.item!r}: {said}"
-        cure = "set the options of all optimizers alike on all groups"
+        reported = ", ".join(f"{shown(value)} at {names[rank]}" for rank, value in one.values)
+        what = f"in the option {one.item!r}: {reported}"
+        advice = "use the same optimizer options on all groups"
     else:
         others = len(items_of(finding)) - 1
         more = f" and {others} others" if others else ""
         what = f"in {one.item!r}{more} (group rank {one.group_rank})"
         all_differ = len({value for _, value in one.values}) == len(one.values) > 2
-        cure = CURE if all_differ or finding.relapsed else f"a bit has flipped in memory, or {CURE}"
-    who = " and ".join(names[rank] for rank, _ in one.values)
+        advice = ADVICE if all_differ or finding.relapsed else f"a bit has flipped in memory, or {ADVICE}"
+    members = " and ".join(names[rank] for rank, _ in one.values)
     if finding.relapsed:
-        return f"replicas differ at step {step} {what}, again after it was healed{since}: {cure}"
-    return f"replicas {who} differ at step {step} {what}, and no majority says who is right{since}: {cure}"
+        return f"replicas differ at step {step} {what}, again after it was healed{since}: {advice}"
+    return f"replicas {members} differ at step {step} {what}, and there is no majority to decide which is correct{since}: {advice}"
 
 
 def _list(items: Sequence[str]) -> str:
@@ -224,7 +225,7 @@ def _list(items: Sequence[str]) -> str:
 
 
 def shown(text: str) -> str:
-    """An option's text for people: floats as numbers."""
+    """Format an option for display, with floats in decimal."""
     try:
         return repr(float.fromhex(text)) if "0x" in text else text
     except (ValueError, OverflowError):

@@ -1,4 +1,4 @@
-"""The sentinel's part of the step core: fills control blocks, judges them, and remembers. Pure."""
+"""The sentinel's part of the step core: fills in control blocks, judges them, and keeps their history. Pure."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from typing import Any
 
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.sentinel.verdict import Action, Finding, healed_entry, items_of, judge, sentence
+from torchft_plus.sentinel.verdict import Action, Finding, describe, healed_entry, items_of, judge
 
 _REMEMBERED = 256
 _CHECKED_EVERY = 10
-"""A line of the event log tells that all was compared no more often than every so many commits."""
+"""The minimum number of commits between two ``checked`` events."""
 
 
 class Watch:
-    """What the leader of one group knows about the equality of replicas.
+    """One leader's record of whether the replicas are equal.
 
-    ``ends`` and ``condemned`` are what it tells its peers with its fence, so that whoever had not all blocks yet acts alike.
+    ``ends`` and ``condemned`` are sent with its fence, so that peers that have not received all blocks act in the same way.
     """
 
     def __init__(self) -> None:
@@ -26,26 +26,26 @@ class Watch:
         self._healed: deque[str] = deque(maxlen=_REMEMBERED)
         self._warned = False
         self._equal: dict[tuple[int, int], int] = {}
-        """By slice and number of slices: the step at which it was last equal."""
+        """The last step at which each (slice, number of slices) was equal."""
         self._suspect = pb.SliceDigest()
-        """The label of what is inspected."""
+        """The label of the slice being inspected."""
         self._cycle: set[int] = set()
         self._cycle_key: tuple[int, int, int] | None = None
-        """The number of the cycle, of its slices, and of those that hold anything."""
+        """The cycle's index, its number of slices, and its number of non-empty slices."""
         self._compared: set[int] = set()
-        """Steps compared since that was last told."""
+        """The steps compared since the last ``checked`` event."""
 
     def new_quorum(self) -> None:
-        """What was told with the last fence is done."""
+        """Clear the previous quorum's verdict."""
         self.ends, self.condemned = "", ()
 
     def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], inspects: bool) -> None:
-        """Put into a block what the ranks of this group say.
+        """Add the evidence of this group's ranks to its block.
 
         Args:
-            block: of a group that is in sync.
-            reports: of its ranks, by group rank.
-            inspects: this round was asked for parts.
+            block: The block of an in-sync group.
+            reports: The ranks' reports, by group rank.
+            inspects: Whether this round carries one digest per part.
         """
         evidence = [report.evidence for report in reports]
         if any(one.options or one.digests or one.names for one in evidence):
@@ -58,7 +58,7 @@ class Watch:
             block.healed.extend(self._healed)
 
     def fenced(self, quorum_id: int) -> pb.PeerFenced:
-        """What peers are told when this group stops acting under a quorum."""
+        """Build the fence that this group sends when it stops acting under a quorum."""
         return pb.PeerFenced(quorum_id=quorum_id, ends=self.ends, condemned=self.condemned)
 
     def examine(
@@ -67,18 +67,18 @@ class Watch:
         """Judge the blocks of a round.
 
         Args:
-            blocks: by replica rank.
-            names: replica_ids by replica rank.
-            step: of the head.
+            blocks: The blocks by replica rank.
+            names: Replica ids by replica rank.
+            step: The head's step.
 
         Returns:
-            The verdict, and what is to be written into the event log.
+            The verdict, and the events to log.
         """
         finding = judge(blocks, names)
         if finding.inspect is not None:
             self._suspect = finding.inspect
         if finding.differences:
-            return finding, [("divergence", self._take_in(finding, names, step))]
+            return finding, [("divergence", self._record_divergence(finding, names, step))]
         events: list[tuple[str, dict[str, Any]]] = []
         filled = {
             digest.slices: digest.filled for block in blocks for e in block.evidence for digest in e.digests
@@ -89,10 +89,10 @@ class Watch:
                 events.append(("checked", checked))
         return finding, events
 
-    def _take_in(self, finding: Finding, names: Sequence[str], step: int) -> dict[str, Any]:
+    def _record_divergence(self, finding: Finding, names: Sequence[str], step: int) -> dict[str, Any]:
         self._warned = self._warned or finding.action is Action.WARN
         equal_step = self._equal_step(finding, step)
-        text = sentence(finding, names, step, equal_step)
+        text = describe(finding, names, step, equal_step)
         if finding.action is Action.HEAL:
             self.condemned = tuple(names[rank] for rank in sorted(finding.condemned))
             for one in finding.differences:
@@ -115,9 +115,9 @@ class Watch:
         return self._equal.get((self._suspect.slice, self._suspect.slices))
 
     def _note_equal(self, step: int, slice_: int, slices: int, filled: int) -> dict[str, Any] | None:
-        """A slice was equal; gives the event if all of the state was compared now."""
+        """Record that a slice was equal. Return the fields of a ``checked`` event if that completes a cycle."""
         if slices not in {key[1] for key in self._equal}:
-            self._equal.clear()  # it is cut in another way now
+            self._equal.clear()  # The number of slices has changed.
         self._equal[(slice_, slices)] = max(step, self._equal.get((slice_, slices), step))
         self._compared.add(step)
         key = (step // slices, slices, filled)
@@ -128,6 +128,6 @@ class Watch:
         self._cycle.add(slice_)
         if len(self._cycle) < filled or len(self._compared) < _CHECKED_EVERY:
             return None
-        told = {"step": step, "commits": len(self._compared), "slices": slices}
+        fields = {"step": step, "commits": len(self._compared), "slices": slices}
         self._compared.clear()
-        return told
+        return fields

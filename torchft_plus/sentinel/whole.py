@@ -42,9 +42,9 @@ class WholeDigest:
         self._later: list[tuple[Part, ...]] = []
 
     def step_begins(self, head: Head, at_once: bool = False) -> None:
-        """The state is that of ``head``, and no forward has begun. A second call for the same head does nothing.
+        """Digest the boundary of ``head``, before the forward pass. A second call for the same head does nothing.
 
-        ``at_once`` digests everything now, so that no write within the step can pass for a difference.
+        ``at_once`` digests everything now, so that no write within the step is mistaken for a difference.
         """
         if head == self._head:
             return

@@ -70,8 +70,10 @@ class SimulatedRuntime(Runtime):
     def _make_agent(self, dispatcher: Dispatcher) -> Agent:
         common = (self.settings, dispatcher, self.events, self._store)
         if self.settings.group_rank > 0:
-            return RankAgent(*common, self._system)
-        leader = _WatchedLeader(*common, f"{self._life.host}:2/secret", self._progress, self._system)
+            return RankAgent(*common, self._system, self.timeouts)
+        leader = _WatchedLeader(
+            *common, f"{self._life.host}:2/secret", self._progress, self._system, self.timeouts
+        )
         leader.cluster, leader.group, leader.tree = self._cluster, self._group, self._life.world.settings.tree
         return leader
 

@@ -42,7 +42,7 @@ class Trainer:
         self._loop, self._core, self._replica = runtime.loop, view.core, view.replica
         settings = self._settings = cluster.world.settings
         self._schedule = Schedule(settings.fragments * max(1, settings.window), settings.fragments)
-        self._core.batch = settings.batch
+        self._core.use_shards(settings.batch)
         self._gradients = Gradients(cluster.world, cluster.steps.dropped)
         runtime.loop.reductions.append(cast(Any, self._gradients))
 
@@ -50,7 +50,7 @@ class Trainer:
         """Raises what a Manager would raise. A standby has ``await_order``."""
         runtime, windowed = self.runtime, self._settings.window > 0
         if disk_head is not None:
-            self._core.head = disk_head
+            self._core.restore(disk_head)
             if isinstance(runtime.agent, LeaderAgent):
                 runtime.agent.set_head(disk_head, disk_head)
         runtime.healing.start(windowed=windowed)

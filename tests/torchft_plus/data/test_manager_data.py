@@ -70,7 +70,7 @@ def test_a_batch_that_was_drawn_for_another_position_does_not_count(manager: Man
 def test_data_is_made_before_training_starts(manager: Manager) -> None:
     wrapped(manager)
     manager.start_quorum()
-    with pytest.raises(ManagerError, match="make it before training starts"):
+    with pytest.raises(ManagerError, match="create it before training starts"):
         CommittedDataLoader(manager, Numbers(8), groups=1)
 
 
@@ -78,5 +78,5 @@ def test_windows_of_many_batches_are_refused(manager: Manager) -> None:
     wrapped(manager)
     CommittedDataLoader(manager, Numbers(8), groups=1)
     manager.use_windows()
-    with pytest.raises(ManagerError, match="a window of inner steps"):
+    with pytest.raises(ManagerError, match="window needs many"):
         manager.start_quorum()

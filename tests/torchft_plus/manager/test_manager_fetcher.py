@@ -11,6 +11,8 @@ import pytest
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Head
+from lighthouse.common.timeouts import Timeouts
+from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.manager.training import fetcher
 from torchft_plus.state import StateError, StateRegistry
 
@@ -51,7 +53,7 @@ class _Rank:
         self.woken = threading.Semaphore(0)
         self.fetcher = fetcher.Fetcher(
             StateRegistry(),
-            stall_ms,
+            SharedTimeouts(Timeouts(4 * stall_ms)),
             EventLog(folder / "events", "a"),
             self.reasons.append,
             self.woken.release,
@@ -75,12 +77,12 @@ def test_a_fetch_that_does_not_end_is_told_and_nothing_begins_beside_it(
     fetches: _Fetches, tmp_path: Path
 ) -> None:
     fetches.heeds_cancel = False
-    rank = _Rank(tmp_path, stall_ms=100)
+    rank = _Rank(tmp_path, stall_ms=250)
     rank.fetcher.start(Head(1, 1), ["a"])
     fetches.wait_for(1)
     rank.fetcher.start(Head(2, 2), ["b"])
     assert rank.woken.acquire(timeout=10)
-    assert rank.reasons == ["the fetch before this one does not end"]
+    assert rank.reasons == ["the previous fetch did not stop"]
     assert rank.fetcher.failed
     assert len(fetches.begun) == 1
     fetches.may_end.set()

@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from lighthouse.common.security import Security
+from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.agent.group_link import LeaderHub, RankLink
+from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -18,10 +20,8 @@ class Group:
         self.leader_lost: list[tuple[int, str]] = []
         self.security = security
         self.changed = asyncio.Event()
-        self.world_size, self.limit_ms = world_size, limit_ms
-        self.hub = LeaderHub(
-            "job", "r0", world_size, limit_ms // 10, limit_ms, self._report, self._rank_lost, security
-        )
+        self.world_size, self.timeouts = world_size, SharedTimeouts(Timeouts(12 * limit_ms))
+        self.hub = LeaderHub("job", "r0", world_size, self.timeouts, self._report, self._rank_lost, security)
         self.links: dict[int, RankLink] = {}
         self.address = ""
 
@@ -36,8 +36,7 @@ class Group:
         )
         link = RankLink(
             hello,
-            self.limit_ms // 10,
-            self.limit_ms,
+            self.timeouts,
             lambda command: (self.commands[rank].append(command), self.changed.set()),
             lambda reason: (self.leader_lost.append((rank, reason)), self.changed.set()),
             self.security,
@@ -141,6 +140,6 @@ def test_a_malformed_report_loses_its_rank() -> None:
         await group.open([1])
         group.links[1].send(pb.RankFrame())
         await group.until(lambda: bool(group.leader_lost))
-        assert (group.lost, group.reports) == ([(1, "a frame of kind None is no report")], [])
+        assert (group.lost, group.reports) == ([(1, "a frame of kind None is not a valid report")], [])
 
     run(test)

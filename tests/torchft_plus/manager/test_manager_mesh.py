@@ -15,10 +15,12 @@ import pytest
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.common.security import Security
-from torchft_plus.manager.agent.mesh import Mesh, MeshError, PeerService
+from lighthouse.common.timeouts import Timeouts
+from torchft_plus.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
 from torchft_plus.manager.agent.transport import MAX_FRAME_BYTES
 from torchft_plus.manager.core.relay import Relay
 from torchft_plus.manager.core.topology import Topology
+from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 JOB = "job"
@@ -31,7 +33,7 @@ class Leader:
     def __init__(self, name: str, security: Security | None = None) -> None:
         self.security = security
         self.process = Process(name, f"incarnation-of-{name}")
-        self.service = PeerService(JOB, 20_000, SILENCE_MS, security)
+        self.service = PeerService(JOB, SharedTimeouts(Timeouts(12 * SILENCE_MS)), security)
         self.frames: list[tuple[int, pb.PeerFrame]] = []
         self.lost: list[tuple[int, str]] = []
         self.changed = asyncio.Event()
@@ -345,5 +347,15 @@ def test_a_caller_that_is_gone_before_it_is_taken_is_told_as_that() -> None:
         connection.on_lost(connection, "reset")
         with pytest.raises(ConnectionError, match="after its hello"):
             await taking
+
+    run(test)
+
+
+def test_a_probe_reaches_a_leader_and_survives_a_malformed_address() -> None:
+    async def test() -> None:
+        (leader,) = await leaders(1)
+        assert await can_reach(leader.address, 10_000, Security())
+        for address in ("", "no port", "127.0.0.1:99999", "a" * 64 + ".invalid:1"):
+            assert not await can_reach(address, 10_000, Security())
 
     run(test)

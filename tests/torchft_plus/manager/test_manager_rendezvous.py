@@ -12,6 +12,7 @@ from torch.distributed import TCPStore
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus import Manager, ProcessGroupGloo
 from torchft_plus.manager.agent.builder import CommunicatorBuilder, serve_store
+from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -45,7 +46,7 @@ def test_the_store_of_communicators_keeps_only_the_keys_of_the_last_quorum() -> 
             ProcessGroupGloo().backend(),
             "job",
             0,
-            Timeouts(),
+            SharedTimeouts(Timeouts()),
             lambda frame: reports.put(frame.configured),
             lambda: None,
             print,

@@ -96,7 +96,7 @@ def test_a_name_that_does_not_exist_yet_is_waited_for(monkeypatch: pytest.Monkey
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     environment = {"TORCHFT_LIGHTHOUSE": "lighthouse:1"}
     assert Settings.resolve(min_replica_size=1, environment=environment).bind_host == "127.0.0.1"
-    with pytest.raises(ConnectionError, match="was not known within 1000 ms"):
+    with pytest.raises(ConnectionError, match="did not resolve within 1000 ms"):
         Settings.resolve(min_replica_size=1, timeout_ms=1_000, environment=environment)
 
 

@@ -279,7 +279,7 @@ def test_who_holds_up_a_script_is_named_by_the_deadline_of_a_step(
     told: list[str] = []
 
     def is_named() -> bool:
-        told.extend(line for one in managers for line in one.story() if "waited too long" in line)
+        told.extend(line for one in managers for line in one.story() if "timed out in step" in line)
         return bool(told)
 
     def run(member: Member) -> int:

@@ -71,7 +71,7 @@ def test_each_attempt_is_posted_once_until_the_commit() -> None:
     assert (core.head, core.digest_slices, core.phase) == (Head(1, 8), 3, RankPhase.BETWEEN_STEPS)
     core.begin(1.0, True)
     assert core.communicator_ready() == [Post()] and post(core).attempt == pb.Attempt(quorum_id=8, step=2)
-    assert core.story()[-1] == "was told 'commit' after step 0"
+    assert core.story()[-1] == "received 'commit' after step 0"
 
 
 @pytest.mark.parametrize("why", ["script", "script, not finite", "gradients", "other rank"])
@@ -148,7 +148,7 @@ def test_a_step_that_is_dropped_after_a_post_ends_the_quorum() -> None:
     core = in_step(has_communicator=False)
     assert core.start_over(has_posted=True) == []
     core.reposted()
-    assert core.start_over(has_posted=True) == [done(FIRST, "the training loop started the step over")]
+    assert core.start_over(has_posted=True) == [done(FIRST, "the training loop restarted the step")]
 
 
 def test_a_broken_communicator_is_reported_unless_an_operation_does_it() -> None:
@@ -172,7 +172,7 @@ def test_a_rank_that_was_busy_says_once_that_it_is_ready() -> None:
 
 def test_shards_come_with_the_first_quorum_with_commits_and_with_top_ups() -> None:
     core = RankCore(100)
-    core.batch.shards = 4
+    core.use_shards(pb.BatchPolicy(shards=4))
     tell(core, configure={"quorum_id": 7, "shards": [1]})
     tell(core, configure={"quorum_id": 8, "shards": [2]})
     assert core.begin(1.0, True) == [Begin(1.0, True)]
@@ -188,3 +188,11 @@ def test_shards_come_with_the_first_quorum_with_commits_and_with_top_ups() -> No
     assert core.begin(1.0, True) == [Begin(0.0, True)], "it is a spare"
     tell(core, retry={"top_up": [0]})
     assert core.weigh(1.0, True) == [Begin(1.0, True)]
+
+
+def test_the_shell_restores_a_head_and_ends_the_core_by_events() -> None:
+    core = RankCore(100)
+    core.restore(Head(5, 2))
+    assert core.head == Head(5, 2) and not core.ended
+    core.end()
+    assert core.ended

@@ -83,4 +83,4 @@ def test_too_small_a_quorum_keeps_nobody_whenever_the_signal_comes(members: str,
         event()
     for now_ms in range(0, 700, 100):
         group.tick(now_ms)
-    assert group.core.ended == "it was told to leave while it waited"
+    assert group.core.ended == "asked to leave while waiting for other groups"

@@ -96,7 +96,9 @@ def test_communicators_have_a_deadline_that_names_the_missing_ranks() -> None:
     assert due_ms == 50 + TIMEOUTS.configure_ms and a.tick(due_ms - 1) == []
     a.wait()
     assert a.core.deadline_ms() == due_ms
-    assert a.tick(due_ms).of["Fault"] == Fault(7, None, "communicators of ranks [1] not built within 3000 ms")
+    assert a.tick(due_ms).of["Fault"] == Fault(
+        7, None, "ranks [1] did not build their communicators within 3000 ms"
+    )
     assert a.core.deadline_ms() is None and a.tick(10**6) == []
 
 
@@ -105,7 +107,7 @@ def test_every_failure_is_reported_with_its_suspect_and_fences(peer_rank: int, b
     broken, building = pb.RankConfigured(quorum_id=7, failure="x", peer_rank=peer_rank), Driver("")
     building.adopt(7, "bac")
     for reason, did in {
-        "leaders' mesh: x": Driver("bac").mesh_failed(7, "x", peer_rank),
+        "could not connect the groups' leaders: x": Driver("bac").mesh_failed(7, "x", peer_rank),
         "rank 0 could not build its communicator: x": building.rank_configured(0, broken),
         "rank 0 has lost its communicator: x": Driver("bac").rank_configured(0, broken),
         "reduction on rank 0: x": Driver("bac").done(failure="x", peer_rank=peer_rank),

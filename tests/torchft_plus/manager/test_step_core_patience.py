@@ -86,7 +86,7 @@ def test_a_group_that_hangs_ends_once_at_its_limit(
     a = Driver(ranks=2, busy_timeout_ms=busy_ms)
     event(a)
     exits_ms = [now for now in range(0, 20_000, 1_000) if "Exit" in a.heartbeat(Progress(3, phase), now)]
-    assert exits_ms == [limit_ms] * ends and a.tells("standing still") == ends
+    assert exits_ms == [limit_ms] * ends and a.tells("stalled") == ends
 
 
 def test_a_save_that_hangs_is_named() -> None:
@@ -94,7 +94,7 @@ def test_a_save_that_hangs_is_named() -> None:
     a.busy()
     for now_ms in range(0, 13_000, 1_000):
         a.heartbeat(Progress(), now_ms)
-    assert "it has been saving after step 3" in a.core.ended
+    assert "has been saving for" in a.core.ended
 
 
 def leaves_at_ms(a: Driver) -> int | None:

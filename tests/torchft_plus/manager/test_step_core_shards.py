@@ -109,7 +109,7 @@ def test_an_outvoted_group_ends_and_names_its_ranks() -> None:
     theirs = has(1, 2, digests=(5, 6)), has(2, 3, digests=(5, 6))
     effects = group("abc", ranks=2).reduce(*theirs, shards=[0, 1], fingerprint={"digest": 5})
     assert effects[-1] == "fatal" and effects.of["fatal"].status == exit_status.FAILED_AUDIT
-    assert "ranks [1] of a (led from here:1)" in effects.of["fatal"].reason
+    assert "ranks [1] of a (leader at here:1)" in effects.of["fatal"].reason
 
 
 def test_the_majority_computes_the_shards_of_an_outvoted_group() -> None:

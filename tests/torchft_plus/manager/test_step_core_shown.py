@@ -80,7 +80,7 @@ def test_a_script_anywhere_that_was_shown_other_results_makes_the_step_a_skip_fo
     (command,) = told(effects, "commit")
     assert command.commit.skip and command.commit.replaced and command.commit.head.step == 1
     (skip,) = emitted(effects, "skip")
-    assert "had been shown results" in str(skip["reason"])
+    assert "had already read was redone" in str(skip["reason"])
 
 
 def test_a_group_says_so_if_one_of_its_ranks_does() -> None:

@@ -67,13 +67,15 @@ def test_each_rank_gets_the_reader_states_of_its_own_rank() -> None:
 def test_positions_move_for_contributors_and_for_dropped_batches() -> None:
     did = Driver("abc").step(IDLE | {"positions": {"b": 1}}, NAN | {"positions": {"c": 1}}, weight=0)
     assert did.of["commit"].positions == {"c": 1} and not did.of["commit"].contributed
-    assert Driver().step(IDLE, **IDLE).of["log skip"]["reason"] == "nobody contributed"
+    assert Driver().step(IDLE, **IDLE).of["log skip"]["reason"] == "no group contributed"
 
 
 def test_only_a_contribution_at_another_head_is_a_fault() -> None:
     elsewhere = {"head": from_head(Head(3, 4))}
     did = Driver("ba").reduce(elsewhere)
-    assert did == FAULT and did.of["Fault"] == Fault(7, "b", "b contributed at another head")
+    assert did == FAULT and did.of["Fault"] == Fault(
+        7, "b", "b contributed a gradient computed from a different committed step"
+    )
     assert Driver().reduce(elsewhere | IDLE) == ["vote"]
 
 
@@ -99,7 +101,7 @@ def test_the_deadline_of_each_phase_names_who_is_missing_in_it() -> None:
     a.block(1)
     a.wait()
     assert a.core.deadline_ms() == 10 + TIMEOUTS.timeout_ms
-    assert a.tick(a.core.deadline_ms()).of["Fault"] == Fault(7, "c", "waited too long in step 4, for c")
+    assert a.tick(a.core.deadline_ms()).of["Fault"] == Fault(7, "c", "timed out in step 4 waiting for c")
     a = Driver("abc")
     a.reduce()
     a.yes(2)
@@ -195,7 +197,7 @@ def test_the_minority_is_not_in_sync_and_the_fence_says_so(values: tuple[int, ..
     a = Driver("abc")
     did = inspected(a, *values)
     assert did == ["log divergence", *FENCE] and did.of["fenced"].condemned == [condemned]
-    assert a.tells("condemned") == (not a.core.in_sync) == ("join" in a.adopt(8)) == (condemned == "a")
+    assert a.tells("diverged") == (not a.core.in_sync) == ("join" in a.adopt(8)) == (condemned == "a")
     assert a.stop().of["fenced"] == pb.PeerFenced(quorum_id=8)
 
 

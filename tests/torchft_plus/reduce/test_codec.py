@@ -104,8 +104,8 @@ def test_bytes(name: str, size: int, expected: int) -> None:
 def test_an_unknown_codec_offers_the_nearest(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="codec 'int9' is unknown: did you mean 'int8'"):
         codec("int9")
-    with pytest.raises(ValueError, match="known are bf16, int8, fp8"):
+    with pytest.raises(ValueError, match="choose from bf16, int8, fp8"):
         codec("zzz")
     monkeypatch.setattr(codecs, "_float8", lambda: None)
-    with pytest.raises(ValueError, match="this torch has no float8_e4m3fn: use 'int8'"):
+    with pytest.raises(ValueError, match="this version of torch has no float8_e4m3fn: use 'int8'"):
         codec("fp8")

@@ -476,9 +476,9 @@ def test_a_recorded_reduction_may_be_quantised() -> None:
     assert results[0] == results[1] == results[2]
     assert results[0][0] == pytest.approx([2.0] * 6, rel=1e-2)
     assert results[0][1] == pytest.approx([4.0] * 6, rel=1e-2)
-    with pytest.raises(ValueError, match=r"a quantised MAX of torch.float32 is not offered"):
+    with pytest.raises(ValueError, match=r"a quantised MAX of torch.float32 is not supported"):
         RecordedOperations().start(torch.ones(1), ReduceOp.MAX, Int8Codec())
-    with pytest.raises(ValueError, match=r"a quantised SUM of torch.int64 is not offered"):
+    with pytest.raises(ValueError, match=r"a quantised SUM of torch.int64 is not supported"):
         RecordedOperations().start(torch.ones(1, dtype=torch.int64), ReduceOp.SUM, Int8Codec())
 
 

@@ -233,11 +233,11 @@ def test_contributors_are_counted_exactly_in_every_dtype(world_size: int, dtype:
 @pytest.mark.parametrize(
     ("tensor", "op", "sentence"),
     [
-        (torch.ones(1), ReduceOp.PREMUL_SUM, "cannot be repeated among survivors: use one of SUM, AVG"),
-        (torch.ones(1, dtype=torch.int64), AVG, "use a sum, or a floating tensor"),
-        (torch.ones(1), BAND, "it needs integers"),
-        (torch.ones(1, dtype=torch.bool), SUM, "is torch.bool, which not every backend reduces"),
-        (torch.ones(2, 2).to_sparse(), SUM, "reduce a dense one"),
+        (torch.ones(1), ReduceOp.PREMUL_SUM, "cannot be retried after a group fails: use one of SUM, AVG"),
+        (torch.ones(1, dtype=torch.int64), AVG, "use a sum, or a floating-point tensor"),
+        (torch.ones(1), BAND, "needs an integer tensor"),
+        (torch.ones(1, dtype=torch.bool), SUM, "is torch.bool, which not every backend can reduce"),
+        (torch.ones(2, 2).to_sparse(), SUM, "only dense tensors"),
     ],
 )
 def test_what_cannot_be_done_is_refused_with_the_mend(tensor: torch.Tensor, op: Any, sentence: str) -> None:

@@ -434,7 +434,7 @@ def test_what_cannot_be_reduced_is_said_on_the_training_thread() -> None:
             reducer.post(communicator)
     with pytest.raises(ValueError, match="no trainable parameter"):
         GradientReducer([("w", nn.Parameter(torch.ones(1), requires_grad=False))])
-    with pytest.raises(ValueError, match=r"buffer c has dtype torch.complex64.*declare it local"):
+    with pytest.raises(ValueError, match=r"buffer c has dtype torch.complex64.*wrap with buffers=.local"):
         module = nn.Linear(1, 1)
         module.register_buffer("c", torch.ones(1, dtype=torch.complex64))
         GradientReducer(list(module.named_parameters()), buffers=persistent_buffers(module))
@@ -461,7 +461,7 @@ def test_held_hooks_only_count_and_flush_posts_the_rest() -> None:
 def test_the_digest_names_the_layout_and_the_memory_is_said(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO):
         _, reducer = _small()
-    assert f"staging takes {reducer.staging_bytes} bytes" in caplog.text
+    assert f"staging buffers take {reducer.staging_bytes} bytes" in caplog.text
     assert reducer.staging_bytes == 4 * (2 * 20 + 4)
     assert _small()[1].digest() == reducer.digest()
     other = GradientReducer(list(nn.Linear(4, 4).named_parameters()))

@@ -82,22 +82,22 @@ def test_a_wish_follows_the_measurement_and_stays() -> None:
     for step in range(1, 4):
         cadence.step_begins(now, step)
         now += 0.1
-    assert cadence.wish(10**9, 100) == 0 and not cadence.wants_measure
+    assert cadence.proposal(10**9, 100) == 0 and not cadence.wants_measure
     for step in range(4, 20):
         cadence.step_begins(now, step)
         now += 0.1
-    assert cadence.wants_measure and cadence.wish(10**9, 100) == 0
+    assert cadence.wants_measure and cadence.proposal(10**9, 100) == 0
     cadence.digested(10**7, 0.001)  # 10 GB/s: all of it 0.1 s, a step may spend 0.05 ms
-    assert cadence.wish(10**9, 100) == 2_000
+    assert cadence.proposal(10**9, 100) == 2_000
     for step in range(20, 60):
         cadence.step_begins(now, step)
         now += 0.08
-    assert cadence.wish(10**9, 100) == 2_000, "a fifth faster is no reason to begin the cycle anew"
+    assert cadence.proposal(10**9, 100) == 2_000, "a fifth faster is no reason to begin the cycle anew"
     for step in range(60, 100):
         cadence.step_begins(now, step)
         now += 0.01
-    assert 19_999 <= cadence.wish(10**9, 100) <= 20_001
-    assert Cadence(7).wish(0, 0) == 7 and Cadence(0).wish(0, 0) == 0
+    assert 19_999 <= cadence.proposal(10**9, 100) <= 20_001
+    assert Cadence(7).proposal(0, 0) == 7 and Cadence(0).proposal(0, 0) == 0
 
 
 def test_a_step_of_several_attempts_is_no_measure() -> None:

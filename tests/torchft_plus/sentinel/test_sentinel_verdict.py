@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.options import option_text, option_values, options_digest
-from torchft_plus.sentinel.verdict import LAYOUT, Action, items_of, judge, sentence, shown
+from torchft_plus.sentinel.verdict import LAYOUT, Action, describe, items_of, judge, shown
 from torchft_plus.sentinel.watch import Watch
 
 NAMES = ["a", "b", "c", "d"]
@@ -81,8 +81,8 @@ def test_the_minority_of_each_part_is_condemned() -> None:
     finding = judge(blocks, NAMES)
     assert finding.action is Action.HEAL and finding.condemned == {1, 3}
     assert items_of(finding, 1) == ["x"] and items_of(finding, 3) == ["y"]
-    assert sentence(finding, NAMES, 7, 5) == (
-        "at step 7 b in 'x' and d in 'y' differs from the majority; they were equal until step 5: it takes their state"
+    assert describe(finding, NAMES, 7, 5) == (
+        "at step 7 b in 'x' and d in 'y' differs from the majority; they were equal until step 5: fetching the majority's state"
     )
 
 
@@ -120,17 +120,17 @@ def test_without_a_majority_the_run_ends_or_warns() -> None:
         warning[0].warns = False
         assert judge(warning, NAMES).action is Action.END, "one that wants to end is enough"
     two = judge([block(one, inspects=True) for one in cases[0]], NAMES)
-    assert "a bit has flipped" in sentence(two, NAMES, 7, None) and "'x'" in sentence(two, NAMES, 7, None)
+    assert "a bit has flipped" in describe(two, NAMES, 7, None) and "'x'" in describe(two, NAMES, 7, None)
     all_differ = judge([block(one, inspects=True) for one in cases[1]], NAMES)
-    assert "local_buffers=" in sentence(all_differ, NAMES, 7, 6)
-    assert "flipped" not in sentence(all_differ, NAMES, 7, 6)
+    assert "local_buffers=" in describe(all_differ, NAMES, 7, 6)
+    assert "flipped" not in describe(all_differ, NAMES, 7, 6)
 
 
 def test_both_values_of_an_option_are_said() -> None:
     blocks = [block(parts({"optimizer group 1 lr": (0.1 * lr).hex()}), inspects=True) for lr in (1, 2)]
     finding = judge(blocks, NAMES)
     assert finding.action is Action.END
-    assert "'optimizer group 1 lr': 0.1 at a, 0.2 at b" in sentence(finding, NAMES, 7, 6)
+    assert "'optimizer group 1 lr': 0.1 at a, 0.2 at b" in describe(finding, NAMES, 7, 6)
     missing = judge([block(parts({"o lr": "1"}), inspects=True), block(parts({"o wd": "1"}))], NAMES)
     assert items_of(missing) == ["o lr", "o wd"]
 
@@ -140,7 +140,7 @@ def test_what_differs_again_after_a_heal_is_the_script() -> None:
     blocks = [block(good, inspects=True), block(bad), block(good, healed=["b 0 x"])]
     finding = judge(blocks, NAMES)
     assert finding.action is Action.END and finding.relapsed == ("x",)
-    assert "again after it was healed" in sentence(finding, NAMES, 7, 6)
+    assert "again after it was healed" in describe(finding, NAMES, 7, 6)
     for other in ("b 1 x", "a 0 x", "b 0 y"):
         del blocks[2].healed[:]
         blocks[2].healed.append(other)
@@ -182,7 +182,7 @@ def inspection(*members: pb.RankEvidence, **fields: object) -> list[pb.ControlBl
 
 
 def verdict_on(*members: pb.RankEvidence, **fields: object) -> str:
-    return sentence(judge(inspection(*members, **fields), NAMES), NAMES, 7, None)
+    return describe(judge(inspection(*members, **fields), NAMES), NAMES, 7, None)
 
 
 def test_the_newest_slice_that_differs_is_inspected_before_options() -> None:
@@ -219,7 +219,9 @@ def test_a_joiner_is_no_donor_for_the_condemned() -> None:
 
 def test_a_sentence_names_options_first_and_three_items_at_most() -> None:
     good = parts(a=1, b=1, c=1)
-    assert "c in 'a', 'b', 'c' differs from the majority: it" in verdict_on(good, good, parts(a=2, b=2, c=2))
+    assert "c in 'a', 'b', 'c' differs from the majority: fetching" in verdict_on(
+        good, good, parts(a=2, b=2, c=2)
+    )
     bad = parts({"o lr": "2"}, a=2, b=2, c=2)
     assert "c in 'o lr', 'a', 'b' and 1 others differs" in verdict_on(good, good, bad)
     assert "in the option 'o lr'" in verdict_on(good, bad)

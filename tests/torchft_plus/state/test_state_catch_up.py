@@ -241,13 +241,13 @@ def test_overflow_names_the_number_to_raise_once() -> None:
 def test_order_of_calls_is_enforced() -> None:
     donor, server, joiner, catch_up, report = _catching_up(1)
     fresh = CatchUp(joiner.registry, 1 << 30)
-    with pytest.raises(StateError, match="not begun"):
+    with pytest.raises(StateError, match="before begin"):
         fresh.take_values(0)
     fresh.begin(head_at(7))
     assert not fresh.take_values(0), "the manifest of another head must not be taken"
     with pytest.raises(StateError, match="before take_values"):
         fresh.record([joiner.optimizer])
-    with pytest.raises(StateError, match="never taken"):
+    with pytest.raises(StateError, match="never succeeded"):
         fresh.replay(report)
     with pytest.raises(StateError, match="max_bytes"):
         CatchUp(joiner.registry, 0)

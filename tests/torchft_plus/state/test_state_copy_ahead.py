@@ -172,7 +172,7 @@ def test_what_was_verified_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
     version = _verified_while_copying(copying, donor)
     assert donor.update() == 3 * SIZE
     assert _content(version, 3 * SIZE) == bytes(3 * SIZE)
-    with pytest.raises(StateError, match="was let go"):
+    with pytest.raises(StateError, match="was released"):
         version.memory.read(0, 1, copy=False)
 
 
@@ -199,7 +199,7 @@ def test_a_version_that_ends_while_it_is_copied_leaves_no_memory_and_no_thread(
     assert donor.update() == 0
     donor.wait_for_helpers()
     assert donor.store.served()[1] == ()
-    with pytest.raises(StateError, match="was let go"):
+    with pytest.raises(StateError, match="was released"):
         version.memory.read(0, 1, copy=False)
     until(block.expired)
 
@@ -240,7 +240,7 @@ def test_a_version_that_cannot_be_copied_at_all_is_void(monkeypatch: pytest.Monk
     copying.go_free()
     donor.capture()
     assert donor.update() == 0
-    with pytest.raises(NotServed, match="it could not be kept when training went on"):
+    with pytest.raises(NotServed, match="it could not be copied before the next update"):
         donor.store.acquire(head_at(0), 0, None)
     copying.error = None
     version = donor.capture(1)
@@ -254,7 +254,7 @@ def test_a_copy_that_hangs_costs_the_version_and_not_the_training(monkeypatch: p
     donor.capture()
     copying.wait_in_hand()
     assert donor.update() == 0
-    with pytest.raises(NotServed, match="did not end within"):
+    with pytest.raises(NotServed, match="did not finish within"):
         donor.store.acquire(head_at(0), 0, None)
     copying.go_free()
     donor.wait_for_helpers()

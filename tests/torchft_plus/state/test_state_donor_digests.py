@@ -97,7 +97,7 @@ def test_a_donor_whose_memory_changed_after_its_digest_is_noticed_before_the_rep
         version = server.acquire(HEAD, 1_000, None)
         assert parse_manifest(version.manifest(), HEAD).state_digest
         flip(donor.net.second.weight)
-        with pytest.raises(StateError, match="its digest is not that of its donors"):
+        with pytest.raises(StateError, match="its digest differs from the donors"):
             fetch(joiner.registry, HEAD, server.address)
         assert not joiner.registry.holds_state
     finally:

@@ -267,7 +267,7 @@ def test_a_donor_that_freezes_is_replaced() -> None:
 def test_a_silent_donor_has_a_deadline() -> None:
     listener = socket.create_server(("127.0.0.1", 0))
     address = join_address("127.0.0.1", listener.getsockname()[1])
-    with pytest.raises(StateError, match="no byte came within transfer_stall_ms"):
+    with pytest.raises(StateError, match="no data arrived within transfer_stall_ms"):
         fetch(make_replica(1).registry, HEAD, address, transfer_stall_ms=200)
     listener.close()
 
@@ -301,7 +301,7 @@ def test_donors_of_another_head_or_with_another_state_are_told_apart(
     assert any("its manifest differs from that of" in note for note in report.notes)
     with pytest.raises(StateError, match="version 3-78 is not served yet: this replica serves"):
         fetch(joiner.registry, Head(3, 78), servers[0].address, wait_ms=0)
-    with pytest.raises(StateError, match=r"version 2-77 is not served: nobody had asked for it"):
+    with pytest.raises(StateError, match=r"version 2-77 is not served: no joiner had requested it"):
         fetch(joiner.registry, head_at(2), servers[0].address)
     with pytest.raises(StateError, match="there is no donor"):
         fetch(joiner.registry, HEAD)

@@ -49,7 +49,7 @@ def test_one_flipped_bit_is_found_fetched_again_and_told(
     assert joiner.digest() == registry.digest()
     assert report.refetched_bytes == 4 << 20
     assert len(report.notes) == 1
-    assert "came damaged and are fetched again" in report.notes[0]
+    assert "arrived corrupted and will be fetched again" in report.notes[0]
     proxy.close()
 
 
@@ -87,7 +87,7 @@ def test_a_donor_whose_bytes_are_always_damaged_is_left_out(
 
     proxy = Proxy(server.address, flip_always)
     joiner, _ = big_registry(48, filled=False)
-    with pytest.raises(StateError, match=r"could not be fetched .*came damaged"):
+    with pytest.raises(StateError, match=r"could not be fetched .*arrived corrupted"):
         fetch(joiner, HEAD, proxy.address)
     assert not joiner.holds_state
     apply(joiner, fetch(joiner, HEAD, proxy.address, server.address))
@@ -134,7 +134,7 @@ def test_connections_that_only_break_are_given_up_in_time(
     proxy = Proxy(server.address, change)
     joiner, _ = big_registry(48, filled=False)
     started = time.monotonic()
-    with pytest.raises(StateError, match="broke off"):
+    with pytest.raises(StateError, match="closed in the middle"):
         fetch(joiner, HEAD, proxy.address, transfer_stall_ms=1_000)
     assert time.monotonic() - started < 10
     proxy.close()
@@ -173,7 +173,7 @@ def test_our_own_lost_connection_is_made_again(big_donor: tuple[StateServer, Sta
     report = fetch(joiner, HEAD, proxy.address, connections_per_donor=1)
     apply(joiner, report)
     assert joiner.digest() == registry.digest()
-    assert "broke off" in report.notes[0]
+    assert "closed in the middle" in report.notes[0]
     proxy.close()
 
 
@@ -234,7 +234,7 @@ def test_a_donor_that_trickles_is_replaced_by_its_speed(big_donor: tuple[StateSe
     apply(joiner, report)
     assert joiner.digest() == registry.digest()
     assert time.monotonic() - started < 20
-    assert any("it kept the others waiting" in note for note in report.notes)
+    assert any("too slow at" in note for note in report.notes)
     assert report.refetched_bytes < 1 << 20
     proxy.close()
 
@@ -243,7 +243,7 @@ def test_a_single_donor_that_trickles_has_stalled(big_donor: tuple[StateServer, 
     server, _ = big_donor
     proxy = Proxy(server.address, _trickle)
     joiner, _ = big_registry(48, filled=False)
-    with pytest.raises(StateError, match=r"only \d+ bytes passed within transfer_stall_ms"):
+    with pytest.raises(StateError, match=r"only \d+ bytes were transferred within transfer_stall_ms"):
         fetch(joiner, HEAD, proxy.address, transfer_stall_ms=500)
     proxy.close()
 

@@ -193,18 +193,18 @@ def test_a_donor_that_differs_gives_nothing(rig: Rig, odd: dict[str, float], wha
 
 def test_a_fetch_that_stays_incomplete_says_how_far_it_came(rig: Rig) -> None:
     rig.before(DonorConnection, "receive", raising(DonorRefusal(410, "let go")))
-    with pytest.raises(StateError, match=r"\(0 of 64 bytes were\): donor \S+ let go"):
+    with pytest.raises(StateError, match=r"\(0 of 64 bytes were received\): donor \S+ let go"):
         rig.fetch(rig.donor())
 
 
 def test_memory_that_changes_after_it_was_verified_is_found(rig: Rig) -> None:
-    with pytest.raises(StateError, match="its digest is not that of its donors"):
+    with pytest.raises(StateError, match="its digest differs from the donors"):
         rig.fetch(rig.donor(), on_progress=lambda *_: rig.tensor.zero_())
 
 
 def test_a_transport_is_asked_for_on_each_connection(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     rig.fetch(rig.donor(), transport=SimpleNamespace(name="pigeon", accept=None))
-    assert "comes over HTTP and not over pigeon" in caplog.text
+    assert "over HTTP instead of pigeon" in caplog.text
 
 
 @pytest.mark.parametrize("bug", [False, True])
@@ -282,4 +282,4 @@ def test_a_slow_donor_is_replaced_only_when_a_faster_one_has_nothing_to_do(rig: 
 
     rig.before(FetchWorker, "run", stay_busy, fast)
     report = rig.fetch(slow, fast)
-    assert report.donors == (fast,) and "kept the others waiting" in report.notes[0]
+    assert report.donors == (fast,) and "too slow at" in report.notes[0]

@@ -71,9 +71,9 @@ def _changed(path: list[Any], value: Any) -> bytes:
     ("path", "value", "sentence"),
     [
         (["format"], 1, "format 1"),
-        (["head", "step"], 13, "version 13-21474836480, asked for was 12-21474836480"),
-        (["head", "quorum_id"], 1, "asked for"),
-        (["head", "digest"], "ab", "asked for"),
+        (["head", "step"], 13, "version 13-21474836480, but 12-21474836480 was requested"),
+        (["head", "quorum_id"], 1, "was requested"),
+        (["head", "digest"], "ab", "was requested"),
         (["head"], None, "lacks a field"),
         (["values"], [], "lacks a field"),
         (["signature", "torch"], 1, "signature"),
@@ -82,15 +82,15 @@ def _changed(path: list[Any], value: Any) -> bytes:
         (["tensors", 2, "offset"], 0, "overlaps"),
         (["tensors", 2, "offset"], 8, "leaves a gap"),
         (["tensors", 2, "name"], "x/a", "twice"),
-        (["tensors", 2, "name"], "x" * 2000, "not understood"),
+        (["tensors", 2, "name"], "x" * 2000, "malformed tensor entry"),
         (["tensors", 2, "dtype"], "float16", "takes 24"),
         (["tensors", 2, "dtype"], "object", "not one of the dtypes"),
         (["tensors", 2, "size_bytes"], 1 << 60, "takes 48"),
         (["tensors", 2, "shape"], [3, -4], "out of range"),
         (["tensors", 2, "shape"], [1 << 60], "out of range"),
         (["tensors", 2, "shape"], [1] * 100, "out of range"),
-        (["tensors", 2, "shape"], "3", "not understood"),
-        (["tensors", 2], None, "not understood"),
+        (["tensors", 2, "shape"], "3", "malformed tensor entry"),
+        (["tensors", 2], None, "malformed tensor entry"),
     ],
 )
 def test_each_lie_has_its_sentence(path: list[Any], value: Any, sentence: str) -> None:
@@ -193,7 +193,7 @@ def _with(**changes: Any) -> bytes:
         (lambda n: _changed(["header_bytes"], -n), -1, "header_bytes"),
         (lambda n: _changed(["state_digest"], "f" * n), 64, "lacks a field"),
         (lambda n: _changed(["moves"], {"a": "", "b": "x" * n}), 80, "short strings"),
-        (lambda n: _with(name="x" * n), 1024, "not understood"),
+        (lambda n: _with(name="x" * n), 1024, "malformed tensor entry"),
         (lambda n: _with(shape=[1] * n), 64, "out of range"),
         (lambda n: _with(shape=[n], size_bytes=n), 1 << 50, "out of range"),
     ],
@@ -205,7 +205,7 @@ def test_each_bound_is_reached_and_not_passed(make: Any, bound: int, sentence: s
 
 
 def test_too_many_tensors_are_refused_before_one_is_looked_at() -> None:
-    for count, sentence in ((250_000, "not understood"), (250_001, "above the bound")):
+    for count, sentence in ((250_000, "malformed tensor entry"), (250_001, "above the limit")):
         with pytest.raises(StateError, match=sentence):
             parse_manifest(_changed(["tensors"], [0] * count), HEAD)
 

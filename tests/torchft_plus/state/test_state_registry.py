@@ -80,7 +80,7 @@ def test_local_buffers_are_sent_but_not_compared() -> None:
     assert torch.equal(other_net[1].running_mean, net[1].running_mean)  # type: ignore[union-attr]
     server.close()
     with pytest.raises(
-        StateError, match=r"local_buffers of 'm' names '1.mean', which is no persistent buffer"
+        StateError, match=r"local_buffers of 'm' names '1.mean', which is not a persistent buffer"
     ):
         StateRegistry().register_module("m", net, local_buffers=["1.mean"])
 
@@ -198,7 +198,7 @@ def test_digest_is_refused_while_the_memory_is_a_mixture() -> None:
     replica = make_replica(1)
     replica.registry.begin_load(_manifest(replica.registry))
     assert not replica.registry.holds_state
-    with pytest.raises(StateError, match="no digest"):
+    with pytest.raises(StateError, match="cannot be digested"):
         replica.registry.digest()
     server = StateServer(replica.registry)
     with pytest.raises(StateError, match="cannot be published"):
@@ -237,7 +237,7 @@ def test_torchft_callables_get_their_nested_dict() -> None:
     assert torch.equal(joiner.weights, donor.weights)
     assert torch.equal(loaded["opt"]["momentum"], donor.state["momentum"])
     assert registries[1].obstacles_to_catch_up() == (
-        "the state behind the callables of 'user' is loaded as a whole",
+        "'user' is registered with save and load functions, which cannot be replayed",
     )
     server.close()
 

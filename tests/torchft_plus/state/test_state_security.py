@@ -83,7 +83,7 @@ def test_a_fetch_with_token_and_tls_is_bit_for_bit(tmp_path: Path) -> None:
     report = fetch(joiner.registry, HEAD, *(server.address for server in servers), security=security)
     apply(joiner.registry, report)
     assert joiner.registry.digest() == donor.registry.digest()
-    assert all("kept the others waiting" in note for note in report.notes), "a busy machine, at most"
+    assert all("too slow at" in note for note in report.notes), "a busy machine, at most"
     for server in servers:
         server.close()
 

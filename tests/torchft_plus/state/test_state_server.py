@@ -112,9 +112,9 @@ def test_manifest_and_list(donor: tuple[Replica, StateServer, str]) -> None:
         ("/3-76", "GET", 404, "is not served"),
         ("/9-77?wait_ms=1", "GET", 503, "is not served yet"),
         ("/x", "GET", 404, "not the name of a version"),
-        ("/3-77/other", "GET", 404, "there is nothing here"),
+        ("/3-77/other", "GET", 404, "unknown path"),
         ("/../secret", "GET", 404, ""),
-        ("/3-77", "DELETE", 405, "not how this is asked for"),
+        ("/3-77", "DELETE", 405, "not allowed for this path"),
         ("/3-77/release?reader=a&start=0&end=1", "GET", 405, ""),
         ("/3-77/release?start=0&end=1", "POST", 400, "add ?reader=NAME"),
         ("/3-77/release?reader=a&start=0", "POST", 400, "end=N"),
@@ -405,7 +405,7 @@ def test_withdraw_breaks_off_and_publish_serves_again(donor: tuple[Replica, Stat
 
 def test_addresses() -> None:
     registry = make_replica(1).registry
-    with pytest.raises(StateError, match="is a wildcard: say with advertise"):
+    with pytest.raises(StateError, match="is a wildcard: pass advertise"):
         StateServer(registry, bind="0.0.0.0:0")
     server = StateServer(registry, bind="0.0.0.0:0", advertise="127.0.0.1")
     assert parse_address(server.address)[0] == "127.0.0.1"

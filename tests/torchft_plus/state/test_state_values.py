@@ -206,7 +206,7 @@ def posing_as_tensor(method: str) -> dict[str, Any]:
 )
 def test_decoding_calls_nothing_that_the_sender_chooses(node: dict[str, Any]) -> None:
     CALLS.clear()
-    with pytest.raises(StateError, match="not understood"):
+    with pytest.raises(StateError, match="cannot be decoded"):
         decode(node, "x", scope=Scope(functions={"f": lambda *arguments: CALLS.append(arguments)}))
     assert CALLS == []
 
@@ -258,7 +258,7 @@ def test_depth_is_bounded() -> None:
         encode(deep, "x")
     with pytest.raises(StateError, match="deeper than 64"):
         decode(deep, "x")
-    with pytest.raises(StateError, match="no JSON"):
+    with pytest.raises(StateError, match="not valid JSON"):
         parse_json(b"[" * 100_000, "x")
 
 
@@ -301,5 +301,5 @@ def test_decoding_what_others_send_gives_a_value_or_a_sentence(value: Any) -> No
 
 
 def test_constants_that_are_no_json_are_refused() -> None:
-    with pytest.raises(StateError, match="no JSON number"):
+    with pytest.raises(StateError, match="not a valid JSON number"):
         parse_json(b"[NaN]", "x")

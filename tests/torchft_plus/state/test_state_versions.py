@@ -56,7 +56,7 @@ def test_nothing_is_captured_or_copied_when_nobody_reads() -> None:
         donor.store.publish(head_at(step))
         assert donor.update() == 0
     assert donor.store.served() == (head_at(2), ())
-    with pytest.raises(NotServed, match="nobody had asked for it when training went on"):
+    with pytest.raises(NotServed, match="no joiner had requested it before the next update"):
         donor.acquire(2)
 
 
@@ -97,7 +97,7 @@ def test_only_what_readers_have_not_verified_is_copied() -> None:
     version.release("two", 60, 100)
     assert donor.update() == 100
     assert _content(version, 100, 200) == bytes(100)
-    with pytest.raises(StateError, match="'x/a' of version 0-77 was let go"):
+    with pytest.raises(StateError, match="'x/a' of version 0-77 was released"):
         version.memory.read(0, 1, copy=False)
     version.release("one", 100, 200)
     donor.store.publish(head_at(1))
@@ -186,7 +186,7 @@ def test_a_version_that_is_withdrawn_while_it_is_copied_stays_gone(monkeypatch: 
     monkeypatch.setattr("torchft_plus.state.donor.version_memory.copy_on_host", copy)
     donor.update()
     assert donor.store.served() == (None, ())
-    with pytest.raises(StateError, match="was let go"):
+    with pytest.raises(StateError, match="was released"):
         version.memory.read(0, 200, copy=False)
 
 
@@ -200,7 +200,7 @@ def test_a_version_is_given_up_when_there_is_no_memory_for_it(monkeypatch: pytes
 
     monkeypatch.setattr("torchft_plus.state.donor.version_memory.copy_on_host", copy)
     assert donor.update() == 0
-    with pytest.raises(NotServed, match="it could not be kept when training went on"):
+    with pytest.raises(NotServed, match="it could not be copied before the next update"):
         donor.acquire(0)
 
 
@@ -286,7 +286,7 @@ def test_pins_are_bounded_and_heads_are_compared_as_a_whole() -> None:
     donor.store.publish(head_at(5))
     with pytest.raises(NotServed):
         donor.store.acquire(Head(5, 76), 0, None)
-    with pytest.raises(NotServed, match="others are waited for"):
+    with pytest.raises(NotServed, match="other versions are already requested"):
         for step in range(6, 40):
             with pytest.raises(NotYetServed):
                 donor.acquire(step)

@@ -262,8 +262,8 @@ def test_buffers_are_averaged_whatever_is_bound_to_their_name(how: str) -> None:
             "grows",
             r"buffer mean was torch.float32 (4,) on cpu when the model was wrapped, and is torch.float32 (8,)",
         ),
-        ("fills", "buffer nothing has come since the model was wrapped"),
-        ("registers", "buffer late has come since the model was wrapped"),
+        ("fills", "buffer nothing was added after the model was wrapped"),
+        ("registers", "buffer late was added after the model was wrapped"),
     ],
 )
 def test_a_buffer_that_no_layout_holds_is_named(how: str, sentence: str) -> None:

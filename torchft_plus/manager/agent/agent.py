@@ -26,7 +26,7 @@ from torchft_plus.manager.agent.event_relay import FLUSH_S, UnsentEvents
 from torchft_plus.manager.agent.group_link import RankLink
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.agent.transport import PeerRefused
-from torchft_plus.manager.settings import Settings
+from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
@@ -38,14 +38,22 @@ RENDEZVOUS_MS = 100
 class Agent(ABC):
     """The training thread's interface to its agent, on any rank."""
 
-    def __init__(self, settings: Settings, dispatcher: Dispatcher, events: EventLog, system: System) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        dispatcher: Dispatcher,
+        events: EventLog,
+        system: System,
+        timeouts: SharedTimeouts | None,
+    ) -> None:
+        self._timeouts = timeouts or SharedTimeouts(settings.timeouts)
         self._system = system
         self._settings = settings
         self._dispatcher = dispatcher
         self._events = events
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop: asyncio.Event | None = None
-        self._in_good_order = True
+        self._graceful = True
         self._ready = system.event()
         self.failure: BaseException | None = None
         """The exception that ended the thread, or None."""
@@ -93,15 +101,15 @@ class Agent(ABC):
         if lines := self._unsent.take():
             self._report(pb.RankFrame(events=pb.RankEvents(lines=lines)))
 
-    def close(self, timeout_ms: int, *, in_good_order: bool = True) -> None:
+    def close(self, timeout_ms: int, *, gracefully: bool = True) -> None:
         """Stop the thread.
 
         Args:
             timeout_ms: The longest time to wait for the thread.
-            in_good_order: If True, notify the group's other ranks that the group has left gracefully. Otherwise they
+            gracefully: If True, notify the group's other ranks that the group has left gracefully. Otherwise they
                 see the leader as lost, and exit to be restarted.
         """
-        self._in_good_order = self._in_good_order and in_good_order
+        self._graceful = self._graceful and gracefully
         if self._stop is not None:
             self._call(self._stop.set)
         if self._thread is not None:
@@ -151,32 +159,32 @@ class Agent(ABC):
             self.failure = error
             self._stop.set()
 
-    def rank_lost(self, sentence: str) -> None:
+    def rank_lost(self, message: str) -> None:
         """End this incarnation because another rank is gone (rule M7).
 
         The process exits, unless it is set to survive its group. In that case only the agent stops.
         """
-        if not self._system.outlives_group(sentence):
-            self.group_lost(sentence)
+        if not self._system.outlives_group(message):
+            self.group_lost(message)
         assert self._stop is not None
-        self._in_good_order, self.lost = False, sentence
+        self._graceful, self.lost = False, message
         self._stop.set()
-        self._dispatcher.deliver(pb.Command(abort=pb.AbortCommand(quorum_id=MAX_NUMBER, reason=sentence)))
-        self._dispatcher.deliver(pb.Command(fatal=pb.FatalCommand(reason=sentence)))
+        self._dispatcher.deliver(pb.Command(abort=pb.AbortCommand(quorum_id=MAX_NUMBER, reason=message)))
+        self._dispatcher.deliver(pb.Command(fatal=pb.FatalCommand(reason=message)))
 
-    def group_lost(self, sentence: str) -> NoReturn:
+    def group_lost(self, message: str) -> NoReturn:
         """Exit the process so that the group is restarted. The training thread may be stuck in a collective."""
-        self._end(f"{sentence}; the group ends, its launcher restarts it", exit_status.TRY_AGAIN)
+        self._end(f"{message}; exiting so that the launcher restarts the group", exit_status.TRY_AGAIN)
 
-    def refused(self, sentence: str) -> NoReturn:
+    def refused(self, message: str) -> NoReturn:
         """Exit the process because it was refused, and a restart would not help."""
-        self._end(sentence, exit_status.REFUSED)
+        self._end(message, exit_status.REFUSED)
 
-    def _end(self, sentence: str, status: int) -> NoReturn:
-        sentence = f"{self._settings.replica_id}: {sentence}"
-        self._events.emit("fatal", reason=sentence)
+    def _end(self, message: str, status: int) -> NoReturn:
+        message = f"{self._settings.replica_id}: {message}"
+        self._events.emit("fatal", reason=message)
         self._events.close()
-        self._system.exit(sentence, status)
+        self._system.exit(message, status)
 
     @abstractmethod
     def _report(self, frame: pb.RankFrame) -> None: ...
@@ -198,11 +206,11 @@ class RankAgent(Agent):
         events: EventLog,
         store: Store,
         system: System = SYSTEM,
+        timeouts: SharedTimeouts | None = None,
     ) -> None:
-        super().__init__(settings, dispatcher, events, system)
+        super().__init__(settings, dispatcher, events, system, timeouts)
         self._store = store
         self._closing = False
-        timeouts = settings.timeouts
         self._link = RankLink(
             pb.RankHello(
                 job_id=settings.job_id,
@@ -210,8 +218,7 @@ class RankAgent(Agent):
                 group_rank=settings.group_rank,
                 group_world_size=settings.group_world_size,
             ),
-            timeouts.heartbeat_interval_ms,
-            timeouts.heartbeat_timeout_ms,
+            self._timeouts,
             self._deliver,
             self._lost,
             settings.security,
@@ -230,7 +237,7 @@ class RankAgent(Agent):
 
     async def _open(self) -> None:
         """Connect to the leader. The store may hold the previous incarnation's address, or one an outsider wrote."""
-        loop, timeout_ms = asyncio.get_running_loop(), self._settings.timeouts.timeout_ms
+        loop, timeout_ms = asyncio.get_running_loop(), self._timeouts.current.timeout_ms
         end_s, refusals = loop.time() + timeout_ms / 1000, Refusals(logger, "a leader")
         while True:
             stored = await loop.run_in_executor(None, self._store.get, self._settings.leader_key)

@@ -16,11 +16,12 @@ from functools import partial
 from torch.distributed import DistError, TCPStore
 
 from lighthouse.common.addresses import join_address
-from lighthouse.common.timeouts import Timeouts
+from lighthouse.core.ids import quorum_number
 from torchft_plus.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.rendezvous import MeshRendezvous
 from torchft_plus.manager.agent.system import SYSTEM, System
+from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
@@ -62,7 +63,7 @@ class CommunicatorBuilder:
         backend: Backend,
         job_id: str,
         group_rank: int,
-        timeouts: Timeouts,
+        timeouts: SharedTimeouts,
         report: Callable[[pb.RankFrame], None],
         wake: Callable[[], None],
         end_process: Callable[[str], object],
@@ -72,7 +73,7 @@ class CommunicatorBuilder:
         self._backend = backend
         self._job_id = job_id
         self._group_rank = group_rank
-        self.timeouts = timeouts
+        self._timeouts = timeouts
         self._report = report
         self._wake = wake
         self._end_process = end_process
@@ -158,7 +159,7 @@ class CommunicatorBuilder:
         if communicator is not None:
             communicator.retire()
         for thread in threads:
-            thread.join(min(self.timeouts.configure_ms, timeout_ms) / 1000)
+            thread.join(min(self._timeouts.current.configure_ms, timeout_ms) / 1000)
 
     def _rendezvous_of(self, quorum_id: int) -> MeshRendezvous:
         def send(topic: str, value: bytes) -> None:
@@ -194,7 +195,9 @@ class CommunicatorBuilder:
         if failure and cancelled.is_set():
             return  # Its quorum has ended, so this is not a fault.
         if failure:
-            logger.warning("communicator of quorum %d was not built: %s", command.quorum_id, failure)
+            logger.warning(
+                "could not build the communicator of quorum %d: %s", quorum_number(command.quorum_id), failure
+            )
             with self._lock:
                 self._failed = max(self._failed, command.quorum_id)
         outcome = pb.RankConfigured(quorum_id=command.quorum_id, failure=failure, peer_rank=peer_rank)
@@ -218,13 +221,14 @@ class CommunicatorBuilder:
         communicator = f"{self._job_id}/{command.quorum_id}/{self._group_rank}"
         prefix = hmac.digest(secret.encode(), communicator.encode(), "sha256").hex()[:32]
         return CommunicatorSpec(
-            store=self._system.open_store(address, prefix, self.timeouts.configure_ms, cancelled),
+            store=self._system.open_store(address, prefix, self._timeouts.current.configure_ms, cancelled),
             rank=command.replica_rank,
             world_size=command.replica_world_size,
             quorum_id=command.quorum_id,
-            build_timeout_ms=self.timeouts.configure_ms,
-            timeout_ms=2 * self.timeouts.timeout_ms,  # The core's deadline comes first and names the culprit.
-            name=f"quorum {command.quorum_id}",
+            build_timeout_ms=self._timeouts.current.configure_ms,
+            # The core's deadline comes first, and names the culprit.
+            timeout_ms=2 * self._timeouts.current.timeout_ms,
+            name=f"quorum {quorum_number(command.quorum_id)}",
             cancelled=cancelled,
             end_process=self._end_process,
             report_failure=lambda reason: self._report(

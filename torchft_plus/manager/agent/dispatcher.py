@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
+from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.agent.builder import CommunicatorBuilder
 from torchft_plus.manager.agent.mailbox import Mailbox
 from torchft_plus.manager.core.control_blocks import to_head
+from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.state.donor.server import StateServer
 
@@ -19,12 +19,12 @@ class Dispatcher:
         mailbox: Mailbox,
         communicators: CommunicatorBuilder,
         server: StateServer,
-        adopt_timeout: Callable[[int], None],
+        timeouts: SharedTimeouts,
     ) -> None:
         self._mailbox = mailbox
         self._communicators = communicators
         self._server = server
-        self._adopt_timeout = adopt_timeout
+        self._timeouts = timeouts
 
     def deliver(self, command: pb.Command) -> None:
         """Act on a command (agent thread). Never blocks."""
@@ -40,7 +40,9 @@ class Dispatcher:
         elif body == "save":
             self._mailbox.save_is_wanted = True
         elif body == "timeout":
-            self._adopt_timeout(command.timeout.timeout_ms)
+            sent = command.timeout
+            timeouts = Timeouts(sent.timeout_ms, sent.outage_limit_ms, sent.heartbeat_override_ms or None)
+            self._timeouts.current, self._server.stall_ms = timeouts, timeouts.transfer_stall_ms
         elif body == "pin":
             head = to_head(command.pin.head)
             if command.pin.on:

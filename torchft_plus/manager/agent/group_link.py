@@ -14,32 +14,41 @@ from typing import cast
 from google.protobuf.message import Message
 
 from lighthouse.common.security import Security
+from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.agent.handshake import FrameServer
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.agent.transport import FrameConnection
 from torchft_plus.manager.core.border import WireError, check_report
+from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 
+def silence_limit_ms(timeouts: Timeouts) -> int:
+    """Return how long a link may be silent.
+
+    The Lighthouse's heartbeat limit may be shorter. Missing that one only evicts a group, but a lost link ends it.
+    """
+    return max(timeouts.heartbeat_timeout_ms, timeouts.timeout_ms // 12)
+
+
 class _Watch:
-    """Sends heartbeats on one connection, and calls ``on_silent`` when the other side has sent nothing for ``limit_ms``."""
+    """Sends heartbeats on one connection, and calls ``on_silent`` when the other side has been silent for too long."""
 
     def __init__(
         self,
         connection: FrameConnection,
         heartbeat: Message,
-        interval_ms: int,
-        limit_ms: int,
+        timeouts: SharedTimeouts,
         on_silent: Callable[[str], None],
     ) -> None:
         self._connection = connection
         self._heartbeat = heartbeat.SerializeToString()
-        self._interval_s = interval_ms / 1000
-        self._limit_ms = limit_ms
+        self._timeouts = timeouts
+        self._limit_ms = silence_limit_ms(timeouts.current)
         self._on_silent = on_silent
         self._loop = asyncio.get_running_loop()
-        self._heard_s = self._loop.time()
-        self._timer = self._loop.call_later(self._interval_s, self._look, self._heard_s)
+        self._heard_s = self._excused_until_s = self._loop.time()
+        self._schedule(self._heard_s)
 
     def heard(self) -> None:
         self._heard_s = self._loop.time()
@@ -47,15 +56,23 @@ class _Watch:
     def close(self) -> None:
         self._timer.cancel()
 
-    def _look(self, before_s: float) -> None:
+    def _schedule(self, now_s: float) -> None:
+        interval_s = max(50, self._limit_ms // 5) / 1000
+        self._timer = self._loop.call_later(interval_s, self._look, now_s + interval_s)
+
+    def _look(self, due_s: float) -> None:
         now_s = self._loop.time()
         self._connection.send_raw(self._heartbeat)
-        if now_s - before_s - self._interval_s > self._limit_ms / 2000:
+        if (limit_ms := silence_limit_ms(self._timeouts.current)) != self._limit_ms:
+            # The other side keeps its old interval until its next heartbeat.
+            self._excused_until_s = max(self._excused_until_s, now_s + self._limit_ms / 1000)
+            self._limit_ms = limit_ms
+        if now_s - due_s > limit_ms / 2000:
             self._heard_s = now_s  # A pause of this process is not the other side's silence.
-        if (now_s - self._heard_s) * 1000 > self._limit_ms:
-            self._on_silent(f"silent for {self._limit_ms} ms")
+        if (now_s - self._heard_s) * 1000 > limit_ms and now_s > self._excused_until_s:
+            self._on_silent(f"silent for {limit_ms} ms")
         else:
-            self._timer = self._loop.call_later(self._interval_s, self._look, now_s)
+            self._schedule(now_s)
 
 
 class LeaderHub:
@@ -72,8 +89,7 @@ class LeaderHub:
         job_id: str,
         replica_id: str,
         group_world_size: int,
-        heartbeat_interval_ms: int,
-        silence_limit_ms: int,
+        timeouts: SharedTimeouts,
         on_report: Callable[[int, pb.RankFrame], None],
         on_lost: Callable[[int, str], None],
         security: Security | None = None,
@@ -84,8 +100,7 @@ class LeaderHub:
         self._job_id = job_id
         self._replica_id = replica_id
         self._group_world_size = group_world_size
-        self._heartbeat_interval_ms = heartbeat_interval_ms
-        self._silence_limit_ms = silence_limit_ms
+        self._timeouts = timeouts
         self._on_report = on_report
         self._on_lost = on_lost
         self._server: FrameServer | None = None
@@ -146,8 +161,7 @@ class LeaderHub:
         self._watches[rank] = _Watch(
             connection,
             heartbeat,
-            self._heartbeat_interval_ms,
-            self._silence_limit_ms,
+            self._timeouts,
             partial(self._on_lost, rank),
         )
         if len(self._ranks) == self._group_world_size - 1:
@@ -184,8 +198,7 @@ class RankLink:
     def __init__(
         self,
         hello: pb.RankHello,
-        heartbeat_interval_ms: int,
-        silence_limit_ms: int,
+        timeouts: SharedTimeouts,
         on_command: Callable[[pb.Command], None],
         on_lost: Callable[[str], None],
         security: Security | None = None,
@@ -194,8 +207,7 @@ class RankLink:
         self._system = system
         self._security = security or Security()
         self._hello = hello
-        self._heartbeat_interval_ms = heartbeat_interval_ms
-        self._silence_limit_ms = silence_limit_ms
+        self._timeouts = timeouts
         self._on_command = on_command
         self._on_lost = on_lost
         self._connection: FrameConnection | None = None
@@ -215,9 +227,7 @@ class RankLink:
         self._connection = connection
         connection.send(pb.RankFrame(hello=self._hello))
         heartbeat = pb.RankFrame(heartbeat=pb.RankHeartbeat())
-        self._watch = _Watch(
-            connection, heartbeat, self._heartbeat_interval_ms, self._silence_limit_ms, self._on_lost
-        )
+        self._watch = _Watch(connection, heartbeat, self._timeouts, self._on_lost)
 
     def send(self, frame: pb.RankFrame) -> None:
         """Report to the leader."""

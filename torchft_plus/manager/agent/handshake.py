@@ -24,7 +24,7 @@ from lighthouse.common.security import (
 )
 from lighthouse.common.strangers import Refusals, max_unauthenticated
 from lighthouse.common.versions import PROTOCOL, describe_protocol
-from torchft_plus.manager.agent.tls_handshake import talking_server_context
+from torchft_plus.manager.agent.tls_handshake import reporting_server_context
 from torchft_plus.manager.agent.transport import FrameConnection, PeerRefused
 
 logger = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ class FrameServer:
         self._factory = factory
         self._challenger = Challenger(security.token, self.address)
         self._refusals = Refusals(logger, "a caller")
-        self._tls = None if security.tls is None else talking_server_context(security.tls, self._refusals)
+        self._tls = None if security.tls is None else reporting_server_context(security.tls, self._refusals)
         self._unproved: dict[asyncio.Task[None], None] = {}
         """The handshakes in progress, oldest first."""
         self._accepting = asyncio.create_task(self._accept())
@@ -77,7 +77,9 @@ class FrameServer:
                 oldest = next(iter(self._unproved))
                 del self._unproved[oldest]
                 oldest.cancel()
-                self._refusals.add("it was the oldest of too many that have not shown the token")
+                self._refusals.add(
+                    "too many unauthenticated connections are open, and this one was the oldest"
+                )
             task = asyncio.create_task(self._admit(caller, address[0]))
             self._unproved[task] = None
             task.add_done_callback(lambda ended: self._unproved.pop(ended, None))
@@ -100,7 +102,7 @@ class FrameServer:
         except PeerRefused as error:
             self._refusals.add(str(error), host)
         except OSError as error:
-            logger.debug("a caller from %s did not end its handshake: %r", host, error)
+            logger.debug("a client at %s did not complete its handshake: %r", host, error)
         finally:
             (connection.close if proof is None else connection.admit)()
 

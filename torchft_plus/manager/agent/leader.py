@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from dataclasses import replace
 from typing import Any
 
 import xxhash
@@ -37,10 +36,10 @@ from lighthouse.rpc import is_loopback
 from torchft_plus.manager.agent.agent import RENDEZVOUS_MS, Agent
 from torchft_plus.manager.agent.alarm import Alarm
 from torchft_plus.manager.agent.dispatcher import Dispatcher
+from torchft_plus.manager.agent.event_messages import log_event
 from torchft_plus.manager.agent.event_relay import EventRelay
 from torchft_plus.manager.agent.group_link import LeaderHub
 from torchft_plus.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
-from torchft_plus.manager.agent.reports import give_report, log_event
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.core.effects import (
     ConnectMesh,
@@ -55,7 +54,7 @@ from torchft_plus.manager.core.effects import (
 from torchft_plus.manager.core.relay import Relay
 from torchft_plus.manager.core.step_core import GroupInfo, StepCore
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
-from torchft_plus.manager.settings import Settings
+from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
@@ -78,8 +77,9 @@ class LeaderAgent(Agent):
         communicator_store_address: str,
         progress: Callable[[], Progress],
         system: System = SYSTEM,
+        timeouts: SharedTimeouts | None = None,
     ) -> None:
-        super().__init__(settings, dispatcher, events, system)
+        super().__init__(settings, dispatcher, events, system, timeouts)
         self._store = store
         self._communicator_store_address = communicator_store_address
         self._progress = progress
@@ -104,16 +104,12 @@ class LeaderAgent(Agent):
         self._relay = EventRelay()
         self._posted_s: dict[int, float] = {}
         """When each rank first posted its part of the current step."""
-        timeouts = settings.timeouts
-        self._service = PeerService(
-            settings.job_id, timeouts.configure_ms, timeouts.heartbeat_timeout_ms, settings.security, system
-        )
+        self._service = PeerService(settings.job_id, self._timeouts, settings.security, system)
         self._hub = LeaderHub(
             settings.job_id,
             settings.replica_id,
             settings.group_world_size,
-            timeouts.heartbeat_interval_ms,
-            timeouts.heartbeat_timeout_ms,
+            self._timeouts,
             self._on_report,
             self._rank_lost,
             settings.security,
@@ -136,9 +132,9 @@ class LeaderAgent(Agent):
         """Leave at once: no step is under way (any thread)."""
         self._call(self._with_core, lambda core: core.leave_wanted(idle=True))
 
-    def close(self, timeout_ms: int, *, in_good_order: bool = True) -> None:
+    def close(self, timeout_ms: int, *, gracefully: bool = True) -> None:
         """End the thread, then send the events that came after the Lighthouse closed this group's stream."""
-        super().close(timeout_ms, in_good_order=in_good_order)
+        super().close(timeout_ms, gracefully=gracefully)
         if self.alive or self._client is None:
             return
         self._relay.add(0, self._unsent.take())
@@ -164,7 +160,7 @@ class LeaderAgent(Agent):
                 security=settings.security,
             )
         except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
-            logger.info("the Lighthouse was not told that this process ends: %s", error)
+            logger.info("could not report this process's exit to the Lighthouse: %s", error)
 
     def story(self) -> list[str]:
         """The last decisions of the step core."""
@@ -179,7 +175,7 @@ class LeaderAgent(Agent):
     async def _open(self) -> None:
         settings = self._settings
         self._address = await self._service.listen(settings.bind_host)
-        self._tell_address()
+        self._log_address()
         if self._store is None:
             return
         address, timeout_ms = await self._hub.listen(settings.bind_host), settings.timeouts.timeout_ms
@@ -190,17 +186,17 @@ class LeaderAgent(Agent):
                 return
         raise TimeoutError(f"group ranks {missing} did not connect within {timeout_ms} ms")
 
-    def _tell_address(self) -> None:
+    def _log_address(self) -> None:
         security = self._settings.security
         logger.info(
-            "%s tells others that it is at %s (%s)",
+            "%s advertises the address %s (%s)",
             self._settings.replica_id,
             self._address,
             security.describe(),
         )
         if not security.guarded and not is_loopback(self._settings.bind_host):
             logger.warning(
-                "whoever reaches %s can send messages to this run and read its state: set %s",
+                "anyone who can reach %s can send messages to this run and read its state: set %s",
                 self._settings.bind_host,
                 TOKEN_VARIABLE,
             )
@@ -216,11 +212,11 @@ class LeaderAgent(Agent):
         if self._mesh is not None:
             self._mesh.close()
         self._service.close()
-        if self._stop is not None and self._stop.is_set() and self.failure is None and self._in_good_order:
-            self._tell_left()
+        if self._stop is not None and self._stop.is_set() and self.failure is None and self._graceful:
+            self._notify_ranks_of_exit()
         self._hub.close()
 
-    def _tell_left(self) -> None:
+    def _notify_ranks_of_exit(self) -> None:
         """Notify the remaining ranks of a graceful end, so that they do not treat the leader as lost."""
         for rank in range(1, self._settings.group_world_size):
             if rank not in self._gone_ranks:
@@ -269,7 +265,7 @@ class LeaderAgent(Agent):
             tree=self.tree,
             batch=readies[0].batch,
         )
-        self.core = StepCore(group, settings.timeouts, head, self._disk_head if self.has_state else None)
+        self.core = StepCore(group, self._timeouts.current, head, self._disk_head if self.has_state else None)
         self.core.progress = self._progress()
         self._carry_out(self.core.start())
 
@@ -289,29 +285,28 @@ class LeaderAgent(Agent):
         """Adopt the Lighthouse's timeouts. It judges all members by them, so they override the local settings."""
         given, timeouts = self._settings, limits.timeouts
         for name in ("timeout_ms", "outage_limit_ms"):
-            own, theirs = getattr(given.timeouts, name), getattr(timeouts, name)
+            own, theirs = getattr(self._timeouts.current, name), getattr(timeouts, name)
             if own != theirs:
                 self._warn(
-                    f"{name} is {own} here and {theirs} at the Lighthouse, whose value holds (--{name})"
+                    f"{name} is {own} here and {theirs} at the Lighthouse, which overrides it (--{name})"
                 )
         if limits.min_replicas not in (given.min_replica_size, self._min_replicas):
             self._warn(
                 f"min_replica_size is {given.min_replica_size} here and min_replicas {limits.min_replicas} at the Lighthouse:"
-                f" this group takes no step with fewer than {max(given.min_replica_size, limits.min_replicas)}"
+                f" this group takes no step with fewer than {max(given.min_replica_size, limits.min_replicas)} groups"
             )
-        self._settings, self._min_replicas = replace(given, timeouts=timeouts), limits.min_replicas
+        self._timeouts.current, self._min_replicas = timeouts, limits.min_replicas
         if self.core is not None:
             self.core.timeouts = timeouts
-        self._service.keep_ms, self._service.silence_limit_ms = (
-            timeouts.configure_ms,
-            timeouts.heartbeat_timeout_ms,
+        command = pb.TimeoutCommand(
+            timeout_ms=timeouts.timeout_ms,
+            outage_limit_ms=timeouts.outage_limit_ms,
+            heartbeat_override_ms=timeouts.heartbeat_override_ms,
         )
-        self._tell(
-            [pb.Command(timeout=pb.TimeoutCommand(timeout_ms=timeouts.timeout_ms))] * given.group_world_size
-        )
+        self._send_commands([pb.Command(timeout=command)] * given.group_world_size)
 
-    def _warn(self, sentence: str) -> None:
-        self._emit(Emit("warning", {"text": sentence}))
+    def _warn(self, text: str) -> None:
+        self._emit(Emit("warning", {"text": text}))
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(coroutine)
@@ -334,7 +329,9 @@ class LeaderAgent(Agent):
         if self._closing or (self.core is not None and self.core.ended is not None):
             return
         logger.info(
-            "%s the Lighthouse at %s", "reached" if connected else "lost", self._settings.lighthouse_address
+            "%s the Lighthouse at %s",
+            "connected to" if connected else "lost the connection to",
+            self._settings.lighthouse_address,
         )
 
     def _on_lighthouse(self, message: Down | Order) -> None:
@@ -356,7 +353,7 @@ class LeaderAgent(Agent):
         elif isinstance(message, Order):
             self._events.emit("ordered", order="stop" if message.stop else "drain")
             if message.stop:
-                self._tell([pb.Command(save=pb.SaveCommand())] * self._settings.group_world_size)
+                self._send_commands([pb.Command(save=pb.SaveCommand())] * self._settings.group_world_size)
             self._carry_out(core.leave_wanted(idle=False))
         else:
             logger.warning("Lighthouse: %s", message.text)
@@ -389,7 +386,7 @@ class LeaderAgent(Agent):
         elif body == "leave_wanted":
             if self.core is None:
                 self._closing = True
-                self._tell([pb.Command(left=pb.LeftCommand())] * self._settings.group_world_size)
+                self._send_commands([pb.Command(left=pb.LeftCommand())] * self._settings.group_world_size)
             self._with_core(lambda core: core.leave_wanted(idle=False))
         elif body == "events":
             self._relay.add(rank, frame.events.lines)
@@ -397,7 +394,7 @@ class LeaderAgent(Agent):
         elif self.core is not None:
             if body == "posted":
                 self._posted_s.setdefault(rank, self._system.now_s())
-            self._carry_out(give_report(self.core, rank, frame, self._now_ms()))
+            self._carry_out(_give_report(self.core, rank, frame, self._now_ms()))
 
     def _rank_lost(self, rank: int, reason: str) -> None:
         if not self._closing and rank not in self._gone_ranks:
@@ -444,9 +441,9 @@ class LeaderAgent(Agent):
             if self._mesh is not None and self._mesh.quorum.id == effect.quorum_id:
                 self._mesh.send(effect.frame)
         elif isinstance(effect, Tell):
-            self._tell([effect.command] * self._settings.group_world_size)
+            self._send_commands([effect.command] * self._settings.group_world_size)
         elif isinstance(effect, TellEach):
-            self._tell(list(effect.commands))
+            self._send_commands(list(effect.commands))
         elif isinstance(effect, SendUp):
             if isinstance(effect.message, QuorumRequest) and effect.message.leaving:
                 self._flush_events()  # The Lighthouse may close the stream in reply.
@@ -460,7 +457,7 @@ class LeaderAgent(Agent):
         else:
             self._connect_mesh(effect)
 
-    def _tell(self, commands: list[pb.Command]) -> None:
+    def _send_commands(self, commands: list[pb.Command]) -> None:
         for rank in range(1, len(commands)):
             self._hub.send(rank, commands[rank])
         self._dispatcher.deliver(commands[0])
@@ -477,8 +474,8 @@ class LeaderAgent(Agent):
         if self._mesh is not None:
             self._mesh.close()
         quorum = effect.quorum
-        relay = Relay(effect.topology, self._settings.timeouts.vote_ms)
-        silence_limit_ms, security = self._settings.timeouts.heartbeat_timeout_ms, self._settings.security
+        relay = Relay(effect.topology, self._timeouts.current.vote_ms)
+        silence_limit_ms, security = self._timeouts.current.heartbeat_timeout_ms, self._settings.security
         mesh = self._mesh = Mesh(
             quorum, relay, self._on_peer_frame, self._on_peer_lost, silence_limit_ms, security, self._system
         )
@@ -518,7 +515,7 @@ class LeaderAgent(Agent):
         It is shorter than the core's deadline for mesh and communicators together, which cannot name the missing
         member.
         """
-        return self._settings.timeouts.configure_ms * 3 // 4
+        return self._timeouts.current.configure_ms * 3 // 4
 
     def _now_ms(self) -> int:
         """Returns the monotonic time, and gives the core the send time of the newest acknowledged heartbeat (M8)."""
@@ -531,3 +528,28 @@ def _enters_a_quorum(effect: Effect) -> bool:
     if isinstance(effect, SendUp):
         return isinstance(effect.message, QuorumRequest) and not effect.message.leaving
     return isinstance(effect, ConnectMesh)
+
+
+def _give_report(core: StepCore, rank: int, frame: pb.RankFrame, now_ms: int) -> list[Effect]:
+    """Pass a report from group rank ``rank`` to the core, and return the effects."""
+    match frame.WhichOneof("body"):
+        case "posted":
+            return core.rank_posted(rank, frame.posted, now_ms)
+        case "waiting":
+            return core.rank_waiting(rank, frame.waiting, now_ms)
+        case "done":
+            return core.rank_done(rank, frame.done, now_ms)
+        case "configured":
+            return core.rank_configured(rank, frame.configured)
+        case "boundary":
+            return core.rank_boundary(rank, frame.boundary)
+        case "recovery":
+            return core.rank_recovery(rank, frame.recovery)
+        case "busy":
+            return core.rank_busy(rank, frame.busy, now_ms)
+        case "poll":
+            return core.rank_poll(rank, frame.poll, now_ms)
+        case "fetch_failed":
+            return core.rank_fetch_failed(rank, frame.fetch_failed)
+        case _:
+            return []

@@ -20,6 +20,7 @@ from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.agent.transport import FrameConnection, PeerRefused
 from torchft_plus.manager.core.border import Border, WireError
 from torchft_plus.manager.core.relay import Deliver, Relay, RelayEffect, Write
+from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -42,7 +43,10 @@ async def can_reach(address: str, timeout_ms: int, security: Security, system: S
     try:
         async with asyncio.timeout(timeout_ms / 1000):
             await system.connect(connection, address, security)
-    except OSError:
+    except (
+        OSError,
+        ValueError,
+    ):  # A malformed address, or a host name that cannot be encoded, is a ValueError.
         return False
     finally:
         connection.close()
@@ -54,24 +58,21 @@ class PeerService:
 
     Args:
         job_id: Hellos from other jobs are refused.
-        keep_ms: How long to keep an unclaimed connection.
-        silence_limit_ms: See ``FrameConnection``.
+        timeouts: An unclaimed connection is kept for ``configure_ms``.
         security: The credentials that other leaders must present.
     """
 
     def __init__(
         self,
         job_id: str,
-        keep_ms: int,
-        silence_limit_ms: int | None = None,
+        timeouts: SharedTimeouts,
         security: Security | None = None,
         system: System = SYSTEM,
     ) -> None:
         self._system = system
-        self.silence_limit_ms = silence_limit_ms
+        self._timeouts = timeouts
         self._job_id = job_id
         self._security = security or Security()
-        self.keep_ms = keep_ms
         self._server: FrameServer | None = None
         self._waiting: dict[tuple[int, Process], FrameConnection] = {}
         self._hellos: dict[tuple[int, Process], pb.PeerHello] = {}
@@ -104,7 +105,8 @@ class PeerService:
         self._waiting.clear()
 
     def _connection(self) -> FrameConnection:
-        return FrameConnection(pb.PeerFrame.FromString, self._hello, self._forget, self.silence_limit_ms)
+        silence_limit_ms = self._timeouts.current.heartbeat_timeout_ms
+        return FrameConnection(pb.PeerFrame.FromString, self._hello, self._forget, silence_limit_ms)
 
     def _hello(self, connection: FrameConnection, message: Message) -> None:
         frame = cast(pb.PeerFrame, message)
@@ -114,7 +116,9 @@ class PeerService:
             return
         key = (hello.quorum_id, Process(hello.replica_id, hello.incarnation))
         arrival = self._arrivals.get(key)
-        asyncio.get_running_loop().call_later(self.keep_ms / 1000, self._expire, connection)
+        asyncio.get_running_loop().call_later(
+            self._timeouts.current.configure_ms / 1000, self._expire, connection
+        )
         connection.keep_early()
         self._waiting[key], self._hellos[key] = connection, hello
         if arrival is not None and not arrival.done():
@@ -206,7 +210,9 @@ class Mesh:
         if not self._hellos.done():
             await asyncio.wait([self._hellos], timeout=end_s - self._loop.time())
         if not self._hellos.done():
-            raise MeshError(f"a leader beyond the neighbours did not connect within {timeout_ms} ms", None)
+            raise MeshError(
+                f"a group elsewhere in the tree of leaders did not connect within {timeout_ms} ms", None
+            )
         return self._hellos.result()
 
     def send(self, frame: pb.PeerFrame) -> None:
@@ -262,7 +268,7 @@ class Mesh:
         if frame.WhichOneof("body") == "hello" and process == self.quorum.members[rank].process:
             answer.set_result(frame.hello)
         else:
-            answer.set_exception(ConnectionError(f"another process answers there ({process})"))
+            answer.set_exception(ConnectionError(f"a different process answered at its address ({process})"))
 
     def _add(self, rank: int, connection: FrameConnection) -> None:
         if self._closed:

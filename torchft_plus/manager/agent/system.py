@@ -63,9 +63,9 @@ class System:
         """Write the stack of every thread to standard error."""
         faulthandler.dump_traceback(2)
 
-    def exit(self, sentence: str, status: int) -> NoReturn:
+    def exit(self, message: str, status: int) -> NoReturn:
         """End the process at once, whatever its threads are doing."""
-        exit_status.end_now(sentence, status)
+        exit_status.end_now(message, status)
 
 
 SYSTEM = System()

@@ -40,7 +40,7 @@ class _ServerContext(ssl.SSLContext):
         return handshake
 
 
-def talking_server_context(tls: Tls, refusals: Refusals) -> ssl.SSLContext:
+def reporting_server_context(tls: Tls, refusals: Refusals) -> ssl.SSLContext:
     """As ``lighthouse.common.security.server_context``, for asyncio; failed handshakes go to ``refusals``."""
     context = _ServerContext(ssl.PROTOCOL_TLS_SERVER)
     context.sslobject_class = _Handshake

@@ -117,7 +117,7 @@ class FrameConnection(asyncio.Protocol):
             try:
                 message = self._parse(frame)
             except DecodeError:
-                self._fail(ConnectionError("a frame that is no message of this protocol"))
+                self._fail(ConnectionError("received a frame that is not a valid message"))
                 return
             self.on_frame(self, message)
 
@@ -180,7 +180,11 @@ class FrameConnection(asyncio.Protocol):
                     self._transport.write(NO_TLS_ALERT)
                 self._fail(PeerRefused(SPEAKS_TLS))
             else:
-                self._fail(ConnectionError(f"a frame of {size_bytes} bytes, more than {limit_bytes}"))
+                self._fail(
+                    ConnectionError(
+                        f"received a frame of {size_bytes} bytes, above the limit of {limit_bytes}"
+                    )
+                )
             return None
         end = HEADER_BYTES + size_bytes
         if len(self._buffer) < end:

@@ -30,9 +30,9 @@ class Border:
         self._layout_digest = own.layout_digest
         self._group_ranks = range(len(own.state_addresses))
         self._bodies = _IN_TREE if topology.is_tree else _IN_MESH
-        self._everybody = list(range(topology.members))
+        self._all_ranks = list(range(topology.members))
         self._beyond = {
-            edge: [rank for rank in self._everybody if ranks >> rank & 1]
+            edge: [rank for rank in self._all_ranks if ranks >> rank & 1]
             for edge, ranks in topology.beyond.items()
         }
         self._greeted: set[int] = set()
@@ -56,7 +56,7 @@ class Border:
         """
         body = frame.WhichOneof("body")
         if body not in self._bodies:
-            raise WireError(f"a frame of kind {body} has no place in a quorum of {self._topology.members}")
+            raise WireError(f"a frame of kind {body} is not valid in a quorum of {self._topology.members}")
         if body == "block":
             self._check_block(frame.block)
             _check_work(frame.block, [neighbour])
@@ -67,27 +67,27 @@ class Border:
                 present & ~self._topology.beyond[neighbour]
                 or int.from_bytes(progress.yes) > self._topology.everybody
             ):
-                raise WireError("its progress names replica ranks for which it cannot speak")
+                raise WireError("its progress frame names replica ranks that it does not represent")
         elif body == "tally":
             ranks: list[int] = []
             for cohort in frame.tally.cohorts[:]:
                 ranks += self._checked_ranks(cohort)
             if sorted(ranks) != (
-                self._everybody if neighbour == self._topology.parent else self._beyond[neighbour]
+                self._all_ranks if neighbour == self._topology.parent else self._beyond[neighbour]
             ):
-                raise WireError("its tally does not count each member for which it speaks once")
+                raise WireError("its tally does not count each member that it represents exactly once")
         elif body == "hellos":
             self._admit_hellos(neighbour, frame.hellos)
         elif body in ("waiting", "rendezvous"):
             _check_group_rank(getattr(frame, body).group_rank, self._group_ranks)
             if self._topology.is_tree and frame.origin not in self._beyond[neighbour]:
-                raise WireError(f"it cannot speak for replica rank {frame.origin}")
+                raise WireError(f"it sent a frame on behalf of replica rank {frame.origin}")
 
     def _admit_hellos(self, neighbour: int, hellos: pb.PeerHellos) -> None:
         if neighbour in self._greeted:
             raise WireError("it has sent its hellos twice")
-        if not set(self._beyond[neighbour]) <= set(hellos.by_rank) <= set(self._everybody):
-            raise WireError("its hellos are not those of the members for which it speaks")
+        if not set(self._beyond[neighbour]) <= set(hellos.by_rank) <= set(self._all_ranks):
+            raise WireError("its hellos do not match the members that it represents")
         for hello in hellos.by_rank.values():
             self.check_hello(hello)
         self._greeted.add(neighbour)
@@ -102,7 +102,7 @@ class Border:
         try:
             common, own = pb.ControlBlock.FromString(cohort.common), pb.ControlBlock.FromString(cohort.own)
         except DecodeError:
-            raise WireError("a cohort of its tally holds bytes that are no control block") from None
+            raise WireError("a cohort of its tally is not a valid control block") from None
         self._check_block(common)
         total = cohort.total
         for part, allowed in ((total, _IN_TOTAL), (own, _IN_OWN)):
@@ -129,21 +129,23 @@ def check_report(rank: int, frame: pb.RankFrame) -> None:
         if frame.posted.reposts > MAX_REPOSTS:
             raise WireError(f"it counts {frame.posted.reposts} reposts, more than {MAX_REPOSTS}")
     elif body in ("hello", None):
-        raise WireError(f"a frame of kind {body} is no report")
+        raise WireError(f"a frame of kind {body} is not a valid report")
 
 
-def _check_contribution(said: pb.ControlBlock | pb.RankPosted, group_ranks: range) -> None:
-    _check_weight(said.weight)
-    if said.digest_slices > MAX_SLICES:
-        raise WireError(f"it wants {said.digest_slices} digest slices, more than {MAX_SLICES}")
-    for state in said.reader_states[:]:  # A slice is faster than the iterator of protobuf.
+def _check_contribution(message: pb.ControlBlock | pb.RankPosted, group_ranks: range) -> None:
+    _check_weight(message.weight)
+    if message.digest_slices > MAX_SLICES:
+        raise WireError(f"it wants {message.digest_slices} digest slices, more than {MAX_SLICES}")
+    for state in message.reader_states[:]:  # A slice is faster than the iterator of protobuf.
         _check_group_rank(state.group_rank, group_ranks)
 
 
 def _check_work(block: pb.ControlBlock, members: list[int]) -> None:
     if named := [one.replica_rank for one in block.work[:]]:
         if len(set(named).intersection(members)) < len(named):
-            raise WireError("it names the shards of a member twice, or of one for which it cannot speak")
+            raise WireError(
+                "it names the shards of a member twice, or of a member that it does not represent"
+            )
         if any(len(set(one.shards)) < len(one.shards) for one in block.work):
             raise WireError("it names a shard twice")
 
@@ -155,4 +157,4 @@ def _check_weight(weight: float) -> None:
 
 def _check_group_rank(rank: int, group_ranks: range) -> None:
     if rank not in group_ranks:
-        raise WireError(f"it cannot speak for group rank {rank}")
+        raise WireError(f"it sent data on behalf of group rank {rank}")

@@ -49,8 +49,8 @@ class Summary:
     def skip_reason(self) -> str:
         """A message that explains why the step is skipped."""
         if self.replaced:
-            return "a script had been shown results of reductions that a retry replaced: its batches are lost"
-        return "no group's gradients were finite" if self.nonfinite else "nobody contributed"
+            return "an allreduce whose result the script had already read was redone, so the step's batches are dropped"
+        return "no group's gradients were finite" if self.nonfinite else "no group contributed"
 
 
 def to_head(head: pb.PeerHead) -> Head:
@@ -145,8 +145,8 @@ def plan_fetches(blocks: Sequence[pb.ControlBlock]) -> tuple[tuple[Head, ...], t
     bases = sorted(dict.fromkeys(fetching.values()), key=lambda head: head.order)
     if len(bases) + bool(failed) > MAX_BASES:
         del bases[1:]
-    anew = failed + [at for at, base in fetching.items() if base not in bases]
-    return tuple(bases), tuple(sorted(rank for at in anew for rank in ranks_of(blocks, at)))
+    restarting = failed + [at for at, base in fetching.items() if base not in bases]
+    return tuple(bases), tuple(sorted(rank for at in restarting for rank in ranks_of(blocks, at)))
 
 
 def wrong_head(blocks: Sequence[pb.ControlBlock], head: Head) -> int | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -87,11 +88,26 @@ class Outbox:
         """Append a line for the event log."""
         self._effects.append(Emit(kind, fields))
 
-    def note(self, sentence: str) -> None:
+    def note(self, message: str) -> None:
         """Add a line to the log of recent decisions."""
-        self.story.append(sentence)
+        self.story.append(message)
 
     def take(self) -> list[Effect]:
         """Remove and return the effects so far."""
         effects, self._effects = self._effects, []
         return effects
+
+
+def fatal(reason: str, status: int = 0) -> pb.Command:
+    """Build the command that ends this group. Its ranks exit with ``status``, or raise if that is 0."""
+    return pb.Command(fatal=pb.FatalCommand(reason=reason, status=status))
+
+
+def commits(
+    command: pb.CommitCommand, states: Sequence[pb.ReaderState], ranks: int
+) -> tuple[pb.Command, ...]:
+    """Return a copy of ``command`` for each group rank, with only that rank's reader states."""
+    each = tuple(pb.Command(commit=command) for _ in range(ranks))
+    for state in states:
+        each[state.group_rank].commit.reader_states.append(state)
+    return each

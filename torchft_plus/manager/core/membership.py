@@ -8,8 +8,7 @@ from enum import Enum, auto
 from lighthouse.common.messages import Fault, Head, Position, Quorum, QuorumRequest
 from torchft_plus.manager.core.attendance import Attendance
 from torchft_plus.manager.core.control_blocks import from_head
-from torchft_plus.manager.core.conversions import fatal
-from torchft_plus.manager.core.effects import Outbox, SendPeers, SendUp, TellEach
+from torchft_plus.manager.core.effects import Outbox, SendPeers, SendUp, TellEach, fatal
 from torchft_plus.manager.core.group_info import GroupInfo
 from torchft_plus.manager.core.replica import Replica
 from torchft_plus.manager.core.shards import assign
@@ -51,9 +50,9 @@ class Membership:
         self._attendance = attendance
         self._watch = watch
         self._out = out
-        self._take_seat(_NO_QUORUM, -1)
+        self._set_quorum(_NO_QUORUM, -1)
 
-    def _take_seat(self, quorum: Quorum, rank: int) -> None:
+    def _set_quorum(self, quorum: Quorum, rank: int) -> None:
         self.quorum = quorum
         self.rank = rank
         self.topology = Topology(len(quorum.members), rank, self.group.tree)
@@ -82,7 +81,7 @@ class Membership:
 
     def adopt(self, quorum: Quorum, rank: int) -> None:
         """Act under ``quorum`` from now on, as replica ``rank``."""
-        self._take_seat(quorum, rank)
+        self._set_quorum(quorum, rank)
         enough = len(quorum.members) >= self.group.min_replica_size
         self.standing = Standing.CONFIGURING if enough else Standing.TOO_FEW
         self.requested = False
@@ -129,7 +128,7 @@ class Membership:
     def _refuse_layout(self, rank: int, hello: pb.PeerHello) -> None:
         """Handle a layout mismatch. A joiner ends rather than a holder; between equals, the higher rank ends."""
         reason = (
-            f"model, optimizer flags or buckets of {hello.replica_id} ({hello.layout_digest}) differ from ours: "
+            f"the model, optimizer flags or buckets of {hello.replica_id} ({hello.layout_digest}) differ from this group's: "
             "start every replica group from the same configuration"
         )
         if min(rank, self.rank, key=lambda one: (not self.quorum.members[one].contributor, one)) == self.rank:

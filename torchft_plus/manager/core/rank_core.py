@@ -120,7 +120,7 @@ class RankCore:
 
     def story(self) -> list[str]:
         """Return the most recent commands, one line each."""
-        return [f"was told '{body}' after step {step}" for body, step in self._story]
+        return [f"received '{body}' after step {step}" for body, step in self._story]
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
@@ -156,7 +156,7 @@ class RankCore:
                 self.catching_up, self.unverified = True, False
                 # The gradients came from a wrong state, so the batch must not be dropped as non-finite.
                 self._step.weight, self._step.finite = 0.0, True
-                self.abstain("the state that it has replayed was rejected")
+                self.abstain("this group's replayed state was rejected")
             if command.retry.abstains:
                 self.abstain("another rank of this group abstains")
             if command.retry.top_up:
@@ -185,6 +185,18 @@ class RankCore:
         return [command]
 
     # --- between steps ---------------------------------------------------------------------------------------
+
+    def restore(self, head: Head) -> None:
+        """Continue from ``head``, whose state was loaded from a checkpoint. Call before the first step."""
+        self.head = head
+
+    def use_shards(self, policy: pb.BatchPolicy) -> None:
+        """Train with a constant batch (rule M13). Call before the first step."""
+        self.batch = policy
+
+    def end(self) -> None:
+        """Record that all ranks of the group end here, so no final command needs to be awaited."""
+        self.ended = True
 
     def at_boundary(self, fetch_ended: bool, report: pb.RankBoundary) -> list[RankEffect]:
         """Report that a joiner is ready for its next step. ``report`` has the fetch status, sent only on a change."""
@@ -263,9 +275,7 @@ class RankCore:
         self.phase = RankPhase.BETWEEN_STEPS
         effects = self._end_wait()
         if has_posted and self._step.begun_on:
-            effects.append(
-                done(self._attempt(self._step.begun_on), "the training loop started the step over")
-            )
+            effects.append(done(self._attempt(self._step.begun_on), "the training loop restarted the step"))
         return effects
 
     def communicator_broke(self, failure: str, peer_rank: int | None) -> list[RankEffect]:
@@ -299,7 +309,7 @@ class RankCore:
         if step.reposts is None:
             step.reposts = report.reposts  # The leader counts the later ones.
         if step.weight > 0 and step.abstention is None and not report.finite:
-            self.abstain("its gradients are not finite", finite=False)
+            self.abstain("this group's gradients are not finite", finite=False)
         step.posted, step.begun_on = (self.quorum_id, self._round), self.quorum_id
         report.attempt.CopyFrom(self._attempt(self.quorum_id))
         report.abstains = step.abstention is not None

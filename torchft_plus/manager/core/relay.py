@@ -54,7 +54,7 @@ class _Round:
     yes: int = 0
     yes_complete: set[int] = field(default_factory=set[int])
     """Neighbours that have been sent all yes votes from this side."""
-    told: dict[int, tuple[int, ...]] = field(default_factory=dict[int, tuple[int, ...]])
+    sent: dict[int, tuple[int, ...]] = field(default_factory=dict[int, tuple[int, ...]])
     watched: bool = False
     due_ms: int | None = None
 
@@ -96,7 +96,7 @@ class Relay:
             key = self._oldest = (block.step, block.round)
             for older in [other for other in self._rounds if other < key]:
                 del self._rounds[older]
-            here = self._news(key, now_ms)
+            here = self._updated_round(key, now_ms)
             here.posted |= own
             here.working |= own if block.weight > 0 else 0
             return self._add_tally(here, topology.rank, tally.tally_of(block, topology.rank))
@@ -136,7 +136,7 @@ class Relay:
     def story(self) -> list[str]:
         """Describe each retained round in one line. A relay makes no decisions, so it keeps no history."""
         return [
-            f"step {step} round {round_}: tallies of {sorted(one.tallies)}, {one.yes.bit_count()} yeses"
+            f"step {step} round {round_}: tallies of {sorted(one.tallies)}, {one.yes.bit_count()} yes votes"
             for (step, round_), one in self._rounds.items()
         ]
 
@@ -153,7 +153,7 @@ class Relay:
         due = [key for key, one in self._rounds.items() if one.due_ms is not None and one.due_ms <= now_ms]
         return [write for key in due for write in self._flush(key)]
 
-    def _news(self, key: Key, now_ms: int) -> _Round:
+    def _updated_round(self, key: Key, now_ms: int) -> _Round:
         here = self._rounds[key]
         if here.due_ms is None:
             here.due_ms = now_ms + (WATCHED_MS if here.watched else self._patience_ms)
@@ -183,7 +183,7 @@ class Relay:
         return self._add_yes(key, int.from_bytes(progress.yes) & speaks_for, now_ms)
 
     def _add_yes(self, key: Key, ranks: int, now_ms: int) -> list[RelayEffect]:
-        here = self._news(key, now_ms)
+        here = self._updated_round(key, now_ms)
         yes = here.yes = here.yes | ranks
         if yes == self.topology.everybody:
             here.due_ms = None
@@ -211,8 +211,8 @@ class Relay:
         here.watched, here.due_ms = True, None
         for edge, side in self._this_side.items():
             known = (here.posted & side, here.working & side, here.yes & side)
-            if here.told.get(edge) != known and here.yes != self.topology.everybody:
-                here.told[edge] = known
+            if here.sent.get(edge) != known and here.yes != self.topology.everybody:
+                here.sent[edge] = known
                 posted, working, yes = map(to_bitmap, known)
                 progress = pb.PeerProgress(
                     step=key[0], round=key[1], watched=True, posted=posted, working=working, yes=yes

@@ -100,7 +100,7 @@ class Replica:
         """
         if condemned:
             self._condemned = True
-            self._out.note(f"condemned: it differs from the majority at step {self.head.step}")
+            self._out.note(f"diverged: this group differs from the majority at step {self.head.step}")
         if condemned or not self.in_sync:
             self.sync = Sync.NEEDS_BASE
 

@@ -29,6 +29,7 @@ from lighthouse.common.messages import (
     Vote,
 )
 from lighthouse.common.timeouts import Timeouts
+from lighthouse.core.ids import quorum_number
 from torchft_plus.manager.core.attempt import Phase
 from torchft_plus.manager.core.attendance import (
     LEAVE_PATIENCE_MS,
@@ -39,8 +40,7 @@ from torchft_plus.manager.core.attendance import (
     Stopwatch,
 )
 from torchft_plus.manager.core.control_blocks import same_head
-from torchft_plus.manager.core.conversions import fatal
-from torchft_plus.manager.core.effects import ConnectMesh, Effect, Exit, Outbox, SendUp
+from torchft_plus.manager.core.effects import ConnectMesh, Effect, Exit, Outbox, SendUp, fatal
 from torchft_plus.manager.core.group_info import GroupInfo as GroupInfo
 from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.pins import Pins
@@ -71,7 +71,7 @@ class StepCore:
         self._member = Membership(group, self._replica, self._attendance, watch, self._out)
         self._voting = Voting(self._member, self._replica, self._attendance, self._pins, watch, self._out)
         self._polls: dict[int, pb.RankPoll] = {}
-        self._standing_still, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
+        self._stalled, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
         self._look_ms: int | None = None
         """When to check next whether a group that was asked to leave is only waiting."""
         self._declined_a_quorum = False
@@ -187,10 +187,12 @@ class StepCore:
         member, rank = self._member, quorum.rank_of(self.group.process)
         if rank is None or quorum.id <= max(member.fenced_id, member.quorum.id) or self.ended is not None:
             return []
-        member.stop_acting(f"quorum {quorum.id} took its place")
+        member.stop_acting(f"superseded by quorum {quorum_number(quorum.id)}")
         holds = quorum.members[rank].contributor
         if quorum.reload and not self.in_sync and (holds or not same_head(self.head, quorum.base)):
-            member.end_fatally("total loss: this process holds no state, a restart loads the checkpoint")
+            member.end_fatally(
+                "total loss: this process holds no state, so restart it to load the checkpoint"
+            )
             return self._out.take()
         self._voting.move_to(quorum.base)
         member.adopt(quorum, rank)
@@ -199,7 +201,7 @@ class StepCore:
         if self._attendance.intent is Intent.FINISHED:
             self._decline()
         elif self._attendance.away:
-            member.fence("it was formed before the Lighthouse knew that this group is busy")
+            member.fence("the quorum formed before the Lighthouse knew that this group is busy")
         else:
             if self.in_sync and (joiners := len(quorum.members) - holders):
                 self._pins.keep(quorum.base, joiners)
@@ -240,7 +242,9 @@ class StepCore:
         if self.ended is None:
             self._member.end(reason)
             self._out.tell(
-                pb.Command(left=pb.LeftCommand()) if left else fatal(f"this process was retired: {reason}")
+                pb.Command(left=pb.LeftCommand())
+                if left
+                else fatal(f"the Lighthouse removed this process from the run: {reason}")
             )
             self._out.emit("left" if left else "fatal", reason=reason)
         return self._out.take()
@@ -259,7 +263,7 @@ class StepCore:
     def mesh_failed(self, quorum_id: int, reason: str, peer_rank: int | None) -> list[Effect]:
         """Fail a quorum whose mesh could not be built in time."""
         if self._member.acts_under(quorum_id):
-            self._member.fail(f"leaders' mesh: {reason}", peer_rank)
+            self._member.fail(f"could not connect the groups' leaders: {reason}", peer_rank)
         return self._out.take()
 
     def peer_frame(self, quorum_id: int, rank: int, frame: pb.PeerFrame, now_ms: int) -> list[Effect]:
@@ -374,7 +378,7 @@ class StepCore:
             if report.to_leave:
                 due = self._attendance.leaving and not self._is_donor()
                 if due and self.ended is None:
-                    self._member.leave("it was told to leave within a window")
+                    self._member.leave("asked to leave during a window")
             else:
                 awaited = self._voting.attempt.heard.peers_wait(
                     report.least_peers or 1, now_ms - report.grace_ms
@@ -432,16 +436,18 @@ class StepCore:
         member, attempt = self._member, self._voting.attempt
         if member.in_force() and _is_due(member.configure_deadline_ms, now_ms):
             missing = sorted(member.unconfigured)
-            member.fail(f"communicators of ranks {missing} not built within {self.timeouts.configure_ms} ms")
+            member.fail(
+                f"ranks {missing} did not build their communicators within {self.timeouts.configure_ms} ms"
+            )
         if member.in_force() and _is_due(attempt.deadline_ms(self.timeouts), now_ms):
             late = attempt.late(member.topology)
-            name = "nobody known" if late is None else member.names[late]
-            member.fail(f"waited too long in step {attempt.step}, for {name}", late)
+            culprit = "the reduction" if late is None else member.names[late]
+            member.fail(f"timed out in step {attempt.step} waiting for {culprit}", late)
         if self.ended is None and _is_due(self._look_ms, now_ms):
             self._look_ms = now_ms + LOOK_MS
             patience_ms = self.timeouts.shutdown_ms if self._is_donor() else LEAVE_PATIENCE_MS
             if self._lingering.look(self.head, self._only_waits(), now_ms, 2 * LOOK_MS) >= patience_ms:
-                member.leave("it was told to leave while it waited")
+                member.leave("asked to leave while waiting for other groups")
         return self._out.take()
 
     def heartbeat(self, training: Progress, now_ms: int) -> list[Effect]:
@@ -451,18 +457,16 @@ class StepCore:
         self._watch_replay(now_ms)
         attempt = self._voting.attempt
         rank_missing = self.in_force() and bool(attempt.posted) and attempt.phase is Phase.COMPUTING
-        still = rank_missing or self.progress_from(training).phase not in (*WAITING_PHASES, FINISHED)
-        still_ms = self._standing_still.look(
-            training.counter, still, now_ms, self.timeouts.heartbeat_timeout_ms
-        )
+        stalled = rank_missing or self.progress_from(training).phase not in (*WAITING_PHASES, FINISHED)
+        stalled_ms = self._stalled.look(training.counter, stalled, now_ms, self.timeouts.heartbeat_timeout_ms)
         awaited = rank_missing or self._attendance.change_wanted or not self.in_force()
         limit_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
         # This also applies to a group that has left: a hung training thread never reads its final command.
-        if awaited and still_ms >= limit_ms:
-            self._standing_still = Stopwatch()
+        if awaited and stalled_ms >= limit_ms:
+            self._stalled = Stopwatch()
             reason = (
-                f"it has been {self._attendance.activity or 'standing still'} after step {self.head.step}"
-                f" for {limit_ms} ms while it is waited for (if that is healthy, raise busy_timeout_ms)"
+                f"this group has been {self._attendance.activity or 'stalled'} for {limit_ms} ms after step {self.head.step}"
+                " while other groups wait for it (if that is expected, raise busy_timeout_ms)"
             )
             self._member.end(reason)
             self._out.add(Exit(reason))

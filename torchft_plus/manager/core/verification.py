@@ -47,7 +47,9 @@ def differing_items(reports: Sequence[pb.RankPosted], blocks: Sequence[pb.Contro
     """Return the names of the parts in this group's ``reports`` whose digest no holder has."""
     holders, items = _holders(blocks), dict[str, None]()
     for rank, report in enumerate(reports if holders else ()):
-        known = {digest for one in holders for said in one.state[rank : rank + 1] for digest in said.digests}
+        known = {
+            digest for one in holders for state in one.state[rank : rank + 1] for digest in state.digests
+        }
         pairs = zip(report.state_names, report.state.digests, strict=False)
         items.update((name, None) for name, digest in pairs if digest not in known)
     return list(items)
@@ -75,7 +77,7 @@ def explain_trial(items: Sequence[str], step: int) -> str:
     return (
         f"this group received the exact state of step {step - 1}, and one step later it differs from the others in"
         f" {_listed(items)}. The update depends on something that a restarted process does not have, so this group ends"
-        " and should not be restarted; the others go on. Take step numbers and random seeds from manager.current_step(),"
+        " and should not be restarted; the other groups continue. Take step numbers and random seeds from manager.current_step(),"
         " and register other counters and generators with manager.state.register_values"
     )
 

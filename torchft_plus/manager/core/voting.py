@@ -20,8 +20,7 @@ from torchft_plus.manager.core.control_blocks import (
     summarise,
     wrong_head,
 )
-from torchft_plus.manager.core.conversions import commits
-from torchft_plus.manager.core.effects import Outbox, Tell, TellEach
+from torchft_plus.manager.core.effects import Outbox, Tell, TellEach, commits
 from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.pins import Pins
 from torchft_plus.manager.core.replica import OpenVote, Replica, Sync
@@ -148,8 +147,8 @@ class Voting:
         member, watch = self._member, self._watch
         self._replica.exact_recovery |= fenced.exact_recovery
         ends = fenced.ends and member.standing is not Standing.ENDED
-        news = ends or (fenced.condemned and not watch.condemned)
-        if news and member.topology.is_tree and not member.in_force():
+        is_new = ends or (fenced.condemned and not watch.condemned)
+        if is_new and member.topology.is_tree and not member.in_force():
             member.send(pb.PeerFrame(fenced=fenced))  # This group's own fence was sent without the verdict.
         if ends:
             watch.ends = fenced.ends
@@ -193,7 +192,7 @@ class Voting:
         returned = replica.returned_at is not None
         finite = all(report.finite for report in reports)
         abstains = not finite or any(report.abstains for report in reports)
-        taken_back = abstains and any(report.weight > 0 for report in reports)
+        withdrawn = abstains and any(report.weight > 0 for report in reports)
         block = pb.ControlBlock(
             quorum_id=member.quorum.id,
             step=attempt.step,
@@ -202,7 +201,7 @@ class Voting:
             weight=mean_weight([report.weight for report in reports])
             if replica.computes and not abstains
             else 0.0,
-            stale=taken_back or any(report.stale for report in reports),
+            stale=withdrawn or any(report.stale for report in reports),
             finite=finite,
             nonfinite_too_often=self._nonfinite_skips + 1 >= self._group.max_nonfinite_steps,
             fetching=None if replica.base is None else from_head(replica.base),
@@ -239,9 +238,12 @@ class Voting:
     def _vote(self, blocks: list[pb.ControlBlock], now_ms: int) -> None:
         """Check the complete round, record the vote, and only then send the yes (rule M2)."""
         attempt, member = self.attempt, self._member
-        stranger = wrong_head(blocks, self._replica.head)
-        if stranger is not None:
-            member.fail(f"{member.names[stranger]} contributed at another head", stranger)
+        mismatched = wrong_head(blocks, self._replica.head)
+        if mismatched is not None:
+            member.fail(
+                f"{member.names[mismatched]} contributed a gradient computed from a different committed step",
+                mismatched,
+            )
             return
         if any(block.unverified or block.on_trial for block in blocks) and not self._verify(blocks):
             return
@@ -318,8 +320,8 @@ class Voting:
         if verdict.has_majority and member.rank in verdict.distrusted:
             ranks = suspect_ranks(work, verdict, member.rank, policy.audit_tolerance)
             member.end_fatally(
-                f"in the audit of step {step}, ranks {ranks} of {member.names[member.rank]} (led from"
-                f" {self._group.address}) computed another gradient than the majority: test their hosts",
+                f"in the audit of step {step}, ranks {ranks} of {member.names[member.rank]} (leader at"
+                f" {self._group.address}) computed a gradient that differs from the majority's: test their hosts",
                 exit_status.FAILED_AUDIT,
             )
         return cover(policy, work, verdict.distrusted)
@@ -366,7 +368,9 @@ class Voting:
         for kind, fields in events:
             self._out.emit(kind, **fields)
         if finding.action is Action.INSPECT:
-            self._out.note(f"replicas differ at step {step}: the round is repeated to learn in what")
+            self._out.note(
+                f"replicas differ at step {step}: repeating the round to find the tensors that differ"
+            )
             self._retry(keep_recorded=True, inspect=finding.inspect)
         elif finding.action is Action.END:
             member.end_fatally(self._watch.ends, exit_status.REPLICAS_DIFFER)
@@ -380,14 +384,14 @@ class Voting:
         self._commit(open_vote)
         member, summary, head = self._member, open_vote.summary, self._replica.head
         if summary.hopeless:
-            reason = self._nonfinite_sentence(", ".join(member.names[rank] for rank in summary.nonfinite))
-            cure = "nothing is learnt any more; go on from a checkpoint, with a lower learning rate or other data"
-            member.end_fatally(f"{reason}: {cure}", exit_status.NOT_FINITE)
+            reason = self._nonfinite_message(", ".join(member.names[rank] for rank in summary.nonfinite))
+            fix = "resume from a checkpoint with a lower learning rate or other data"
+            member.end_fatally(f"{reason}: {fix}", exit_status.NOT_FINITE)
         elif summary.contributors and self._nonfinite_steps >= self._group.max_nonfinite_steps:
-            reason = f"{self._nonfinite_sentence('this group')}, while those of others were"
-            member.end_fatally(f"{reason}: look at its host and its data", exit_status.TRY_AGAIN)
+            reason = f"{self._nonfinite_message('this group')}, while those of other groups were finite"
+            member.end_fatally(f"{reason}: check this group's host and data", exit_status.TRY_AGAIN)
         elif summary.change_wanted:
-            member.fence("membership changes at this boundary")
+            member.fence("the membership changes after this step")
         elif member.gone:
             first = min(member.gone)
             member.fail(f"{member.names[first]} left after its vote", first)
@@ -395,7 +399,7 @@ class Voting:
             self._join(head)
             member.name_donors(head)
 
-    def _nonfinite_sentence(self, names: str) -> str:
+    def _nonfinite_message(self, names: str) -> str:
         return (
             f"the gradients of {names} were not finite in {self._group.max_nonfinite_steps} steps in a row"
             f" (max_nonfinite_steps), up to step {self._replica.head.step}"

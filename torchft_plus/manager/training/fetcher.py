@@ -14,6 +14,7 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.device.threads import become_helper
 from torchft_plus.manager.agent.system import SYSTEM, System
+from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.model.registry import StateRegistry
@@ -22,7 +23,7 @@ from torchft_plus.state.transport.pieces import PieceTransport
 logger = logging.getLogger(__name__)
 
 PROBE_S = 1.0
-TELL_EVERY_S = 1.0
+PROGRESS_EVERY_S = 1.0
 
 
 class Fetcher:
@@ -30,7 +31,7 @@ class Fetcher:
 
     Args:
         registry: Receives the state.
-        stall_ms: A donor that sends nothing for this long has stalled.
+        timeouts: A donor that sends nothing for ``transfer_stall_ms`` has stalled.
         events: The event log.
         report_failure: Called with the reason when no donor can provide the state (fetch thread).
         wake: Called when a fetch has succeeded or failed (fetch thread).
@@ -42,7 +43,7 @@ class Fetcher:
     def __init__(
         self,
         registry: StateRegistry,
-        stall_ms: int,
+        timeouts: SharedTimeouts,
         events: EventLog,
         report_failure: Callable[[str], None],
         wake: Callable[[], None],
@@ -54,7 +55,7 @@ class Fetcher:
         self._security = security
         self._transport = transport
         self._registry = registry
-        self.stall_ms = stall_ms
+        self._timeouts = timeouts
         self._events = events
         self._report_failure = report_failure
         self._wake = wake
@@ -101,9 +102,9 @@ class Fetcher:
         reason = ""
         if before is not None:
             # The cancelled fetch writes into the same tensors until its thread ends.
-            before.join(2 * self.stall_ms / 1000)
+            before.join(2 * self._timeouts.current.transfer_stall_ms / 1000)
             if before.is_alive():
-                tried, reason = self._donors, "the fetch before this one does not end"
+                tried, reason = self._donors, "the previous fetch did not stop"
         while True:
             with self._lock:
                 if cancel.is_set():
@@ -122,18 +123,18 @@ class Fetcher:
                     return
                 except Exception as error:  # noqa: BLE001 - Report even a GPU OOM, or other groups wait.
                     reason = str(error) if isinstance(error, StateError) else repr(error)
-                    logger.warning("state of step %d was not fetched: %s", head.step, reason)
+                    logger.warning("could not fetch the state of step %d: %s", head.step, reason)
                 if cancel.is_set():
                     return
 
     def _fetch(self, head: Head, donors: list[str], cancel: threading.Event) -> None:
         self._events.emit("fetch_started", step=head.step, donors=donors)
-        began_s = told_s = self._system.now_s()
+        began_s = logged_s = self._system.now_s()
 
-        def tell(done_bytes: int, size_bytes: int) -> None:
-            nonlocal told_s
-            if (now_s := self._system.now_s()) - told_s >= TELL_EVERY_S:
-                told_s, seconds = now_s, now_s - began_s
+        def log_progress(done_bytes: int, size_bytes: int) -> None:
+            nonlocal logged_s
+            if (now_s := self._system.now_s()) - logged_s >= PROGRESS_EVERY_S:
+                logged_s, seconds = now_s, now_s - began_s
                 self._events.emit(
                     "fetching", step=head.step, done_bytes=done_bytes, size_bytes=size_bytes, seconds=seconds
                 )
@@ -142,9 +143,9 @@ class Fetcher:
             self._registry,
             head,
             donors,
-            transfer_stall_ms=self.stall_ms,
+            transfer_stall_ms=self._timeouts.current.transfer_stall_ms,
             cancel=cancel,
-            on_progress=tell,
+            on_progress=log_progress,
             security=self._security,
             transport=self._transport,
             only_differing=self.only_differing,
@@ -180,7 +181,7 @@ def _networks(donors: list[str]) -> list[list[str]]:
         pass  # That donor has died, but its network is reachable.
     except (OSError, ValueError) as error:
         logger.warning(
-            "%s cannot be reached (%s): the state takes the network of the Lighthouse", probed, error
+            "%s is unreachable (%s): fetching the state over the Lighthouse's network instead", probed, error
         )
         return [far, near]
     return [near, far]

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from torch.optim import Optimizer
 
 from torchft_plus.manager.agent.agent import Agent
+from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.manager.training.fetcher import Fetcher
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.manager.training.readers import Readers
@@ -47,7 +48,7 @@ class Healing:
         fetcher: Fetches the state.
         readers: The data readers, which seek to their positions during the fetch.
         agent: Sends reports to the leader.
-        stall_ms: A donor that sends nothing for this long has stalled.
+        timeouts: The timeouts in force.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class Healing:
         fetcher: Fetcher,
         readers: Readers,
         agent: Agent,
-        stall_ms: int,
+        timeouts: SharedTimeouts,
     ) -> None:
         self._state = state
         self._catch_up = catch_up
@@ -66,7 +67,7 @@ class Healing:
         self._fetcher = fetcher
         self._readers = readers
         self._agent = agent
-        self.stall_ms = stall_ms
+        self._timeouts = timeouts
         self._windowed = False
         self._recording = False
         self._overflows = 0
@@ -87,7 +88,9 @@ class Healing:
         if self._state.gradient_bytes() > self._catch_up.max_bytes:
             self._obstacles += ("the gradients of one step take more than catch_up_max_mb",)
         for obstacle in self._obstacles:
-            logger.info("a joiner will let the others wait for its download, because %s", obstacle)
+            logger.info(
+                "all groups will wait while a restarted group downloads the state, because %s", obstacle
+            )
 
     def see(self, moves: Mapping[str, str]) -> None:
         """Treat tensors that change outside the replayed update as obstacles from now on.
@@ -98,8 +101,10 @@ class Healing:
         if not moves:
             return
         self._obstacles = self._state.obstacles_to_catch_up()
-        for sentence in describe_moves(moves):
-            logger.warning("a joiner will let the others wait for its download, because %s", sentence)
+        for message in describe_moves(moves):
+            logger.warning(
+                "all groups will wait while a restarted group downloads the state, because %s", message
+            )
 
     # --- a boundary --------------------------------------------------------------------------------------------------
 
@@ -197,14 +202,14 @@ class Healing:
         written = self._state.overwritten()
         if written:
             self._start_over(
-                f"the training loop wrote to tensor {written[0]!r} while the state of others came into it, so it is received "
-                "beside it from now on"
+                f"the training loop wrote to tensor {written[0]!r} during its download, so it will be received into "
+                "separate memory from now on"
             )
         elif self._obstacles and self._catch_up.applied_steps:
             self._start_over(f"recorded steps would not bring this group up to date: {self._obstacles[0]}")
 
     def _start_over(self, reason: str) -> None:
-        logger.warning("%s; starting over", reason)
+        logger.warning("%s; restarting the recovery", reason)
         self._recording = False
         self._catch_up.abandon()
         self._fetcher.reset()
@@ -243,7 +248,7 @@ class Healing:
 
     def _take_values(self) -> bool:
         """Wait for the base's plain values and load them. Return False if the fetch fails or the wait times out."""
-        for _ in range(4 * self.stall_ms // VALUES_SLICE_MS):
+        for _ in range(4 * self._timeouts.current.transfer_stall_ms // VALUES_SLICE_MS):
             if self._catch_up.take_values(VALUES_SLICE_MS):
                 return True
             if self._fetcher.failed:
@@ -264,5 +269,5 @@ class Healing:
         for reason, times in list(self._failures.items()):
             if times >= MAX_EQUAL_FAILURES:
                 raise ManagerError(
-                    f"this group could not be brought in sync {times} times for one reason: {reason}"
+                    f"this group failed to recover {times} times for the same reason: {reason}"
                 )

@@ -69,12 +69,12 @@ class Readers:
             name: ReaderState(int(position), str(text)) for name, (position, text) in values.items()
         }
 
-    def news(self, senders: int) -> list[pb.ReaderState]:
+    def unsent_states(self, senders: int) -> list[pb.ReaderState]:
         """Return the states of this rank's readers that the other groups do not have yet.
 
         A state is left out if it is too large for ``senders`` senders to share one frame.
         """
-        news: list[pb.ReaderState] = []
+        unsent: list[pb.ReaderState] = []
         for reader in self.all:
             states = reader.states()
             for name, (position, text) in states.items():
@@ -84,14 +84,19 @@ class Readers:
                 if name in self.states and self.states[name].position == position:
                     continue
                 if len(text) <= limit_bytes:
-                    news.append(
+                    unsent.append(
                         pb.ReaderState(group_rank=self._group_rank, name=name, position=position, json=text)
                     )
                 elif name not in self._too_large:
                     self._too_large.add(name)
-                    sentence = "the state of reader %r has %d bytes, more than %d: after a restart it reads more again"
-                    logger.warning(sentence, name, len(text), limit_bytes)
-        return news
+                    logger.warning(
+                        "the state of data reader %r has %d bytes, above the limit of %d, and is not replicated: "
+                        "a restarted group will have to re-read more data",
+                        name,
+                        len(text),
+                        limit_bytes,
+                    )
+        return unsent
 
     def committed(self, states: Iterable[pb.ReaderState]) -> None:
         """Store the reader states that a committed step carried."""

@@ -112,7 +112,7 @@ class StepLoop:
         self._lock = threading.RLock()
         """Guards the core while a step is open. It is taken before the locks of the reductions."""
         self._retry_failure: Exception | None = None
-        self._said = pb.RankPosted()
+        self._from_script = pb.RankPosted()
         """The script's scalars, data positions and reader states for the step."""
 
     # --- between steps -------------------------------------------------------------------------------------------
@@ -130,7 +130,7 @@ class StepLoop:
             self._take(command)
             if self.core.quorum is not None:
                 return
-        raise TimeoutError(f"there was no quorum within {timeout_s} s")
+        raise TimeoutError(f"no quorum formed within {timeout_s} s")
 
     def boundary(
         self,
@@ -186,7 +186,7 @@ class StepLoop:
                 self._take(command)
                 if not self.core.leaving:
                     return False
-        self.core.ended = True
+        self.core.end()
         return True
 
     def wait_left(self, timeout_ms: int) -> bool:
@@ -245,8 +245,8 @@ class StepLoop:
             if command is not None and command.poll.count == poll.count:
                 return command.poll.due
         raise ManagerError(
-            f"not all ranks of this group came to inner step {poll.count} within {timeout_ms} ms: one of them "
-            "stands still, or timeout_ms is shorter than a healthy inner step"
+            f"not all ranks of this group reached inner step {poll.count} within {timeout_ms} ms: a rank has "
+            "stalled, or timeout_ms is shorter than a healthy inner step"
         )
 
     def start_over(self) -> None:
@@ -264,7 +264,7 @@ class StepLoop:
     ) -> StepOutcome:
         """Reduce, vote and learn the outcome, over as many quorums as it takes."""
         core = self.core
-        self._said = pb.RankPosted(
+        self._from_script = pb.RankPosted(
             scalars=dict(scalars), positions=dict(positions), reader_states=reader_states
         )
         with self._lock:
@@ -397,7 +397,7 @@ class StepLoop:
             replaced=self._recorded.replaces_shown(),
             reposts=self._recorded.reposts,
         )
-        report.MergeFrom(self._said)
+        report.MergeFrom(self._from_script)
         self._sentinel.fill(report)
         self._carry_out(self.core.posted(report))
         operations = tuple(operation for part in parts for operation in part.operations)

@@ -73,9 +73,9 @@ class Server:
             return "this replica serves nothing at the moment"
         published = self.published
         if published is not None and head != published and head.order <= published.order:
-            return "nobody had asked for it when training went on"
+            return "no joiner had requested it before the next update"
         if published is not None and head == published and self.changing:
-            return "nobody had asked for it when training went on"
+            return "no joiner had requested it before the next update"
         self.pin(head)
         return None
 

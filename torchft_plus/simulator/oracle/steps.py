@@ -16,9 +16,9 @@ from torchft_plus.simulator.world import World
 
 SHELL_ENDS = (
     "this group has lost a rank",
-    "not all ranks of this group came",
+    "not all ranks of this group reached",
     "a collective of the group has lost",
-    "this group could not be brought",
+    "this group failed to recover",
 )
 """The sentences with which faults may end a training thread without its leader's command."""
 

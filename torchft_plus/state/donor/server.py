@@ -100,10 +100,10 @@ class StateServer(VersionStore):
         host, port = parse_address(bind)
         if host in ("0.0.0.0", "::") and advertise is None:
             raise StateError(
-                f"bind {bind!r} is a wildcard: say with advertise which host readers are to be told"
+                f"bind {bind!r} is a wildcard: pass advertise= with the host that joiners should connect to"
             )
         super().__init__(registry, _LINGER_STALLS * transfer_stall_ms)
-        self.stall_ms = transfer_stall_ms
+        self._stall_ms = transfer_stall_ms
         listener = Listener(host, port, socket.SOMAXCONN)
         self.address = join_address(advertise or host, listener.port)
         """The "host:port" that readers connect to."""
@@ -113,6 +113,15 @@ class StateServer(VersionStore):
             listeners[join_address(second_host, second.port)] = second
         self.addresses = tuple(listeners)
         self._gate = _Gate(listeners, security or Security(), self, transport)
+
+    @property
+    def stall_ms(self) -> int:
+        """The current ``transfer_stall_ms``. It may be changed while the server runs."""
+        return self._stall_ms
+
+    @stall_ms.setter
+    def stall_ms(self, stall_ms: int) -> None:
+        self._stall_ms, self._linger = stall_ms, _LINGER_STALLS * stall_ms / 1000
 
     def close(self) -> None:
         """Stop serving and join all threads. Must not be called from one of the server's own threads."""
@@ -182,7 +191,9 @@ class _Gate:
                     oldest = next(iter(self._unproved))
                     del self._unproved[oldest]
                     oldest.abort()
-                    self._refusals.add("it was the oldest of too many that have not shown the token")
+                    self._refusals.add(
+                        "too many unauthenticated connections are open, and this one was the oldest"
+                    )
                 self._unproved[stream] = None
                 self._connections[thread] = stream
                 thread.start()
@@ -199,7 +210,7 @@ class _Gate:
         except OSError as error:
             _log.log(
                 logging.INFO if stream in self._readers else logging.DEBUG,
-                "a reader of state is gone: %s",
+                "a state reader disconnected: %s",
                 error,
             )
         finally:

@@ -87,7 +87,9 @@ class ReaderSession:
             or request.path != TRANSPORT_PATH + transport.name
             or transport.name in self._channels
         ):
-            raise HttpError(404, "this donor does not offer that: give all groups the same state_transport")
+            raise HttpError(
+                404, "this donor does not offer that transport: give all groups the same state_transport"
+            )
         try:
             self._channels[transport.name], offer = transport.offer(self._stream)
         except OSError as error:
@@ -102,9 +104,9 @@ class ReaderSession:
             or len(parts) > 4
             or action not in ("", "manifest", "pieces", "release")
         ):
-            raise HttpError(404, "there is nothing here: ask for /v1/state or /v1/state/{step}-{quorum_id}")
+            raise HttpError(404, "unknown path: request /v1/state or /v1/state/{step}-{quorum_id}")
         if request.method not in (("POST",) if action == "release" else ("GET", "HEAD")):
-            raise HttpError(405, f"{request.method[:16]} is not how this is asked for")
+            raise HttpError(405, f"method {request.method[:16]} is not allowed for this path")
         if len(parts) == 2:
             published, served = self._store.served()
             names = {
@@ -128,7 +130,7 @@ class ReaderSession:
         elif action == "pieces":
             return self._send_pieces(request, version)
         elif reader is None:
-            raise HttpError(400, "what is released is kept per reader: add ?reader=NAME")
+            raise HttpError(400, "a release must name its reader: add ?reader=NAME")
         else:
             start, end = request.integer("start"), request.integer("end")
             with self._store.changed:
@@ -202,7 +204,7 @@ class ReaderSession:
                 with self._store.changed:
                     piece = version.memory.read(start, _end_of_piece(start, hold), copy=copy)
             except StateError as error:
-                _log.info("an answer breaks off: %s", error)
+                _log.info("a response was cut short: %s", error)
                 return
             yield piece
             start = _end_of_piece(start, hold)

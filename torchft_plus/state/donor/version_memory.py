@@ -131,7 +131,9 @@ class VersionMemory:
             if memory is None:
                 name = self._specs[index].name
                 why = (
-                    "was changed within the step" if name in self.lost else "was let go when training went on"
+                    "was changed within the step"
+                    if name in self.lost
+                    else "was released when training continued"
                 )
                 raise StateError(f"tensor {name!r} of version {self._version} {why}")
             live = live or not self._copied[index]
@@ -199,7 +201,7 @@ class VersionMemory:
                 pass
             with self._changed:
                 if not self._changed.wait_for(lambda: not self._in_hand, IN_HAND_DEADLINE_S):
-                    raise TimeoutError(f"a copy did not end within {IN_HAND_DEADLINE_S:g} s")
+                    raise TimeoutError(f"a copy did not finish within {IN_HAND_DEADLINE_S:g} s")
                 # A tensor that was skipped as unneeded may be needed by a reader that connected since.
                 self._uncopied = self._for_host(self._needed(self._live_tensors()))
                 if not self._uncopied:

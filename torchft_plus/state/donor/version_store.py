@@ -92,7 +92,7 @@ class VersionStore:
         """
         if not self._registry.holds_state:
             raise StateError(
-                f"version {head_name(head)} cannot be published: a fetch has begun and is not applied"
+                f"version {head_name(head)} cannot be published: this group is still fetching the state"
             )
         with self.changed:
             self._published = head
@@ -220,13 +220,13 @@ class VersionStore:
             if not version.is_held() and (
                 version.pin is None or not version.pin.needs(0, version.size_bytes)
             ):
-                self._drop(version, "its readers had all they needed, or none came in time")
+                self._drop(version, "its readers have finished, or none connected in time")
                 return 0
         try:
             copied_bytes = version.memory.detach()
         except (MemoryError, RuntimeError, TimeoutError) as error:  # torch's allocator raises RuntimeError.
             _log.warning("version %s cannot be kept: %s", head_name(version.head), error)
-            self._drop(version, f"it could not be kept when training went on: {error}")
+            self._drop(version, f"it could not be copied before the next update: {error}")
             return 0
         if version.memory.lost:
             self._drop(
@@ -249,8 +249,8 @@ class VersionStore:
         if new or not self._told_of_moves:
             self._told_of_moves = True
             _log.warning(
-                "the training loop moves tensors within the step (%d, %r among them): while a joiner may come, they are copied "
-                "at each step's start",
+                "the training loop modifies tensors within the step (%d tensors, including %r): while a joiner is expected, they "
+                "are copied at the start of each step",
                 len(known),
                 min(known, default=""),
             )
@@ -281,7 +281,7 @@ class VersionStore:
                 if pin is None:
                     if len(self._pins) >= _MAX_PINS:
                         raise NotServed(
-                            f"version {head_name(head)} is not served: {_MAX_PINS} others are waited for"
+                            f"version {head_name(head)} is not served: {_MAX_PINS} other versions are already requested"
                         )
                     pin = self._add_pin(head)
                 pin.deadline = self._clock() + self._linger
@@ -339,7 +339,7 @@ class VersionStore:
         if published is None or (head == published and not self._changing):
             return None
         if head == published or head.order <= published.order:
-            return f"nobody had asked for it when training went on; {self._describe()}"
+            return f"no joiner had requested it before the next update; {self._describe()}"
         return None
 
     def _describe(self) -> str:
@@ -409,7 +409,7 @@ class VersionStore:
         for version in list(self._versions.values()):
             needed = version.pin is not None and version.pin.needs(0, version.size_bytes)
             if not needed and not version.is_held() and version.head != self._published:
-                self._drop(version, "its readers had all they needed, or none came in time")
+                self._drop(version, "its readers have finished, or none connected in time")
 
     def _expire(self, head: Head) -> None:
         pin = self._pins.get(head)

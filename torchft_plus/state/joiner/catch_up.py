@@ -175,12 +175,21 @@ class CatchUp:
     Args:
         registry: The state to bring in sync.
         max_bytes: Memory limit for the recorded steps. Each holds a host copy of the gradients.
+        buffers: Returns the buffers that every committed step sets. They are recorded with the step.
+        checks_load: If True, reject a version after step 0 that a script's load function did not restore exactly.
 
     Raises:
         StateError: ``max_bytes`` is not positive.
     """
 
-    def __init__(self, registry: StateRegistry, max_bytes: int) -> None:
+    def __init__(
+        self,
+        registry: StateRegistry,
+        max_bytes: int,
+        *,
+        buffers: Callable[[], Sequence[torch.Tensor]] = tuple,
+        checks_load: bool = False,
+    ) -> None:
         if max_bytes < 1:
             raise StateError(f"max_bytes is {max_bytes}: it must be at least 1")
         self._registry = registry
@@ -188,10 +197,8 @@ class CatchUp:
         self._advanced: set[tuple[int, int, str]] = set()
         self._steps: deque[_Step] = deque()
         self._size_bytes = self._peak_bytes = self._most_steps = 0
-        self.buffers: Callable[[], Sequence[torch.Tensor]] = tuple
-        """Returns the buffers that every committed step sets. They are recorded with the step."""
-        self.checks_load = False
-        """If True, reject a version after step 0 that a script's load function did not restore exactly."""
+        self.buffers = buffers
+        self.checks_load = checks_load
         self.replaying: Head | None = None
         """The head of the step being replayed, or None."""
         self.reset()
@@ -269,7 +276,7 @@ class CatchUp:
             StateError: ``begin`` was not called, or the values are malformed.
         """
         if self._base is None:
-            raise StateError("catch-up has not begun: there is no base whose values could be taken")
+            raise StateError("take_values() was called before begin()")
         if not self._values_taken:
             manifest = self._registry.wait_for_manifest(self._base, timeout_ms)
             if manifest is None:
@@ -302,7 +309,7 @@ class CatchUp:
         """
         if not self._values_taken:
             raise StateError(
-                "a step cannot be recorded before take_values: the optimizer's options are not right yet"
+                "a step cannot be recorded before take_values: the optimizer's options have not been received yet"
             )
         if self._overflown:
             return
@@ -391,11 +398,7 @@ class CatchUp:
         if self._overflown or not self._values_taken:
             raise StateError(
                 f"version {head_name(version)} cannot be caught up: "
-                + (
-                    "too many steps were committed"
-                    if self._overflown
-                    else "its plain values were never taken"
-                )
+                + ("too many steps were committed" if self._overflown else "take_values() never succeeded")
             )
         contained = 0
         if version != self._base:

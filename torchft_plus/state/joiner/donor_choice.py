@@ -16,8 +16,8 @@ def largest_set(digests: Mapping[str, str], donors: Sequence[str]) -> str | None
         digests: The digests of the donors that have responded, by address.
         donors: All donors, ordered by replica rank.
     """
-    said = [digests[donor] for donor in donors if donor in digests]
-    return max(said, key=said.count, default=None)
+    reported = [digests[donor] for donor in donors if donor in digests]
+    return max(reported, key=reported.count, default=None)
 
 
 class DonorChoice:

@@ -42,8 +42,8 @@ _log = logging.getLogger(__name__)
 class DonorRefusal(StateError):
     """The donor answered with an error; ``status`` is that of HTTP."""
 
-    def __init__(self, status: int, sentence: str) -> None:
-        super().__init__(sentence)
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
         self.status = status
 
 
@@ -131,7 +131,9 @@ class DonorConnection:
             self._channel = transport.accept(self._stream, bytes(self._answer(_MAX_OFFER_BYTES)))
             self._via = f"&via={transport.name}"
         except (DonorRefusal, ProtocolError) as error:
-            _log.warning("state of %s comes over HTTP and not over %s: %s", self._host, transport.name, error)
+            _log.warning(
+                "fetching the state from %s over HTTP instead of %s: %s", self._host, transport.name, error
+            )
 
     def abort(self) -> None:
         """Abort the connection, so that the thread using it gets an OSError. Safe to call from any thread."""
@@ -247,25 +249,27 @@ class DonorConnection:
     def _begin_answer(self, status: int, content_bytes: int | None = None) -> Response:
         head = self._stream.read_head()
         if head is None:
-            raise BrokenOff("the connection was closed before an answer came")
+            raise BrokenOff("the donor closed the connection without a response")
         response = parse_response(head)
         if response.status != status:
             text = self._stream.read(min(response.content_bytes, _MAX_SENTENCE_BYTES))
-            sentence = text.decode("utf-8", "replace").strip()[:400]
-            raise DonorRefusal(response.status, "".join(c if c.isprintable() else "?" for c in sentence))
+            message = text.decode("utf-8", "replace").strip()[:400]
+            raise DonorRefusal(response.status, "".join(c if c.isprintable() else "?" for c in message))
         if content_bytes is not None and response.content_bytes != content_bytes:
             raise ProtocolError(
-                f"the answer has {response.content_bytes} bytes, asked for were {content_bytes}"
+                f"the response has {response.content_bytes} bytes, but {content_bytes} were requested"
             )
         return response
 
     def _answer(self, limit: int) -> bytearray:
         response = self._begin_answer(200)
         if response.content_bytes > limit:
-            raise ProtocolError(f"the answer has {response.content_bytes} bytes, above the bound of {limit}")
+            raise ProtocolError(
+                f"the response has {response.content_bytes} bytes, above the limit of {limit}"
+            )
         body = self._stream.read(response.content_bytes)
         if xxhash.xxh3_128_hexdigest(body) != response.checksum:
-            raise ProtocolError("the answer came damaged")
+            raise ProtocolError("the response failed its checksum")
         return body
 
 
@@ -275,7 +279,7 @@ def _settle(staging: ReceiveStaging, verdict: Verdict) -> Verdict:
 
 
 def _verdict(sent: bytearray, checksum: xxhash.xxh3_128) -> Verdict:
-    said = bytes(sent)
-    if said == trailer(TORN):
+    received = bytes(sent)
+    if received == trailer(TORN):
         return Verdict.TORN
-    return Verdict.INTACT if said == trailer(checksum.digest()) else Verdict.DAMAGED
+    return Verdict.INTACT if received == trailer(checksum.digest()) else Verdict.DAMAGED

@@ -179,8 +179,8 @@ class _Fetch:
         plan.finish()
         if plan.state_digest() != plan.manifest.state_digest:
             raise StateError(
-                f"version {head_name(self._head)} was received, but its digest is not that of its donors: "
-                "memory has changed, there or here"
+                f"version {head_name(self._head)} was received, but its digest differs from the donors': "
+                "a tensor was modified on a donor or on this rank"
             )
         return FetchReport(
             head=self._head,
@@ -238,13 +238,13 @@ class _Fetch:
         if cancelled:
             return f"{what}: it was cancelled"
         if self._load is not None:
-            what += f" ({self._load.stripes.verified_bytes} of {self._load.stripes.size_bytes} bytes were)"
+            what += f" ({self._load.stripes.verified_bytes} of {self._load.stripes.size_bytes} bytes were received)"
         return f"{what}: " + "; ".join(self._notes)
 
-    def note(self, sentence: str) -> None:
+    def note(self, message: str) -> None:
         """Log a problem, and keep it for the report."""
-        _log.warning("fetch of version %s: %s", head_name(self._head), sentence)
-        self._notes.append(sentence)
+        _log.warning("fetch of version %s: %s", head_name(self._head), message)
+        self._notes.append(message)
 
     def rest(self, seconds: float) -> None:
         """Sleep for ``seconds``, or until the fetch ends."""

@@ -45,7 +45,7 @@ class FetchHost(Protocol):
         """Close a connection."""
         ...
 
-    def note(self, sentence: str) -> None:
+    def note(self, message: str) -> None:
         """Report a problem."""
         ...
 
@@ -128,7 +128,7 @@ class FetchWorker:
                 except (OSError, StateError) as error:
                     self._fail(error)
             if self._bad_pieces >= _MAX_BAD_PIECES:
-                self._note(f"{self._bad_pieces} pieces changed there while they were sent, or came damaged")
+                self._note(f"{self._bad_pieces} pieces were modified while being sent, or arrived corrupted")
             if self._stripes.complete and self._connection is not None:
                 with contextlib.suppress(OSError, StateError):  # best effort: the donor's pin expires anyway
                     self._connection.release([(0, self._stripes.size_bytes)])
@@ -168,9 +168,9 @@ class FetchWorker:
             if self._connection is None:
                 self._connection = self._host.connect(self._address)
                 self._announced = 0
-            news = self._stripes.verified_since(self._announced)[:_MAX_ANNOUNCED]
-            self._connection.ask(self._plan, *stripe, news)
-            self._announced += len(news)
+            verified = self._stripes.verified_since(self._announced)[:_MAX_ANNOUNCED]
+            self._connection.ask(self._plan, *stripe, verified)
+            self._announced += len(verified)
 
     def _stripe_pieces(self) -> tuple[int, int]:
         """Return the minimum and maximum number of pieces for the next stripe."""
@@ -205,7 +205,9 @@ class FetchWorker:
         self._bad_pieces += sum(verdict is not Verdict.INTACT for verdict in verdicts.values())
         damaged = [piece for piece, verdict in verdicts.items() if verdict is Verdict.DAMAGED]
         if damaged:
-            self._host.note(f"donor {self._address}: pieces {damaged} came damaged and are fetched again")
+            self._host.note(
+                f"donor {self._address}: pieces {damaged} arrived corrupted and will be fetched again"
+            )
         self._stripes.settle(first, last, bad, self._received_bytes)
         if len(bad) < last - first:
             self._host.contributed(self._address, self._stripes)
@@ -214,7 +216,7 @@ class FetchWorker:
         self._disconnect()
         if self._left_out:
             speed = self._received_bytes / max(time.monotonic() - self._started, 1e-9)
-            self._note(f"at {speed / 1e6:.3g} MB/s it kept the others waiting, who fetch what it owed")
+            self._note(f"too slow at {speed / 1e6:.3g} MB/s, so its pieces are fetched from the other donors")
         elif not self._host.stopped:
             self._note(describe(error))
         self._give_back()
@@ -244,7 +246,7 @@ class FetchWorker:
 def describe(error: Exception) -> str:
     """Return the reason for a donor's failure, for messages."""
     if isinstance(error, TimeoutError):
-        few = str(error) if isinstance(error, TooSlow) else "no byte came"
+        few = str(error) if isinstance(error, TooSlow) else "no data arrived"
         return f"{few} within transfer_stall_ms"
     if isinstance(error, ssl.SSLError):
         return describe_tls_error(error)

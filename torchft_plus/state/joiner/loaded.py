@@ -34,6 +34,6 @@ def check_loaded(registry: StateRegistry, manifest: Manifest) -> None:
         is_there = local is not None and local.numel() * local.element_size() == spec.size_bytes
         if not is_there or tensor_digest(specs, digest_range, number) != theirs:
             raise StateError(
-                f"after loading, tensor {spec.name!r} is not what the other groups sent, so this group ends before it"
-                f" contributes: the function that loads {source!r} must restore all that the saving function returns"
+                f"after loading, tensor {spec.name!r} differs from what the other groups sent, so this group exits before it"
+                f" contributes: the function that loads {source!r} must restore everything that the save function returns"
             )

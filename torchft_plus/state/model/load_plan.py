@@ -41,7 +41,7 @@ class LoadPlan:
             local = local_tensor(target, spec.name)
             if is_expanded(local):
                 raise StateError(
-                    f"tensor {spec.name!r} was expanded: several of its elements are one in memory, which cannot be received; "
+                    f"tensor {spec.name!r} was expanded, so its elements share memory and it cannot be received: "
                     "register the tensor that it was expanded from"
                 )
             if not is_plain_memory(local):

@@ -202,14 +202,18 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
         } if len(state_digest) <= MAX_DIGEST_CHARACTERS:
             pass
         case {"format": other} if other != FORMAT:
-            raise StateError(f"the manifest has format {str(other)[:20]}, this program reads format {FORMAT}")
+            raise StateError(
+                f"the manifest has format {str(other)[:20]}, but this version reads format {FORMAT}"
+            )
         case _:
             raise StateError("the manifest lacks a field or has one of a wrong type")
     if Head(step, quorum_id, digest) != head:
         got = head_name(Head(step, quorum_id, digest))
-        raise StateError(f"the manifest is of version {got[:120]}, asked for was {head_name(head)}")
+        raise StateError(f"the manifest is of version {got[:120]}, but {head_name(head)} was requested")
     if piece_bytes != PIECE_BYTES:
-        raise StateError(f"the manifest has pieces of {piece_bytes} bytes, this program uses {PIECE_BYTES}")
+        raise StateError(
+            f"the manifest has pieces of {piece_bytes} bytes, but this version uses {PIECE_BYTES}"
+        )
     if not 0 < header_bytes <= 1 << 30:
         raise StateError(f"the manifest has header_bytes {header_bytes}, which is out of range")
     if not all(isinstance(item, str) for item in signature.values()):
@@ -238,7 +242,7 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
 
 def _parse_tensors(entries: list[Any]) -> tuple[TensorSpec, ...]:
     if len(entries) > MAX_TENSORS:
-        raise StateError(f"the manifest has {len(entries)} tensors, above the bound of {MAX_TENSORS}")
+        raise StateError(f"the manifest has {len(entries)} tensors, above the limit of {MAX_TENSORS}")
     specs: list[TensorSpec] = []
     names: set[str] = set()
     offset = 0
@@ -270,12 +274,12 @@ def _parse_tensor(entry: Any) -> TensorSpec:
         } if len(name) <= MAX_NAME_CHARACTERS:
             pass
         case _:
-            raise StateError(f"the manifest has a tensor that is not understood: {str(entry)[:120]}")
+            raise StateError(f"the manifest has a malformed tensor entry: {str(entry)[:120]}")
     sizes = _parse_shape(shape, name)
     expected = math.prod(sizes) * dtype_by_name(dtype).itemsize
     if size_bytes != expected:
         raise StateError(
-            f"tensor {name!r} of the manifest has {size_bytes} bytes, its {dtype}{list(sizes)} takes "
+            f"tensor {name!r} of the manifest has {size_bytes} bytes, but {dtype}{list(sizes)} takes "
             f"{expected}"
         )
     spec = TensorSpec(

@@ -80,7 +80,7 @@ def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
             local = local.to_local()
         if cast("Any", type(local)).__torch_dispatch__ is not cast("Any", torch.Tensor).__torch_dispatch__:
             raise UnsupportedStateError(
-                f"{name} is a {type(local).__name__}, a tensor made of others: give the class __tensor_flatten__ and "
+                f"{name} is a {type(local).__name__}, which wraps other tensors: give the class __tensor_flatten__ and "
                 "__tensor_unflatten__, or register its parts with register_tensors"
             )
         local = local.as_subclass(torch.Tensor)

@@ -34,7 +34,7 @@ class Kind(Enum):
     """The tensor may also change temporarily within a step, if it is restored before the optimizer's step (SAM)."""
     ADVANCED = "declared as advanced by an optimizer's hook"
     REDUCED = "a buffer that is reduced or put back with the step"
-    CONSTANT = "nothing is known to move it"
+    CONSTANT = "not known to change"
 
 
 class Watchlist(Protocol):

@@ -66,6 +66,6 @@ def _placement(text: str, name: str) -> Placement:
     match = re.fullmatch(r"S\((\d{1,2})\)", text)
     if match is None:
         raise StateError(
-            f"tensor {name!r} has the placement {text[:40]!r}, which cannot be made from a manifest"
+            f"tensor {name!r} has the placement {text[:40]!r}, which cannot be reconstructed from a manifest"
         )
     return Shard(int(match.group(1)))

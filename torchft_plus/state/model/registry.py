@@ -67,6 +67,8 @@ class StateRegistry:
             replicas exchange state only if their values are equal.
         growth_floor_bytes: A donor's state is rejected if it is larger than 32 times the state registered here plus
             this many bytes. None disables the limit.
+        kept_buffers: Returns the buffers that are reduced or rolled back with the step.
+        kept_at_boundary: Returns the buffers that a forward changes, each paired with a copy taken before the step.
 
     Example::
 
@@ -77,7 +79,14 @@ class StateRegistry:
         manager.state.register_values("progress", progress.copy, progress.update)
     """
 
-    def __init__(self, shard: str = "", growth_floor_bytes: int | None = _MAX_GROWTH_FLOOR_BYTES) -> None:
+    def __init__(
+        self,
+        shard: str = "",
+        growth_floor_bytes: int | None = _MAX_GROWTH_FLOOR_BYTES,
+        *,
+        kept_buffers: Callable[[], Iterable[torch.Tensor]] = tuple,
+        kept_at_boundary: Callable[[], Iterable[tuple[torch.Tensor, torch.Tensor]]] = tuple,
+    ) -> None:
         self._shard = shard
         self._growth_floor_bytes = growth_floor_bytes
         self._sources: dict[str, Source] = {}
@@ -95,11 +104,10 @@ class StateRegistry:
         self._torn: str | None = None
         self.steps_are_collective = False
         """Set to True if an optimizer step communicates within the group. A joiner's ranks then replay in lockstep."""
-        self.watchlist = RegisteredTensors(self._sources)
+        self.watchlist = RegisteredTensors(self._sources, kept_buffers)
         self.movement = Movement(self.watchlist)
         """Tracks tensors that change outside the steps of wrapped optimizers."""
-        self.kept_at_boundary: Callable[[], Iterable[tuple[torch.Tensor, torch.Tensor]]] = tuple
-        """Returns the buffers that a forward changes, each paired with a copy taken before the step."""
+        self.kept_at_boundary = kept_at_boundary
         self.on_manifest: Callable[[], object] = lambda: None
         """Called on the fetch thread when a fetch has received a compatible manifest."""
 
@@ -346,7 +354,7 @@ class StateRegistry:
             if now.get(name) != self._at_start.get(name):
                 raise UnsupportedStateError(
                     f"tensor {name!r} was {self._at_start.get(name, 'missing')} before the first step and is "
-                    f"{now.get(name, 'missing')} now, so a group that comes back could not receive it: create it before "
+                    f"{now.get(name, 'missing')} now, so a restarted group could not receive it: create it before "
                     "the first step, or register it with register_state_dict"
                 )
 
@@ -442,7 +450,7 @@ class StateRegistry:
             displaced.add("a buffer")  # A save function may have returned a copy of the buffer.
         if displaced:
             raise DisplacedError(
-                f"tensor {min(displaced)!r} was changed within the step, after the boundary of which this version is"
+                f"tensor {min(displaced)!r} was changed within the step, after the step boundary that this version belongs to"
             )
         return replace(snapshot, entries=tuple(entries))
 
@@ -453,9 +461,9 @@ class StateRegistry:
             StateError: A fetch has begun and has not been applied, or ``tear`` was called.
         """
         if self._torn is not None:
-            raise StateError(f"there is no digest: {self._torn}")
+            raise StateError(f"the state cannot be digested: {self._torn}")
         if not self._holds_state:
-            raise StateError("a fetch of state has begun and is not complete: there is no digest until it is")
+            raise StateError("the state cannot be digested while a fetch is in progress")
         snapshot = self.snapshot()
         state = xxhash.xxh3_128()
         for name, entry in snapshot.entries:
@@ -522,7 +530,7 @@ class StateRegistry:
         floor = self._growth_floor_bytes
         if floor is not None and manifest.size_bytes > _MAX_GROWTH * held + floor:
             raise StateError(
-                f"the donor's state has {manifest.size_bytes} bytes, more than {_MAX_GROWTH} times our {held}"
+                f"the donor's state has {manifest.size_bytes} bytes, more than {_MAX_GROWTH} times the {held} bytes registered here"
             )
         reusable = _reusable(snapshot, manifest)
         targets: list[torch.Tensor] = []
@@ -665,6 +673,6 @@ def describe_mismatch(own: Mapping[str, str], other: Mapping[str, str], who: str
         if own.get(field) != other.get(field):
             return (
                 f"{field!r} is {str(other.get(field))[:120]!r} at {who} and {own.get(field)!r} here: "
-                "all replicas must use the same"
+                "all replicas must use the same value"
             )
     return None

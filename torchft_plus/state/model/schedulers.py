@@ -97,6 +97,6 @@ def refuse_what_is_not_plain(scheduler: LRScheduler) -> None:
             encode(value, f"{key!r} of the scheduler {kind}")
         except StateError as error:
             raise StateError(
-                f"the learning-rate schedule of a group that comes back would be wrong, since {error}; or register this "
-                'scheduler by two functions of your own: manager.state.register_values("scheduler", get, set)'
+                f"the learning-rate schedule of a restarted group would be wrong, since {error}; or register this "
+                'scheduler with your own getter and setter: manager.state.register_values("scheduler", get, set)'
             ) from error

@@ -58,7 +58,7 @@ class Captured:
         """Add a tensor under its full name, and return the reference that represents it in a tree."""
         if name in self.entries:
             raise UnsupportedStateError(
-                f"two tensors have the name {name!r}: keys must differ also when written as text"
+                f"two tensors have the name {name!r}: keys must still differ when converted to strings"
             )
         if len(name) > MAX_NAME_CHARACTERS:
             raise UnsupportedStateError(
@@ -184,12 +184,12 @@ class ModuleSource(Source):
         for parameter_name, (_, _, parameter) in self._parameters.items():
             if is_lazy(parameter):
                 raise StateError(
-                    f"{name}/{parameter_name} has no memory yet: run the lazy module once, then register it"
+                    f"{name}/{parameter_name} is not initialised yet: run the lazy module once, then register it"
                 )
         unknown = self._local_buffers - self.buffers.keys()
         if unknown:
             raise StateError(
-                f"local_buffers of {name!r} names {sorted(unknown)[0]!r}, which is no persistent buffer: "
+                f"local_buffers of {name!r} names {sorted(unknown)[0]!r}, which is not a persistent buffer: "
                 f"it has {sorted(self.buffers) or 'none'}"
             )
 
@@ -454,7 +454,7 @@ class OptimizerSource(Source):
         decoded: list[Any] = decode(values, self.name, scope=self.scope) if isinstance(values, list) else []
         if len(decoded) != len(groups) or not all(isinstance(options, dict) for options in decoded):
             raise StateError(
-                f"the donor sent options for {len(decoded)} groups of optimizer {self.name!r}, it has "
+                f"the donor sent options for {len(decoded)} groups of optimizer {self.name!r}, which has "
                 f"{len(groups)} here"
             )
         for group, options in zip(groups, decoded, strict=True):
@@ -467,7 +467,7 @@ class OptimizerSource(Source):
         decoded = decode(tree, self.name, tensor, self.scope, objects)
         if not isinstance(decoded, dict) or (_STATE_DICT in decoded) != custom:
             raise StateError(
-                f"the donor's state of optimizer {self.name!r} is not of the kind that it has here"
+                f"the donor's state of optimizer {self.name!r} has a different structure from this rank's"
             )
         states = cast("dict[str, Any]", decoded)
         if custom:
@@ -598,7 +598,7 @@ class TensorsSource(Source):
     def obstacle_to_catch_up(self) -> str | None:
         if self.advanced_by_optimizer or not self.shared:
             return None
-        return f"the tensors of {self.name!r} may change in a step by other code than a registered optimizer"
+        return f"the tensors of {self.name!r} may be changed by code other than a registered optimizer"
 
 
 class StateDictSource(Source):
@@ -639,4 +639,4 @@ class StateDictSource(Source):
     def obstacle_to_catch_up(self) -> str | None:
         if not self.shared:
             return None
-        return f"the state behind the callables of {self.name!r} is loaded as a whole"
+        return f"{self.name!r} is registered with save and load functions, which cannot be replayed"

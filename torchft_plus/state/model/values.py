@@ -406,7 +406,7 @@ def inline_tensor(path: str, tensor: torch.Tensor) -> Json:
     size_bytes = local.numel() * local.element_size()
     if size_bytes > MAX_INLINE_TENSOR_BYTES:
         raise UnsupportedStateError(
-            f"{path} is a tensor of {size_bytes} bytes, above the {MAX_INLINE_TENSOR_BYTES} that go among "
+            f"{path} is a tensor of {size_bytes} bytes, above the {MAX_INLINE_TENSOR_BYTES} allowed in "
             "plain values: "
             "register it with register_tensors or register_state_dict"
         )
@@ -469,7 +469,7 @@ class _Decoder:
             raise
         except Exception as error:
             raise StateError(
-                f"{path} holds an object that is not understood ({error}): {str(value)[:80]}"
+                f"{path} holds an object that cannot be decoded ({error}): {str(value)[:80]}"
             ) from error
 
     def _own(self, path: str, kind: type, make: Callable[[], Any]) -> Any:
@@ -693,12 +693,12 @@ def parse_json(data: bytes | bytearray, what: str) -> Json:
         StateError: The data is too large, too deeply nested or not valid JSON.
     """
     if len(data) > MAX_JSON_BYTES:
-        raise StateError(f"{what} has {len(data)} bytes, above the bound of {MAX_JSON_BYTES}")
+        raise StateError(f"{what} has {len(data)} bytes, above the limit of {MAX_JSON_BYTES}")
     try:
         return json.loads(data, parse_constant=_refuse_constant)
     except (ValueError, RecursionError) as error:
-        raise StateError(f"{what} is no JSON: {error}") from error
+        raise StateError(f"{what} is not valid JSON: {error}") from error
 
 
 def _refuse_constant(text: str) -> float:
-    raise ValueError(f"{text} is no JSON number")
+    raise ValueError(f"{text} is not a valid JSON number")

@@ -44,17 +44,19 @@ class RegisteredTensors:
 
     Args:
         sources: The registered sources, by name.
+        kept: Returns the buffers that are reduced or rolled back with the step.
     """
 
-    def __init__(self, sources: Mapping[str, Source]) -> None:
+    def __init__(
+        self, sources: Mapping[str, Source], kept: Callable[[], Iterable[torch.Tensor]] = tuple
+    ) -> None:
         self._sources = sources
         self._names: Sequence[tuple[str, Kind]] = ()
         self._named_for: tuple[object, ...] | None = None
         self._slots: list[_Slot] = []
         self._fixed: list[torch.Tensor] = []
         self._others: list[TensorsSource | OptimizerSource] = []
-        self.kept: Callable[[], Iterable[torch.Tensor]] = tuple
-        """Returns the buffers that are reduced or rolled back with the step."""
+        self.kept = kept
 
     @property
     def has_callables(self) -> bool:

@@ -44,8 +44,8 @@ _REASONS = {
 class HttpError(Exception):
     """Rejects a request with an HTTP status and a message."""
 
-    def __init__(self, status: int, sentence: str) -> None:
-        super().__init__(sentence)
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
         self.status = status
 
 
@@ -110,7 +110,7 @@ def parse_request(head: bytes) -> Request:
     try:
         lines = head.decode("ascii").removesuffix("\r\n\r\n").split("\r\n")
     except UnicodeDecodeError:
-        raise HttpError(400, "the request's head is not ASCII") from None
+        raise HttpError(400, "the request header is not ASCII") from None
     parts = lines[0].split(" ")
     if len(parts) != 3 or not parts[1].startswith("/") or parts[2] not in ("HTTP/1.1", "HTTP/1.0"):
         raise HttpError(400, "the request line must be METHOD /path HTTP/1.1")
@@ -185,7 +185,7 @@ def parse_response(head: bytes) -> Response:
         headers = {}
     length = headers.get("content-length", "")
     if match is None or not re.fullmatch(r"[0-9]{1,18}", length):
-        raise ProtocolError("the answer is no HTTP response with a length")
+        raise ProtocolError("the response is not HTTP, or has no Content-Length")
     return Response(int(match[1]), int(length), headers.get(CHECKSUM_HEADER.lower()))
 
 
@@ -248,7 +248,7 @@ class _Pace:
         if now < self._started + self._timeout_s:
             return
         if self._bytes < LEAST_BYTES_A_TIMEOUT:
-            raise TooSlow(f"only {self._bytes} bytes passed")
+            raise TooSlow(f"only {self._bytes} bytes were transferred")
         self._started, self._bytes = now, 0
 
 
@@ -310,7 +310,7 @@ class Stream:
         self._tls = True
         self._set_timeouts()
         if self._aborted:
-            raise ConnectionAbortedError("the connection was broken off")
+            raise ConnectionAbortedError("the connection was aborted")
         self.socket.do_handshake()
 
     def first_byte(self) -> int:
@@ -341,11 +341,11 @@ class Stream:
         pace = _Pace(self._timeout_s)
         while (end := head.find(b"\r\n\r\n")) < 0:
             if len(head) > MAX_HEAD_BYTES:
-                raise ProtocolError(f"a head is longer than {MAX_HEAD_BYTES} bytes")
+                raise ProtocolError(f"an HTTP header is longer than {MAX_HEAD_BYTES} bytes")
             data = _patiently(lambda: self.socket.recv(MAX_HEAD_BYTES), pace)
             if not data:
                 if head:
-                    raise BrokenOff("the connection broke off inside of a head")
+                    raise BrokenOff("the connection closed in the middle of an HTTP header")
                 return None
             head += data
             self.expect(-len(data))
@@ -372,7 +372,7 @@ class Stream:
             else:
                 count = _patiently(partial(self._receive_into, batch), pace)
                 if not count:
-                    raise BrokenOff("the connection broke off inside of an answer")
+                    raise BrokenOff("the connection closed in the middle of a response")
             for part in target.advance(count):
                 received(part)
             if not target.done:
@@ -434,7 +434,7 @@ class Stream:
     def check_wait(self, since_s: float) -> None:
         """Apply the socket's abort flag and timeout to an external wait that began at ``since_s``. Raises OSError."""
         if self._aborted:
-            raise ConnectionAbortedError("the connection was broken off")
+            raise ConnectionAbortedError("the connection was aborted")
         if time.monotonic() > since_s + self._timeout_s:
             raise TimeoutError("timed out")
 

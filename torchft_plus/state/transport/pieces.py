@@ -90,10 +90,10 @@ def piece_transport(name: str, security: Security) -> PieceTransport | None:
     if name == "http":
         return None
     if name not in TRANSPORTS:
-        raise ValueError(f"state_transport is {name!r}: give one of {', '.join(['http', *TRANSPORTS])}")
+        raise ValueError(f"state_transport is {name!r}: choose from {', '.join(['http', *TRANSPORTS])}")
     if security.tls is not None:
         raise ValueError(
-            f'state_transport is {name!r}, which would send the state without the run\'s TLS: write "http"'
+            f'state_transport is {name!r}, which would send the state without the run\'s TLS: use "http"'
         )
     try:
         return importlib.import_module(TRANSPORTS[name]).Transport()
