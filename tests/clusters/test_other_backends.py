@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import json
 import os
@@ -11,15 +12,20 @@ import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
 from cluster_run import PROGRAM, TOKEN, ClusterRun, kill
 
+from lighthouse.common.security import Security
 from torchft_plus.config import RunFile
+from torchft_plus.launch.agent_server import AgentServer
 from torchft_plus.launch.backends.base import AgentCommand
 from torchft_plus.launch.backends.ssh import SshBackend
+from torchft_plus.launch.host.main import REPLACED
 from torchft_plus.launch.host.ports import PortPicker
+from torchft_plus.pb import host_pb2 as pb
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 MakeRun = Callable[..., ClusterRun]
@@ -76,6 +82,78 @@ def test_the_launcher_dies_or_is_cut_off_and_the_groups_keep_training(make_run: 
         range(1, summary["steps"] + 1)
     )
     assert "holds a run that has ended" in run.tool("run", "run.toml", status=2)
+
+
+def test_a_successor_keeps_a_drain_and_the_ranks_find_its_lighthouse(make_run: MakeRun) -> None:
+    bind = f"127.0.0.1:{PortPicker().pick()}"
+    run = make_run(
+        3, f'backend = "agents"\nadopt = true\nbind = "{bind}"\n[lighthouse]\nbind = "127.0.0.1:0"'
+    )
+    run.environment |= {"TORCHFT_PLUS_TOKEN": TOKEN, "TORCHFT_PLUS_BIND": "lo"}
+    for host in ("host-0-0", "host-1-0", "host-2-0"):
+        run.start(
+            host, [*PROGRAM, "agent", "run.toml", "--launcher", bind, "--folder", "run", "--host", host]
+        )
+    run.launch()
+    run.await_all()
+    run.tool("drain", "replica_2", "--yes", "--address", str(run.folder))
+    saved = run.folder / "launcher.json"
+    run.until(lambda: '"STOPPED"' in saved.read_text(), "the drain")
+    since = kill([run.launcher.pid])
+    assert "was started with 3" in run.tool("run", "run.toml", "--launch.replicas=2", status=2)
+    run.launch()
+    run.until(
+        lambda: len(run.events("lighthouse", "connected", since)) == 2, "the ranks to find the Lighthouse"
+    )
+    run.names.remove("replica_2")
+    run.await_life("replica_1", kill(run.life("replica_1")["pids"]))
+    assert run.life("replica_2")["time"] < since
+    assert [failure["healed"] for failure in run.finish()["failures"]] == [True]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a PID namespace needs root")
+def test_an_agent_resolves_an_interface_and_gives_up_its_pod_without_a_launcher(make_run: MakeRun) -> None:
+    run, server = make_run(1, "zygote = false"), AgentServer("127.0.0.1:0", Security(TOKEN))
+    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
+    command = [
+        *PROGRAM,
+        "agent",
+        "run.toml",
+        "--host=a",
+        "--folder=run",
+        f"--launcher=127.0.0.1:{server.port}",
+    ]
+
+    def greeted(*words: str, before: tuple[str, ...] = ()) -> tuple[subprocess.Popen[bytes], Any]:
+        agent, hellos = run.start("agent", [*before, *command, *words]), []
+        run.until(
+            lambda: hellos.extend(one for one in server.take() if one[1] and one[1].hello.host) or hellos,
+            "a hello",
+        )
+        assert hellos[0][1].hello.address == "127.0.0.1"
+        return agent, hellos[0][0]
+
+    with contextlib.closing(server):
+        agent, stream = greeted("--launch.env.TORCHFT_PLUS_BIND=lo")
+        stream.send(pb.HostOrder(leave=REPLACED))
+        assert agent.wait(60) == 3, "status 0 would complete the pod's index for good"
+        agent, stream = greeted(before=("unshare", "--pid", "--fork"))
+        stream.send(pb.HostOrder(inject=pb.InjectFault(action="kill_host")))
+        assert agent.wait(60) == 137, "as PID 1"
+        brief = ["--fault_tolerance.timeout_ms=1000", "--fault_tolerance.outage_limit_ms=1000"]
+        assert run.start("agent", [*command, *brief, "--launch.backend=kubernetes"]).wait(60) == 0
+
+
+@pytest.mark.parametrize(("bind", "expected"), [("lo", "lo"), ("127.0.0.1", None), ("localhost", None)])
+def test_the_hosts_get_an_interface_but_not_the_launcher_s_address(
+    make_run: MakeRun, bind: str, expected: str
+) -> None:
+    run = make_run(2, 'backend = "slurm"\nhost_python = "/opt/python"')
+    command = AgentCommand(
+        RunFile.load(run.directory / "run.toml"), run.folder, "", "", {"TORCHFT_PLUS_BIND": bind}
+    )
+    assert command.host_environment().get("TORCHFT_PLUS_BIND") == expected
+    assert command.words("a", shared_folder=True)[0] == "/opt/python"
 
 
 @pytest.mark.long

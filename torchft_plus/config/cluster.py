@@ -9,7 +9,13 @@ from typing import Literal
 from lighthouse.common.addresses import is_address
 from torchft_plus.config.strict_table import ConfigError, number
 
-_KEYS_OF_BACKENDS = {"hosts": "ssh", "ssh_command": "ssh", "slurm_job": "slurm", "monarch_hosts": "monarch"}
+_KEYS_OF_BACKENDS = {
+    "hosts": "ssh",
+    "ssh_command": "ssh",
+    "slurm_job": "slurm",
+    "srun_options": "slurm",
+    "monarch_hosts": "monarch",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,6 +37,10 @@ class ClusterOptions:
     ssh_command: tuple[str, ...] = ()
     slurm_job: str = ""
     """The job id of the hosts' allocation. Defaults to the job in which the launcher runs."""
+    srun_options: tuple[str, ...] = ()
+    """Additional options for the ``srun`` that starts each agent, such as those of a container plugin."""
+    host_python: str = ""
+    """The interpreter of the agents under SLURM, ssh and Monarch. Defaults to the launcher's own."""
     monarch_hosts: str = ""
     """A function, as "package.module:name", that returns a Monarch ``HostMesh``; by default all run on this host."""
 
@@ -56,6 +66,15 @@ def check_cluster(options: ClusterOptions, ranks_per_replica: int, hosts_wanted:
     for key, backend in _KEYS_OF_BACKENDS.items():
         if getattr(options, key) and options.backend != backend:
             raise ConfigError(f'launch.{key} applies only to launch.backend = "{backend}": remove it.')
+    if options.host_python and options.backend not in ("slurm", "ssh", "monarch"):
+        raise ConfigError(
+            'launch.host_python applies only to launch.backend = "slurm", "ssh" or "monarch": remove it.'
+        )
+    for option in options.srun_options:
+        if not option.startswith("-"):
+            raise ConfigError(
+                f"launch.srun_options has {option!r}, expected one word per option, such as --cpu-bind=none."
+            )
     for host in options.hosts:
         if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.:@-]{0,127}", host):
             raise ConfigError(f"launch.hosts has {host!r}, expected an ssh destination such as user@node1.")

@@ -11,6 +11,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from lighthouse.history.event import Event
 from torchft_plus.launch.fleet import Fleet
+from torchft_plus.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 from torchft_plus.pb import host_pb2 as pb
 
 
@@ -109,6 +110,28 @@ class Incarnations:
         )
         incarnation.handled.add("spawn")
         self.current[incarnation.replica_id] = self._all[incarnation.id] = incarnation
+
+    def save(self) -> Snapshot:
+        """Return what is known about each group's current incarnation, beyond what its hosts can report again."""
+        return {
+            name: save_fields(one, 0)
+            | {
+                "hosts": one.hosts,
+                "lost": one.lost,
+                "seen_exits": sorted(one.seen_exits),
+                "announced": "spawn" in one.handled,
+            }
+            for name, one in self.current.items()
+        }
+
+    def restore(self, saved: Snapshot) -> None:
+        """Adopt the incarnations that an earlier launcher saved."""
+        for name, fields in saved.items():
+            one = Incarnation(name, fields["id"], tuple(fields["hosts"]), lost=fields["lost"])
+            restore_fields(one, fields, 0)
+            one.seen_exits.update(fields["seen_exits"])
+            one.handled.update(["spawn"] * fields["announced"])
+            self.current[name] = self._all[one.id] = one
 
     # --- orders ---------------------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -18,11 +19,13 @@ from torchft_plus.launch.agent_server import AgentServer, Stream
 from torchft_plus.launch.backends.base import AgentCommand, Backend
 from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.fleet import Arrival, Runs, Updates
-from torchft_plus.launch.host.main import HEARTBEAT_S
+from torchft_plus.launch.host.main import HEARTBEAT_S, REPLACED
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.pb import host_pb2 as pb
 
 ADDRESS_FILE = "launcher.address"
+_OWNER_FILE = "launcher.id"
+"""Tells launchers apart that have the same address, as behind a Kubernetes Service."""
 OWN_LOGS = ("launcher", "lighthouse")
 _FIRST_DELAY_S, _LONGEST_DELAY_S = 1.0, 60.0
 _LEAVE_S = 5.0
@@ -97,6 +100,7 @@ class RemoteFleet:
         self._host_of: dict[Stream, str] = {}
         self._state = pb.LauncherState()
         self._adopts = bool(earlier_hosts)
+        self._id = uuid.uuid4().hex
         self._checked_s = 0.0
         self._leave_by_s: float | None = None
 
@@ -106,6 +110,7 @@ class RemoteFleet:
 
     def open(self, now_s: float) -> None:
         publish(self._folder / ADDRESS_FILE, self._address)
+        publish(self._folder / _OWNER_FILE, self._id)
         # The agents of an earlier launcher reconnect by themselves.
         start_at_s = now_s + self._adopts * 2 * self._silence_s
         self._agents = {host: _Agent(now_s, start_at_s) for host in self.hosts}
@@ -168,7 +173,8 @@ class RemoteFleet:
         if now_s - self._checked_s >= 1.0 and self._leave_by_s is None:
             self._checked_s = now_s
             with contextlib.suppress(OSError):
-                if (address := (self._folder / ADDRESS_FILE).read_text().strip()) != self._address:
+                address = (self._folder / ADDRESS_FILE).read_text().strip()
+                if address != self._address or (self._folder / _OWNER_FILE).read_text().strip() != self._id:
                     raise Superseded(f"The launcher at {address} has taken this run over.")
 
     def _keep_agents(self, now_s: float, updates: Updates) -> None:
@@ -212,7 +218,7 @@ class RemoteFleet:
     def _greet(self, stream: Stream, hello: pb.HostHello) -> None:
         agent = self._agents.get(hello.host)
         if agent is None or hello.session in agent.replaced_sessions or self._leave_by_s is not None:
-            why = "the run is over" if self._leave_by_s is not None else "another agent has replaced it"
+            why = "the run is over" if self._leave_by_s is not None else REPLACED
             why = f"the launcher knows no host {hello.host[:100]!r}" if agent is None else why
             stream.send(pb.HostOrder(leave=why))
             stream.end()

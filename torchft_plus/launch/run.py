@@ -17,6 +17,7 @@ from rich.console import Console
 from rich.text import Text
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
+from lighthouse.common.command_line import complain
 from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
 from lighthouse.history.run import RunHistory
@@ -25,15 +26,25 @@ from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
+from torchft_plus.launch.backends.kubernetes import RUN_VARIABLE, KubernetesRun
 from torchft_plus.launch.chaos import Schedule
 from torchft_plus.launch.check import check
 from torchft_plus.launch.event_folder import read_history
+from torchft_plus.launch.handover import check_adoptable
 from torchft_plus.launch.launcher_page import LauncherPage
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.launch.supervisor import LighthouseFailed, RunResult, Supervisor
 from torchft_plus.launch.view import View, standard_console
 
 _GREETING_S = 1.0
+
+
+class RunEnded(ConfigError):
+    """The folder to adopt holds a run that has ended with ``exit_code``."""
+
+    def __init__(self, folder: Path, exit_code: int) -> None:
+        super().__init__(f"launch.folder {folder} holds a run that has ended: name another, or remove it.")
+        self.exit_code = exit_code
 
 
 def make_folder(run: RunFile) -> Path:
@@ -122,7 +133,17 @@ def run(
     Raises:
         ConfigError: the run file or the machine is unfit. Nothing was started.
     """
-    summary = supervise(load_for_launch(path, arguments), environment, console or standard_console())
+    name = environment.get(RUN_VARIABLE) if "--launch.backend=kubernetes" in arguments else None
+    try:
+        summary = supervise(load_for_launch(path, arguments), environment, console or standard_console())
+    except ConfigError as error:
+        if name and isinstance(error, RunEnded):  # The last pod died between its verdict and its exit.
+            KubernetesRun(name).end()
+            return complain(error, error.exit_code)
+        if name:
+            with contextlib.suppress(ConfigError):
+                KubernetesRun(name).end_if_first()
+        raise
     return ExitCode.NOT_FINISHED if summary is None else summary.exit_code
 
 
@@ -146,7 +167,8 @@ def supervise(
     folder = make_folder(run_file)
     history = read_history(folder) if run_file.launch.cluster.adopt else RunHistory()
     if history.over is not None:
-        raise ConfigError(f"launch.folder {folder} holds a run that has ended: name another, or remove it.")
+        raise RunEnded(folder, history.over.integer("exit_code"))
+    check_adoptable(run_file, history, folder)
     console.print(Text(f"run folder: {folder}"), soft_wrap=True)
     view = View(console, run_file.steps, run_file.fault_tolerance.steps_per_commit)
     try:
@@ -164,7 +186,7 @@ def supervise(
                     (folder / TOKEN_FILE).unlink()
         raise
     console.print(
-        Text(f"to watch it: torchft-plus top {folder}, or torchft-plus page {folder}"), soft_wrap=True
+        Text(f"to watch it: torchft-plus top {folder}, or torchft-plus dashboard {folder}"), soft_wrap=True
     )
     try:
         with view:

@@ -28,6 +28,7 @@ from torchft_plus.config import RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.launch.backends.choice import make_fleet
 from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
+from torchft_plus.launch.handover import read_handover, write_handover
 from torchft_plus.launch.host_watch import HostWatch
 from torchft_plus.launch.incarnations import Incarnation, Incarnations, signal_name
 from torchft_plus.launch.lighthouse_keeper import LISTEN_DEADLINE_S, LighthouseKeeper
@@ -121,6 +122,7 @@ class Supervisor:
         self._run, self._observer, self._history = run, observer, history
         self._log = EventLog(folder / "events" / "launcher.jsonl", "launcher", environment)
         self._address_file = folder / ADDRESS_FILE
+        self._folder, saved = folder, read_handover(folder, history)
         self._fleet = make_fleet(run, folder, environment, security, self._log, history.hosts)
         external = run.fault_tolerance.lighthouse
         self._keeper = None if external else LighthouseKeeper(run, folder, environment)
@@ -128,22 +130,38 @@ class Supervisor:
             lambda: self._keeper.address if self._keeper else external, run.fault_tolerance.job_id, security
         )
         self._incarnations = Incarnations(run.replica_ids, self._fleet, self._log, self._reporter.report)
-        for spawn in history.spawns.values():
-            self._incarnations.adopt(spawn)
+        if saved:
+            self._incarnations.restore(saved["incarnations"])
+        else:
+            for spawn in history.spawns.values():
+                self._incarnations.adopt(spawn)
         running = {name: incarnation.hosts for name, incarnation in self._incarnations.current.items()}
         self._policy = RestartPolicy(
-            run.replica_ids, run.launch.ranks_per_replica, self._fleet.hosts, _limits(run), running
+            run.replica_ids,
+            run.launch.ranks_per_replica,
+            self._fleet.hosts,
+            _limits(run),
+            None if saved else running,
         )
+        self._offset_ms = round(1000 * (time.time() - time.monotonic()))
+        self._began_s: float = saved.get("began", time.time()) - self._offset_ms / 1000
+        self._is_saved = False
+        """Whether ``launcher.json`` is up to date."""
+        if saved:
+            self._policy.restore(saved["policy"], self._offset_ms, int(1000 * time.monotonic()))
         self._chaos_entries = run.chaos if chaos is None else ()
         self._chaos = chaos or ChaosSchedule(
-            run.chaos, time.monotonic(), run.fault_tolerance.steps_per_commit, adopted=bool(running)
+            run.chaos,
+            time.monotonic(),
+            run.fault_tolerance.steps_per_commit,
+            adopted=bool(running),
+            fired=history.record.fired_chaos,
         )
         self._start_watch = StartWatch()
         self._hosts = HostWatch(run, self._incarnations, self._log, self._decide)
         self._signals: list[int] = []
         self._last_lines: dict[str, list[str]] = {}
         self._end: End | None = None
-        self._is_stopping = False
         self._leaves_ranks = False
         """Whether the ranks keep running after this launcher exits, for another launcher to adopt."""
 
@@ -209,14 +227,14 @@ class Supervisor:
     # --- the loop -------------------------------------------------------------------------------------------
 
     def _loop(self) -> None:
-        began_s, deadline_s, handled_signals = time.monotonic(), self._run.launch.deadline_s, 0
+        deadline_s, handled_signals = self._run.launch.deadline_s, 0
         while self._end is None:
             self._wait()
             now_s = time.monotonic()
             if len(self._signals) > handled_signals:
                 handled_signals += 1
                 self._stop_by_signal(now_s)
-            if deadline_s and now_s >= began_s + deadline_s:
+            if deadline_s and now_s >= self._began_s + deadline_s:
                 self._stop_once(f"The run did not end within launch.deadline_s = {deadline_s:g}.", now_s)
             if self._chaos.finished:
                 self._stop_once(self._chaos.finished, now_s)
@@ -231,8 +249,24 @@ class Supervisor:
                 self._observer.say(warning)
             self._inject(now_s)
             self._decide(None, now_s)
+            self._save()
             self._watch_lighthouse(now_s)
             self._observer.refresh(self._history)
+
+    def _save(self) -> None:
+        """Save the decisions for a successor. A stop by signal is not among them: the scheduler may only be moving us."""
+        if self._is_saved or self._signals or not self._run.launch.cluster.adopt:
+            return
+        self._is_saved = True
+        state = {
+            "began": self._began_s + self._offset_ms / 1000,
+            "policy": self._policy.save(self._offset_ms),
+            "incarnations": self._incarnations.save(),
+        }
+        try:
+            write_handover(self._folder, state)
+        except OSError as error:
+            self._observer.say(f"The launcher cannot save its state for a successor: {error}.")
 
     def _stop_by_signal(self, now_s: float) -> None:
         name = signal.Signals(self._signals[0]).name
@@ -293,14 +327,18 @@ class Supervisor:
             self._stop_once("An operator has stopped the run.", now_s)
 
     def _stop_once(self, reason: str, now_s: float) -> None:
-        if not (self._is_stopping or self._signals):
-            self._is_stopping = True
+        if not (self._policy.is_stopping or self._signals):
             self._decide(StopRequested(reason), now_s)
 
     def _decide(self, event: PolicyEvent | None, now_s: float) -> None:
         """Pass an event to the policy, or a clock tick if ``event`` is None, and apply the effects."""
         now_ms, incarnations = int(1000 * now_s), self._incarnations
-        for effect in self._policy.tick(now_ms) if event is None else self._policy.handle(event, now_ms):
+        is_routine = event is None or (
+            isinstance(event, Progressed) and self._policy.groups[event.replica_id].trains
+        )
+        effects = self._policy.tick(now_ms) if event is None else self._policy.handle(event, now_ms)
+        self._is_saved &= is_routine and not effects
+        for effect in effects:
             match effect:
                 case Start(replica_id, hosts):
                     incarnations.start(replica_id, hosts)
@@ -338,6 +376,7 @@ class Supervisor:
         for incarnation in self._incarnations.take_changed():
             if not incarnation.number:
                 continue
+            self._is_saved = False
             exits = incarnation.take_exits()
             for one in exits:
                 self._on_exit(incarnation, one, len(exits) == 1 and not incarnation.doomed, now_s)
@@ -432,6 +471,7 @@ class Supervisor:
 
     def _apply(self, injection: Injection, incarnation: Incarnation) -> None:
         action, rank = injection.action, injection.rank
+        self._is_saved = False
         incarnation.injected |= action in SIGNALS or injection.ends_target
         incarnation.made_to_leave |= injection.ends_target
         incarnation.doomed |= injection.ends_target and (rank is None or action == "kill_host")

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from lighthouse.common.addresses import BIND_VARIABLE, is_interface, numeric
 from torchft_plus.config import RunFile
 from torchft_plus.config.paths import escape
 from torchft_plus.launch.fleet import Loss
@@ -31,13 +32,30 @@ class AgentCommand:
     environment: Mapping[str, str]
 
     def words(self, host: str, *, shared_folder: bool) -> list[str]:
-        """Return the agent's command line. ``host`` must have the interpreter and the run file at the same paths."""
+        """Return the agent's command line. ``host`` must have the run file at the same path."""
         return [
-            *(sys.executable, "-m", "torchft_plus", "agent", str(self.run.path.absolute())),
+            *(
+                self.run.launch.cluster.host_python or sys.executable,
+                "-m",
+                "torchft_plus",
+                "agent",
+                str(self.run.path.absolute()),
+            ),
             *("--host", host, "--folder", escape(str(self.folder))),
             *("--launcher", self.address_in_file if shared_folder else self.address),
             *self.run.trainer_arguments,
         ]
+
+    def host_environment(self) -> dict[str, str]:
+        """Return the environment for an agent. ``TORCHFT_PLUS_BIND`` is dropped if it is the launcher's own address."""
+        environment = dict(self.environment)
+        if (bind := environment.get(BIND_VARIABLE)) and not is_interface(bind):
+            with contextlib.suppress(
+                ValueError
+            ):  # An unknown name may be an interface that only the hosts have.
+                numeric(bind)
+                del environment[BIND_VARIABLE]
+        return environment
 
     def log_of(self, host: str) -> Path:
         """Return the log file of the command that starts the agent."""
@@ -87,6 +105,10 @@ class CommandBackend(Backend, ABC):
     def proves_death(self, status: int) -> bool:
         """Return whether this exit status of the command proves that the agent itself has exited."""
 
+    def logs(self, log: Path) -> list[Path]:
+        """Return the files whose last lines explain an exit of the command that writes to ``log``."""
+        return [log]
+
     def start_agent(self, host: str, command: AgentCommand) -> bool:
         if host in self._running:
             return False
@@ -118,7 +140,7 @@ class CommandBackend(Backend, ABC):
             if (status := process.poll()) is not None:
                 del self._running[host]
                 program = os.path.basename(str(process.args[0]))  # pyright: ignore[reportIndexIssue]
-                reason = f"{program} exited with status {status}{_last_line(log)}"
+                reason = f"{program} exited with status {status}{''.join(map(_last_line, self.logs(log)))}"
                 losses.append(Loss(host, reason, self.proves_death(status)))
         return losses
 

@@ -10,7 +10,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.security import Security
 from torchft_plus.config import RunFile
 from torchft_plus.launch.backends.base import Backend
-from torchft_plus.launch.backends.kubernetes import KubernetesBackend
+from torchft_plus.launch.backends.kubernetes import RUN_VARIABLE, KubernetesBackend
 from torchft_plus.launch.backends.monarch import MonarchBackend
 from torchft_plus.launch.backends.slurm import SlurmBackend
 from torchft_plus.launch.backends.ssh import SshBackend
@@ -46,11 +46,11 @@ def _backend(run: RunFile, environment: Mapping[str, str]) -> Backend:
     options = run.launch.cluster
     match options.backend:
         case "slurm":
-            return SlurmBackend(options.slurm_job, environment)
+            return SlurmBackend(options.slurm_job, environment, options.srun_options)
         case "ssh":
             return SshBackend(options.hosts, options.ssh_command)
         case "kubernetes":
-            return KubernetesBackend(numbered_hosts(run), environment.get("TORCHFT_PLUS_RUN", ""))
+            return KubernetesBackend(numbered_hosts(run), environment.get(RUN_VARIABLE, ""))
         case "monarch":
             return MonarchBackend(numbered_hosts(run), options.monarch_hosts)
         case _:

@@ -1,11 +1,15 @@
-"""The Kubernetes backend. Jobs keep one agent pod per host running, and the launcher watches them (docs/clusters/kubernetes.md)."""
+"""The Kubernetes backend (docs/clusters/kubernetes.md).
+
+Jobs keep one agent pod per host running. The launcher watches these pods, and deletes them when the run is over.
+"""
 
 from __future__ import annotations
 
 import logging
 import queue
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from lighthouse.common.kubernetes import KubernetesApi
@@ -16,20 +20,92 @@ from torchft_plus.launch.fleet import Loss
 
 logger = logging.getLogger(__name__)
 
+RUN_VARIABLE = "TORCHFT_PLUS_RUN"
+"""The run's name. It is set only in the launcher's pod."""
 RUN_LABEL = "torchft-plus/run"
 GROUP_LABEL = "torchft-plus/group"
-"""With one JobSet for all groups, JobSet's own index of the Job stands in for it."""
+"""With one JobSet for all groups, JobSet's Job index is used instead."""
 _JOB_INDEX = "jobset.sigs.k8s.io/job-index"
 _POD_INDEX = "batch.kubernetes.io/job-completion-index"
-_LOOK_S = 2.0
+_POLL_S, _RETRY_S = 2.0, 30.0
+
+
+class KubernetesRun:
+    """The JobSets and the launcher's Job of one run, in the launcher's namespace.
+
+    Raises:
+        ConfigError: The launcher is not running in a pod.
+    """
+
+    def __init__(self, name: str) -> None:
+        try:
+            self.api = KubernetesApi()
+        except ApiError as error:
+            raise ConfigError(
+                f'launch.backend is "kubernetes", but {error}: apply the manifests from'
+                " `torchft-plus kubernetes FILE`."
+            ) from error
+        namespace = f"namespaces/{self.api.namespace}"
+        self._job_sets = (
+            f"/apis/jobset.x-k8s.io/v1alpha2/{namespace}/jobsets?labelSelector={RUN_LABEL}={name}"
+        )
+        self._job = f"/apis/batch/v1/{namespace}/jobs/{name}-launcher"
+
+    def await_admission(self) -> None:
+        """Block while all JobSets are suspended, so that the time in Kueue's queue does not count as a timeout."""
+        is_queued = False
+        while True:
+            try:
+                job_sets = self.api.call("GET", self._job_sets)[1]["items"]
+                if not job_sets or not all(one["spec"].get("suspend") for one in job_sets):
+                    return
+                if not is_queued:
+                    logger.warning("All JobSets of this run are suspended. Waiting until one is admitted.")
+                is_queued = True
+            except ApiError:
+                if not is_queued:
+                    return
+            time.sleep(_POLL_S)
+
+    def end(self) -> None:
+        """Delete the JobSets, which frees their GPUs, and make this pod's exit status the result of its Job."""
+
+        def stop_retries() -> None:
+            # Any lower limit would fail the Job at once, and delete this pod with its log.
+            patch = {"spec": {"backoffLimit": self._failed_pods()}}
+            self.api.call("PATCH", self._job, patch)
+
+        _try("delete the run's JobSets", lambda: self.api.call("DELETE", self._job_sets))
+        _try("end the launcher's Job", stop_retries)
+
+    def end_if_first(self) -> None:
+        """End the run if this is its first launcher. A later one may fail for a passing reason while the groups train."""
+        _try("read the launcher's Job", lambda: self._failed_pods() or self.end())
+
+    def _failed_pods(self) -> int:
+        status = self.api.call("GET", self._job)[1].get("status", {})
+        return status.get("failed", 0) + len(status.get("uncountedTerminatedPods", {}).get("failed", ()))
+
+
+def _try(action: str, call: Callable[[], object]) -> None:
+    deadline_s = time.monotonic() + _RETRY_S
+    while True:
+        try:
+            call()
+            return
+        except ApiError as error:
+            if error.status in (403, 404) or time.monotonic() >= deadline_s:
+                logger.error("Could not %s, so delete the run with kubectl: %s", action, error)
+                return
+        time.sleep(_POLL_S)
 
 
 class KubernetesBackend(Backend):
-    """The pods of one run, in the launcher's own namespace.
+    """Uses the pods of one run as hosts. Its creation blocks while the run waits in a queue.
 
     Args:
-        hosts: see ``numbered_hosts``.
-        name: of the run, which its pods have as a label.
+        hosts: The host names, from ``numbered_hosts``.
+        name: The run's name, which its pods carry as a label.
 
     Raises:
         ConfigError: The launcher is not running in a pod.
@@ -37,16 +113,15 @@ class KubernetesBackend(Backend):
 
     def __init__(self, hosts: Sequence[str], name: str) -> None:
         super().__init__(hosts)
-        try:
-            self._api = KubernetesApi()
-        except ApiError as error:
-            raise ConfigError(
-                f'launch.backend is "kubernetes", but {error}: apply the manifests from `torchft-plus kubernetes FILE`.'
-            ) from error
+        self._run = KubernetesRun(name)
+        self._run.await_admission()
+        self._api = self._run.api
         self._pods_path = f"/api/v1/namespaces/{self._api.namespace}/pods"
         self._selector = f"{RUN_LABEL}={name},app.kubernetes.io/component=host"
-        self._running: dict[str, tuple[str, str]] = {}
-        """By host, the name and the uid of the pod whose container was last seen running."""
+        self._running: dict[str, Any] = {}
+        """Maps each host to its pod that was last seen running."""
+        self._seen_ended: set[str] | None = None
+        """The uids of the pods that had exited at the last poll."""
         self._losses: queue.SimpleQueue[Loss] = queue.SimpleQueue()
         self._to_replace: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._closing = threading.Event()
@@ -57,55 +132,69 @@ class KubernetesBackend(Backend):
         return [self._losses.get() for _ in range(self._losses.qsize())]
 
     def replace(self, host: str) -> None:
-        """Its pod is deleted, so that JobSet makes another, which may come to another node."""
+        """Delete the host's pod. Its Job creates another, which may be scheduled on any node."""
         self._to_replace.put(host)
 
     def close(self, keep_agents: bool) -> None:
         self._closing.set()
-        self._thread.join(_LOOK_S)
+        self._thread.join(_POLL_S)
+        if not keep_agents:
+            self._run.end()
 
     def _watch(self) -> None:
-        has_complained = False
+        has_warned = False
         while not self._closing.is_set():
             try:
-                self._look()
+                self._read_pods()
                 while not self._to_replace.empty():
                     if pod := self._running.get(self._to_replace.get()):
-                        body = {"preconditions": {"uid": pod[1]}}
-                        self._api.call("DELETE", f"{self._pods_path}/{pod[0]}", body, allowed=(404, 409))
-                has_complained = False
-            except (
-                ApiError
-            ) as error:  # The agents' own silence still tells of a loss, only without certainty.
-                if not has_complained:
-                    logger.warning("the pods cannot be watched: %s", error)
-                has_complained = True
-            self._closing.wait(_LOOK_S)
+                        self._delete(pod)
+                has_warned = False
+            except ApiError as error:  # A silent agent still reveals a loss, though not with certainty.
+                if not has_warned:
+                    logger.warning("The launcher cannot watch the hosts' pods, and keeps trying: %s", error)
+                has_warned = True
+            self._closing.wait(_POLL_S)
 
-    def _look(self) -> None:
+    def _delete(self, pod: Any) -> None:
+        name, node = pod["metadata"]["name"], pod["spec"].get("nodeName")
+        body = {"preconditions": {"uid": pod["metadata"]["uid"]}}
+        self._api.call("DELETE", f"{self._pods_path}/{name}", body, allowed=(404, 409))
+        logger.warning("Deleted the pod %s. If its node is faulty, run: kubectl cordon %s", name, node)
+
+    def _read_pods(self) -> None:
         pods = self._api.call("GET", f"{self._pods_path}?labelSelector={self._selector}")[1]["items"]
+        # An evicted pod on a dead node looks running for ever. Its replacement sorts after it, and so takes its place.
+        pods.sort(key=lambda pod: "deletionTimestamp" not in pod["metadata"])
         by_uid = {pod["metadata"]["uid"]: pod for pod in pods}
-        running = {_host_of(pod): pod["metadata"] for pod in pods if "running" in _container_state(pod)}
-        for host, (name, uid) in list(self._running.items()):
-            ended = _container_state(by_uid.get(uid, {})).get("terminated")
-            if uid not in by_uid or ended:
+        running = {_host_of(pod): pod for pod in pods if "running" in _container_state(pod)}
+        exits = {uid: end for uid, pod in by_uid.items() if (end := _container_state(pod).get("terminated"))}
+        unreported: set[str] = set() if self._seen_ended is None else exits.keys() - self._seen_ended
+        for host, pod in list(self._running.items()):
+            uid = pod["metadata"]["uid"]
+            if uid not in by_uid or uid in exits:
                 del self._running[host]
-                # A pod that is only deleted may run on, on a node that is cut off. So may one whose end the kubelet has not seen.
-                certain = (
-                    bool(ended) and ended.get("reason") != "ContainerStatusUnknown" and host not in running
-                )
-                how = (
-                    f"has ended ({ended.get('reason')}, status {ended.get('exitCode')})"
-                    if ended
-                    else "is deleted"
-                )
-                self._losses.put(Loss(host, f"its pod {name} {how}", certain))
-        self._running |= {host: (meta["name"], meta["uid"]) for host, meta in running.items()}
+                unreported.discard(uid)
+                # A pod may still run if it was only deleted, or if the kubelet did not see it exit.
+                is_seen = uid in exits and exits[uid].get("reason") != "ContainerStatusUnknown"
+                self._losses.put(Loss(host, _describe(pod, exits.get(uid)), is_seen and host not in running))
+        for uid in unreported:  # These failed at their start, which says nothing about their predecessors.
+            self._losses.put(Loss(_host_of(by_uid[uid]), _describe(by_uid[uid], exits[uid]), False))
+        self._running |= running
+        self._seen_ended = set(exits)
+
+
+def _describe(pod: Any, end: Any) -> str:
+    subject = f"its pod {pod['metadata']['name']}"
+    if end is None:
+        return f"{subject} was deleted"
+    last_line = "".join(f": {line[-300:]}" for line in end.get("message", "").strip().splitlines()[-1:])
+    return f"{subject} exited ({end.get('reason')}, status {end.get('exitCode')}){last_line}"
 
 
 def _host_of(pod: dict[str, Any]) -> str:
-    told = pod["metadata"].get("annotations", {}) | pod["metadata"].get("labels", {})
-    return f"host-{told.get(GROUP_LABEL, told.get(_JOB_INDEX))}-{told.get(_POD_INDEX)}"
+    tags = pod["metadata"].get("annotations", {}) | pod["metadata"].get("labels", {})
+    return f"host-{tags.get(GROUP_LABEL, tags.get(_JOB_INDEX))}-{tags.get(_POD_INDEX)}"
 
 
 def _container_state(pod: dict[str, Any]) -> dict[str, Any]:

@@ -70,7 +70,9 @@ class MonarchBackend(Backend):
 
     def _run_agent(self, host: str, command: AgentCommand) -> None:
         variables = {
-            name: value for name, value in command.environment.items() if name.startswith("TORCHFT_PLUS_")
+            name: value
+            for name, value in command.host_environment().items()
+            if name.startswith("TORCHFT_PLUS_")
         }
         words, log = command.words(host, shared_folder=False), str(command.log_of(host))
         try:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import AgentCommand, CommandBackend
@@ -22,24 +23,21 @@ class SlurmBackend(CommandBackend):
     Args:
         job: The allocation's job ID. If empty, ``SLURM_JOB_ID`` is used.
         environment: The launcher's environment.
+        options: Additional options for ``srun``.
 
     Raises:
         ConfigError: The allocation does not exist, or SLURM does not answer.
     """
 
-    def __init__(self, job: str, environment: Mapping[str, str]) -> None:
+    def __init__(self, job: str, environment: Mapping[str, str], options: Sequence[str] = ()) -> None:
+        self._options = options
         self._job = job or environment.get("SLURM_JOB_ID", "")
         if not self._job.isdecimal():
             raise ConfigError(
                 'launch.backend is "slurm", but there is no allocation: run this inside salloc --no-kill, set'
                 " launch.slurm_job, or submit the script from `torchft-plus slurm FILE`."
             )
-        # Otherwise srun would inherit the resource requests of the launcher's own job.
-        self._environment = {
-            name: value
-            for name, value in environment.items()
-            if name == "SLURM_CONF" or not name.startswith(("SLURM_", "SRUN_"))
-        }
+        self._environment = _without_job(environment)
         nodes = self._query("squeue", "--noheader", "--states=RUNNING", "--format=%N", "--jobs", self._job)
         if not nodes:
             raise ConfigError(
@@ -52,15 +50,20 @@ class SlurmBackend(CommandBackend):
         self.neighbour = address[1] if address else self.hosts[0]
 
     def command(self, host: str, agent: AgentCommand) -> tuple[list[str], Mapping[str, str], bytes]:
+        stem = str(agent.log_of(host).with_suffix(""))
         words = [
             *("srun", f"--jobid={self._job}", f"--nodelist={host}", "--nodes=1", "--ntasks=1"),
             # Without this, a step waits for the CPUs of its predecessor, which SLURM may still list.
             "--overlap",
             *("--mpi=none", "--cpu-bind=none", "--export=ALL", f"--job-name=agent-{host}"),
-            # The node writes the output itself, so that it needs no srun that lives.
-            *("--input=none", "--open-mode=append", f"--output={agent.log_of(host)}"),
+            # With %t in the name the node writes the file. Otherwise srun would, which may die before the agent.
+            *("--input=none", "--open-mode=append", f"--output={stem.replace('%', '%%')}.%t.log"),
+            *self._options,
         ]
-        return [*words, *agent.words(host, shared_folder=True)], self._environment, b""
+        return [*words, *agent.words(host, shared_folder=True)], _without_job(agent.host_environment()), b""
+
+    def logs(self, log: Path) -> list[Path]:
+        return [log.with_suffix(".0.log"), log]
 
     def proves_death(self, status: int) -> bool:
         """Return False: a node that SLURM marked down may still train. Only its next agent proves that the last one exited."""
@@ -79,3 +82,12 @@ class SlurmBackend(CommandBackend):
             message = " ".join(done.stderr.split())
             raise ConfigError(f"{words[0]} could not list the nodes of SLURM job {self._job}: {message}.")
         return done.stdout.strip()
+
+
+def _without_job(environment: Mapping[str, str]) -> dict[str, str]:
+    """Drop the variables from which ``srun`` would inherit the resource requests of the launcher's own job."""
+    return {
+        name: value
+        for name, value in environment.items()
+        if name == "SLURM_CONF" or not name.startswith(("SLURM_", "SRUN_"))
+    }

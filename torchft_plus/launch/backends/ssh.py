@@ -8,13 +8,14 @@ import shlex
 import shutil
 from collections.abc import Mapping, Sequence
 
+from lighthouse.common.addresses import BIND_VARIABLE
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import AgentCommand, CommandBackend
 from torchft_plus.launch.host.main import proves_end
 
 
 class SshBackend(CommandBackend):
-    """Uses hosts that have the interpreter, the working directory and the run file at the same paths as the launcher.
+    """Uses hosts that have the working directory and the run file at the same paths as the launcher.
 
     Args:
         hosts: The ssh destinations, such as "user@node1".
@@ -41,7 +42,7 @@ class SshBackend(CommandBackend):
         variables = {
             name: value
             for name, value in agent.environment.items()
-            if name.startswith("TORCHFT_PLUS_") and name != "TORCHFT_PLUS_BIND"
+            if name.startswith("TORCHFT_PLUS_") and name != BIND_VARIABLE
         }
         command = [*self._ssh, *(f"-o{option}" for option in options), "-T", host, remote]
         return command, agent.environment, json.dumps(variables).encode()

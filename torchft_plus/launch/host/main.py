@@ -19,7 +19,15 @@ from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 
-from lighthouse.common.addresses import IN_FILE, is_wildcard, join_address, parse_address, publish
+from lighthouse.common.addresses import (
+    BIND_VARIABLE,
+    IN_FILE,
+    is_wildcard,
+    join_address,
+    numeric,
+    parse_address,
+    publish,
+)
 from lighthouse.common.events import EventLog
 from lighthouse.common.security import Security
 from torchft_plus.config import RunFile
@@ -36,9 +44,11 @@ SILENCE_S = 3.0
 KEPT_LINES = 200_000
 """Number of events that are buffered for an unreachable launcher. Older ones are dropped and counted."""
 _BYTES_IN_A_REPORT = 1 << 20
-_POLL_MS, _END_S = 10, 30.0
+_POLL_MS, _END_S, _QUIET_S = 10, 30.0, 30.0
 LEFT, ORPHANED, REFUSED, DUPLICATE = 0, 1, 2, 3
 """The agent's exit statuses."""
+REPLACED = "another agent has replaced it"
+"""The launcher's reason for dismissing an agent whose host has a newer one."""
 
 
 def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Mapping[str, str]) -> int:
@@ -53,6 +63,7 @@ def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Map
 
     Returns:
         ``LEFT``, ``ORPHANED``, ``REFUSED`` (wrong token), or ``DUPLICATE`` if this host already has an agent for this run.
+        On Kubernetes an orphaned agent returns ``LEFT``, because its Job would replace a failed pod for ever.
     """
     with socket.socket(socket.AF_UNIX) as lock:
         try:  # The kernel frees an abstract name with its process, which no lock file on a shared disk can promise.
@@ -73,6 +84,16 @@ def proves_end(status: int) -> bool:
     return status <= LEFT or status == 128 + signal.SIGTERM
 
 
+def longest_shutdown_s(run: RunFile) -> float:
+    """Return how long an agent may take to exit after SIGTERM."""
+    return _grace_s(run) + _END_S
+
+
+def _grace_s(run: RunFile) -> float:
+    table = run.fault_tolerance
+    return run.launch.stop_grace_s + table.checkpoint_on_sigterm * table.busy_timeout_ms / 1000
+
+
 def _machine() -> str:
     """Return an id that is equal for two agents only if they compete for the same lock."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip() + os.readlink("/proc/self/ns/net")
@@ -84,6 +105,8 @@ class _Service:
     ) -> None:
         (folder / "events").mkdir(mode=0o750, parents=True, exist_ok=True)
         self._run, self._launcher = run, launcher
+        bind = run.launch.env.get(BIND_VARIABLE, environment.get(BIND_VARIABLE))
+        self._own_address = numeric(bind) if bind else ""
         self._security: Security = run.security.resolve(environment)
         self._hello = pb.HostHello(host=host, session=uuid.uuid4().hex, machine=_machine(), pid=os.getpid())
         self._follower = EventFollower(folder / "events")
@@ -101,6 +124,7 @@ class _Service:
         """The number of the next line to send on this stream. None until the launcher has reported which lines it has."""
         self._greeted = self._was_heard = False
         self._heard_s = self._dialled_s = self._reported_s = time.monotonic()
+        self._quiet_until_s = 0.0
         self._status: int | None = None
         self._end_by_s = float("inf")
 
@@ -123,7 +147,7 @@ class _Service:
 
     def _on_sigterm(self, *_: object) -> None:
         """Drain the host: give its ranks the grace period to exit gracefully, and start no new ones."""
-        self._end_by_s = min(self._end_by_s, time.monotonic() + self._run.launch.stop_grace_s)
+        self._end_by_s = min(self._end_by_s, time.monotonic() + _grace_s(self._run))
         for state in self._agent.poll(time.monotonic(), everything=True):
             self._agent.obey(
                 pb.HostOrder(signal=pb.SignalIncarnation(incarnation=state.incarnation, signal="SIGTERM"))
@@ -150,7 +174,7 @@ class _Service:
             logger.error(
                 "no launcher has answered at %s for outage_limit_ms: stopping the ranks", self._launcher
             )
-            self._status = ORPHANED
+            self._status = LEFT if self._run.launch.cluster.backend == "kubernetes" else ORPHANED
         if self._end_by_s < float("inf") and (now_s > self._end_by_s or not self._agent.descriptors):
             self._status = self._status or 128 + signal.SIGTERM
 
@@ -162,7 +186,8 @@ class _Service:
                 logger.error("the launcher at %s cannot be used: %s", self._launcher, uplink.error)
                 self._status = REFUSED
             elif uplink.error or is_silent:
-                if self._sent_lines is not None or not self._was_heard:
+                if self._sent_lines is not None or (not self._was_heard and now_s >= self._quiet_until_s):
+                    self._quiet_until_s = now_s + _QUIET_S
                     logger.info("no launcher at %s: %s", self._launcher, uplink.error or "it is silent")
                 uplink.close()
                 self._uplink, self._sent_lines, self._greeted = None, None, False
@@ -172,7 +197,7 @@ class _Service:
             self._uplink = Uplink(self._launcher, next(self._attempts), self._security, self._wake)
             self._dialled_s = now_s
         if self._uplink is not None and self._uplink.route is not None and not self._greeted:
-            self._hello.address = os.environ.get("TORCHFT_PLUS_BIND") or self._uplink.route[1]
+            self._hello.address = self._own_address or self._uplink.route[1]
             self._uplink.send(pb.HostReport(hello=self._hello, sent_s=time.time()))
             self._greeted = True
 
@@ -185,9 +210,10 @@ class _Service:
                 self._take_state(order.state)
             elif order.HasField("leave"):
                 logger.info("the agent exits: %s", order.leave)
-                self._status = LEFT
+                self._status = DUPLICATE if order.leave == REPLACED else LEFT
             elif order.inject.action == "kill_host":
                 os.kill(os.getpid(), signal.SIGKILL)
+                os._exit(128 + signal.SIGKILL)  # PID 1, as in a container, cannot kill itself.
             elif not (order.HasField("start") and self._end_by_s < float("inf")):
                 self._agent.obey(order)
         return self._sent_lines is not None and not was_open
@@ -199,11 +225,12 @@ class _Service:
             self._lines.popleft()
         if self._sent_lines is None:
             self._sent_lines = state.lines_taken
-        if not is_wildcard(address):
+        if not is_wildcard(address) and (self._run.fault_tolerance.lighthouse or address.startswith(IN_FILE)):
             self._agent.lighthouse_address = address
             return
         # The launcher's own Lighthouse moves with it, and ranks reread this file whenever they connect.
-        address = join_address(self._uplink.route[0], parse_address(address)[1])
+        if is_wildcard(address):
+            address = join_address(self._uplink.route[0], parse_address(address)[1])
         if address != self._lighthouse:
             self._agent.lighthouse_address = address
             with contextlib.suppress(OSError):

@@ -38,6 +38,14 @@ class Budget:
         while now_ms - self._times_ms[0] >= self._window_ms:
             self._times_ms.popleft()
 
+    def save(self, offset_ms: int) -> list[int]:
+        """Return the times of the failures, plus ``offset_ms``."""
+        return [time_ms + offset_ms for time_ms in self._times_ms]
+
+    def restore(self, times_ms: list[int], offset_ms: int) -> None:
+        """Undo ``save``."""
+        self._times_ms = deque(time_ms - offset_ms for time_ms in times_ms)
+
     def describe(self) -> str:
         """Return the end of a message that starts with the name of the group or host."""
         return f"failed {self.spent} times within {self._window_ms / 1000:g} s"
@@ -71,6 +79,11 @@ class SpareHosts:
     def __init__(self, hosts: list[Host], window_ms: int) -> None:
         self._hosts = hosts
         self._window_ms = window_ms
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all spares, usable or not."""
+        return [host.name for host in self._hosts]
 
     def count_free(self, now_ms: int) -> int:
         """Return the number of spares that a group may move to now."""

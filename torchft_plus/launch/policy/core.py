@@ -53,6 +53,7 @@ from torchft_plus.launch.policy.interface import (
     Unwound,
 )
 from torchft_plus.launch.policy.placement import Placement
+from torchft_plus.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 
 ENDS_THE_RUN = {
     exit_status.REPLICAS_DIFFER: "replicas differ",
@@ -156,6 +157,46 @@ class RestartPolicy:
         return not self._ending and all(
             group.phase in ENDED or group.trains for group in self.groups.values()
         )
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether a stop is under way, so that another ``StopRequested`` would kill the groups."""
+        return bool(self._stop_reason)
+
+    def save(self, offset_ms: int) -> Snapshot:
+        """Return all decisions so far as JSON values. ``offset_ms`` is the wall clock minus the policy's clock."""
+        groups = {
+            name: save_fields(group, offset_ms)
+            | {
+                "phase": group.phase.name,
+                "incarnation": save_fields(group.incarnation, offset_ms),
+                "ended_ranks": list(group.incarnation.ended_ranks.items()),
+            }
+            for name, group in self.groups.items()
+        }
+        return {
+            "placement": self._placement.save(offset_ms),
+            "groups": groups,
+            "budget": self._budget.save(offset_ms),
+            "end": [self._ending, self._status, self._stop_reason],
+        }
+
+    def restore(self, saved: Snapshot, offset_ms: int, now_ms: int) -> None:
+        """Continue from what an earlier launcher's policy saved. Call it before the first event."""
+        self._placement.restore(saved["placement"], offset_ms)
+        self._budget.restore(saved["budget"], offset_ms)
+        self._ending, self._status, self._stop_reason = saved["end"]
+        for name, group in self.groups.items():
+            fields = saved["groups"][name]
+            restore_fields(group, fields, offset_ms)
+            restore_fields(group.incarnation, fields["incarnation"], offset_ms)
+            group.phase, group.incarnation.ended_ranks = Phase[fields["phase"]], dict(fields["ended_ranks"])
+            group.has_standby = False  # Standbys are not adopted.
+            # The agents need time to reconnect before any wait for them may expire.
+            if group.phase is Phase.WAITING_FOR_HOST:
+                group.until_ms = now_ms + round(1000 * self._options.host_wait_s)
+            elif group.until_ms is not None and group.phase is not Phase.WAITING:
+                group.until_ms = max(group.until_ms, now_ms + KILL_DEADLINE_MS)
 
     def story(self) -> list[str]:
         """Return the most recent decisions, one line each."""

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from torchft_plus.launch.policy.budgets import Budget, Host, HostState, SpareHosts
 from torchft_plus.launch.policy.groups import SupervisedGroup
 from torchft_plus.launch.policy.interface import Emit, Limits, PolicyEffect, Say
+from torchft_plus.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 
 
 class Placement:
@@ -39,6 +40,25 @@ class Placement:
             budget = Budget(options.max_group_failures, self.window_ms)
             self.groups[name] = SupervisedGroup(name, own, budget, own[0])
         self._spares = SpareHosts(free, self.window_ms)
+
+    def save(self, offset_ms: int) -> Snapshot:
+        """Return the state of all hosts. One that is neither a group's nor a spare has been retired."""
+        hosts = {
+            name: save_fields(host, offset_ms) | {"lost": host.state is HostState.LOST}
+            for name, host in self.hosts.items()
+        }
+        groups = {name: [group.suspect.name, *group.host_names] for name, group in self.groups.items()}
+        return {"hosts": hosts, "groups": groups, "spares": self._spares.names}
+
+    def restore(self, saved: Snapshot, offset_ms: int) -> None:
+        """Undo ``save``. Hosts that were added since become spares."""
+        for name, fields in saved["hosts"].items():
+            restore_fields(self.hosts[name], fields, offset_ms)
+            self.hosts[name].state = HostState.LOST if fields["lost"] else HostState.EXPECTED
+        for name, group in self.groups.items():
+            group.suspect, *group.hosts = (self.hosts[host] for host in saved["groups"][name])
+        spares = [*saved["spares"], *(name for name in self.hosts if name not in saved["hosts"])]
+        self._spares = SpareHosts([self.hosts[name] for name in spares], self.window_ms)
 
     def group_on(self, host: Host) -> SupervisedGroup | None:
         """Return the group that runs on ``host``, or None for a spare."""

@@ -1,0 +1,71 @@
+"""``launcher.json`` in the run folder: the decisions that a launcher leaves for one that adopts the run."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from pathlib import Path
+
+from lighthouse.common.formats import FormatError, check_format
+from lighthouse.history.run import RunHistory
+from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.launch.policy.snapshot import Snapshot
+
+logger = logging.getLogger(__name__)
+
+FILE = "launcher.json"
+FORMAT = 1
+
+
+def check_adoptable(run: RunFile, history: RunHistory, folder: Path) -> None:
+    """Raise ConfigError if the run in ``folder`` has another shape than the run file."""
+    if history.description is None:
+        return
+    wanted = run.launch.cluster.hosts_per_replica
+    size = next((len(spawn.texts("hosts")) for spawn in history.spawns.values()), wanted)
+    groups = len(history.description.texts("groups"))
+    for key, now, before in (("replicas", run.launch.replicas, groups), ("hosts_per_replica", wanted, size)):
+        if now != before:
+            raise ConfigError(
+                f"launch.{key} is {now}, but the run in {folder} was started with {before}: restore that value to"
+                " adopt the run, or choose another launch.folder."
+            )
+
+
+def read_handover(folder: Path, history: RunHistory) -> Snapshot:
+    """Return what the last launcher saved, or nothing if that is missing, damaged or older than the event log.
+
+    Raises:
+        ConfigError: A later release wrote the file.
+    """
+    if not history.hosts:
+        return {}
+    try:
+        saved = json.loads((folder / FILE).read_bytes())
+        check_format(str(folder / FILE), saved.get("format"), FORMAT)
+        numbers = {name: one["number"] for name, one in saved["incarnations"].items()}
+        if all(spawn.integer("life") <= numbers.get(name, 0) for name, spawn in history.spawns.items()):
+            return saved
+        problem = "it is out of date"
+    except FormatError as error:
+        raise ConfigError(f"{error}.") from error
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        problem = str(error)
+    if history.spawns:
+        logger.warning(
+            "%s cannot be used (%s). The groups are adopted, but drains, excluded hosts and restart budgets are reset.",
+            folder / FILE,
+            problem,
+        )
+    return {}
+
+
+def write_handover(folder: Path, state: Snapshot) -> None:
+    """Replace the file atomically. Raises OSError."""
+    partial = folder / f"{FILE}.partial"
+    with partial.open("w") as file:
+        file.write(json.dumps({"format": FORMAT, **state}))
+        file.flush()
+        os.fsync(file.fileno())
+    partial.replace(folder / FILE)
