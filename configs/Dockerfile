@@ -1,16 +1,28 @@
-# An image for the pods of a run (docs/clusters/kubernetes.md). From the top of the checkout:
+# An image for the pods of a run (docs/clusters/kubernetes.md). Build it at the top of a git checkout, whose sources it
+# copies:
 #   docker build -f configs/Dockerfile -t my-image .
-# PyPI's torch brings CUDA and NCCL. For AMD, give BASE an image that has the ROCm build, and an empty TORCH.
+# For AMD, start from an image that has a ROCm build of torch 2.15 or newer, such as a tag of rocm/pytorch:
+#   docker build -f configs/Dockerfile -t my-image --build-arg BASE=rocm/pytorch:TAG --build-arg GPU=rocm .
+# The base's torch is never replaced. Only a base without torch gets TORCH, whose default is PyPI's CUDA build.
 ARG BASE=python:3.11-slim
 FROM ${BASE}
-ARG TORCH=torch==2.14.1
-# torch.compile needs a C compiler.
-RUN apt-get update && apt-get install -y --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*
-RUN if [ -n "${TORCH}" ]; then pip install --no-cache-dir "${TORCH}"; fi
+ARG TORCH=torch==2.16.0
+# "rocm" or "cuda" fails the build if torch is not built for it.
+ARG GPU=
+# torch.compile needs a compiler, and RDMA needs libibverbs.
+RUN apt-get update && apt-get install -y --no-install-recommends g++ libibverbs1 ibverbs-providers \
+    && rm -rf /var/lib/apt/lists/*
+RUN python -m pip show --quiet torch || python -m pip install --no-cache-dir ${TORCH}
+RUN case "${GPU}" in rocm) field=hip;; cuda) field=cuda;; "") exit 0;; *) echo "GPU must be rocm or cuda"; exit 1;; esac \
+    && python -c "import sys, torch; sys.exit(0 if torch.version.$field else 'torch is not built for ${GPU}: change BASE')"
 WORKDIR /workspace
 COPY pyproject.toml README.md LICENSE ./
 COPY lighthouse lighthouse
 COPY torchft_plus torchft_plus
 COPY configs configs
 COPY docs/examples docs/examples
-RUN pip install --no-cache-dir ".[titan]"
+# For torch 2.13 or 2.14, use titan03.
+ARG EXTRA=titan
+# Without these constraints, pip would silently replace a torch that is too old, or a prerelease, by PyPI's CUDA build.
+RUN python -m pip list --format=freeze | grep -iE '^(torch|torchvision|torchaudio|[a-z_-]*triton[a-z_-]*)==' > constraints.txt \
+    && python -m pip install --no-cache-dir --constraint constraints.txt ".[${EXTRA}]"

@@ -1,4 +1,4 @@
-# The release's name is the run's. `torchft-plus kubernetes FILE --values` prints these from a run file.
+# The release name is the run's name. `torchft-plus kubernetes FILE --values` prints these from a run file.
 image: ""                       # with torch, this package and your code: see configs/Dockerfile
 runFile: ""                     # the text of the run file: --set-file runFile=my_run.toml
 arguments: []                   # its overrides, such as --training.steps=1000
@@ -7,15 +7,20 @@ groups: 2                       # launch.replicas, and the spares in whole group
 hostsPerGroup: 1                # launch.hosts_per_replica
 gpusPerHost: 0
 gpuResource: nvidia.com/gpu     # or amd.com/gpu
-dataClaim: ""                   # a PersistentVolumeClaim for data and checkpoints, mounted at /data
+hostCpus: 1                     # requests of each host's pod
+hostMemory: 2Gi
+hostGraceSeconds: 45            # launch.stop_grace_s + 30, and busy_timeout_ms with checkpoint_on_sigterm
+dataClaim: ""                   # a ReadWriteMany claim for data and checkpoints, mounted at /data
+runClaim: ""                    # a ReadWriteMany claim for the run folder; by default dataClaim
+podPatches: []                  # the contents of files such as configs/kubernetes/rdma.yaml, applied in order
 
 lighthouseArguments: []         # such as --min-replicas=2
-lighthouseReplicas: 1           # further ones stand by, and are not "ready" meanwhile
+lighthouseReplicas: 1           # additional replicas are standbys, which are not "ready"
 
 token: ""                       # by default a random one, which an upgrade keeps
-tokenSecret: ""                 # instead: a Secret of yours with the key "token"
-tlsSecret: ""                   # a Secret with tls.crt, tls.key and ca.crt, as cert-manager makes it
+tokenSecret: ""                 # or your own Secret with the key "token"
+tlsSecret: ""                   # a Secret with tls.crt, tls.key and ca.crt, as cert-manager creates it
 
-restartJob: false               # one JobSet for all groups; needs JobSet 0.12 with the feature gate RestartJob
+restartJob: false               # one JobSet for all groups, which Kueue admits together
 queue: ""                       # Kueue's LocalQueue
-topology: ""                    # the node label within which Kueue is to place a group
+topology: ""                    # the node label of the domain within which Kueue places each group

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from signalling import kill
 
 ROOT = Path(__file__).parents[2]
 PROGRAM = [sys.executable, "-m", "torchft_plus"]
@@ -150,15 +150,6 @@ def read_events(path: Path, kind: str, after: float = 0.0, fields: Mapping[str, 
     lines = path.read_text().split("\n")[:-1] if path.exists() else []
     found = (json.loads(line) for line in lines if f'"kind": "{kind}"' in line and line.endswith("}"))
     return [event for event in found if event["time"] > after and fields.items() <= event.items()]
-
-
-def kill(pids: Sequence[int], number: int = signal.SIGKILL) -> float:
-    """Send the signal, and return the time just before that."""
-    before = time.time()
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
-    return before
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from cluster_run import kill
 from netns import Network, why_impossible
+from signalling import kill
 
 CONTROLLER = "ctl"
 NODES = ("b1", "b2", "n1", "n2", "n3", "n4")
@@ -30,7 +30,8 @@ TaskPlugin=task/none
 MpiDefault=none
 JobAcctGatherType=jobacct_gather/none
 SelectType=select/cons_tres
-SelectTypeParameters=CR_Core
+SelectTypeParameters=CR_Core_Memory
+DefMemPerCPU=1000
 SlurmdParameters=config_overrides
 SchedulerParameters=batch_sched_delay=0,sched_min_interval=100000,requeue_delay=1
 SlurmdTimeout={timeout_s}
@@ -61,7 +62,8 @@ class SlurmCluster:
         self.daemons: dict[str, subprocess.Popen[bytes]] = {}
         address = self.network.address
         nodes = "\n".join(
-            f"NodeName={name} NodeAddr={address(name)} NodeHostname={name} CPUs=2" for name in NODES
+            f"NodeName={name} NodeAddr={address(name)} NodeHostname={name} CPUs=2 RealMemory=20000"
+            for name in NODES
         )
         hostname = os.uname().nodename.partition(".")[0]
         text = _CONFIGURATION.format(

@@ -8,7 +8,9 @@ import json
 import os
 import shutil
 import subprocess
-from collections.abc import Callable
+import threading
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,13 +25,19 @@ from torchft_plus.launch.backends.kubernetes import KubernetesBackend
 from torchft_plus.launch.fleet import Loss
 
 FILE = str(ROOT / "configs/llama3_debug_cpu_fsdp.toml")
+PATCHES = ROOT / "configs/kubernetes"
+PODS = "/api/v1/namespaces/default/pods"
+JOB_SETS = "/apis/jobset.x-k8s.io/v1alpha2/namespaces/default/jobsets"
 PLAIN = "--name demo --image example.org/train:1"
 VARIANTS = {
     "plain": PLAIN,
-    "gated": f"{PLAIN} --restart-job --token-secret mine --lighthouse-replicas 2",
+    "one": f"{PLAIN} --one-job-set --token-secret mine --lighthouse-replicas 2 --run-claim runs"
+    f" --pod-patch {Path(__file__).with_name('pod_patch.yaml')}",
+    "restricted": f"{PLAIN} --pod-patch {PATCHES}/restricted.yaml",
     "all": f"{PLAIN} --tls-secret tls --data-claim data --queue q --topology example.org/rack --launch.gpus_per_rank 4"
     " --launch.hosts_per_replica 2 --launch.spare_hosts 1 --fault_tolerance.process_group rccl"
-    " --job.description $(HOST)$$ --optimizer.lr 3e-4",
+    " --job.description $(HOST)$$ --optimizer.lr 3e-4 --checkpoint.enable --job.dump_folder /data/run"
+    f" --pod-patch {PATCHES}/rdma.yaml",
 }
 Render = Callable[[str], list[dict[str, Any]]]
 
@@ -61,21 +69,21 @@ def validate(made: dict[str, Any]) -> None:
     pod = f"{made['metadata']['name']}-{job['name']}-{job['replicas'] - 1}-{job['template']['spec']['completions'] - 1}-abcde"
     job["template"] = {}
     assert JobsetV1alpha2JobSetSpec.from_dict(spec).to_dict() == spec
-    # These are rules of JobSet's webhook.
-    assert len(pod) <= 63 and all("-" not in rule["name"] for rule in spec["failurePolicy"]["rules"])
+    # This is a rule of JobSet's webhook.
+    assert len(pod) <= 63
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
-    [VARIANTS["all"], *(pytest.param(VARIANTS[k], marks=pytest.mark.long) for k in ("plain", "gated"))],
+    [VARIANTS["all"], *(pytest.param(VARIANTS[k], marks=pytest.mark.long) for k in ("plain", "one"))],
 )
 def test_every_object_fits_its_schema_and_a_mistake_would_not(render: Render, options: str) -> None:
     objects = render(options.replace("demo", "d" * 36))
     for made in objects:
         validate(made)
     for spoil in (
-        lambda spec: spec["failurePolicy"],
+        lambda spec: spec["replicatedJobs"][0],
         lambda spec: spec["replicatedJobs"][0]["template"]["spec"],
     ):
         spoil((wrong := copy.deepcopy(objects[-1]))["spec"])["restartPolice"] = 1
@@ -86,7 +94,10 @@ def test_every_object_fits_its_schema_and_a_mistake_would_not(render: Render, op
 def test_the_commands_in_the_pods_are_ours(render: Render) -> None:
     objects = {made["kind"]: made for made in render(VARIANTS["all"])}
     hosts = objects["JobSet"]["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
-    assert hosts["containers"][0]["resources"] == {"limits": {"amd.com/gpu": 4}}
+    assert hosts["containers"][0]["resources"] == {
+        "requests": {"cpu": "1", "memory": "32Gi"},
+        "limits": {"amd.com/gpu": 4, "rdma/rdma_shared_device_a": 1},
+    }
     assert (
         objects["JobSet"]["metadata"]["name"] == "demo-g2"
         and objects["PodDisruptionBudget"]["spec"]["minAvailable"] == 4
@@ -99,26 +110,59 @@ def test_the_commands_in_the_pods_are_ours(render: Render) -> None:
     assert RunFile.load(Path(FILE), launcher[2:]).launch.cluster.adopt
 
 
-@pytest.mark.skipif(
+def test_a_patch_merges_appends_and_deletes(render: Render) -> None:
+    objects = {made["kind"]: made for made in render(VARIANTS["one"])}
+    hosts = objects["JobSet"]["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
+    agent, sidecar = hosts["containers"]
+    assert agent["resources"] == {"requests": {"cpu": "96"}} and sidecar["name"] == "exporter"
+    assert {one["mountPath"] for one in agent["volumeMounts"]} >= {"/dev/shm", "/a", "/b"}
+    assert {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": "64Gi"}} in hosts["volumes"]
+    assert [one.get("tolerationSeconds") for one in hosts["tolerations"]] == [0, 15, None]
+    assert hosts["dnsPolicy"] == "ClusterFirstWithHostNet"
+    assert {"port": "grpc"} in objects["NetworkPolicy"]["spec"]["ingress"][1]["ports"]
+    lighthouse = objects["Deployment"]["spec"]["template"]["spec"]
+    assert lighthouse["imagePullSecrets"] == hosts["imagePullSecrets"] and "hostNetwork" not in lighthouse
+    assert lighthouse["containers"][0]["env"][-1] == {"name": "OTEL_SDK_DISABLED", "value": "no"}
+    assert "PersistentVolumeClaim" not in objects
+
+
+needs_helm = pytest.mark.skipif(
     shutil.which("helm") is None, reason="helm not found: conda-forge has it as kubernetes-helm"
 )
+
+
+def helm(values: dict[str, Any], folder: Path) -> subprocess.CompletedProcess[str]:
+    (folder / "values.yaml").write_text(json.dumps(values))
+    command = ["helm", "template", "demo", ROOT / "configs/helm", "-f", folder / "values.yaml"]
+    return subprocess.run([*command, "--kube-version", "1.34.0"], capture_output=True, text=True, timeout=60)
+
+
+@needs_helm
+@pytest.mark.parametrize(
+    ("folder", "values", "error"),
+    [
+        ("outputs", {"dataClaim": "data"}, "inside a container"),
+        ("/data/run", {}, "inside a container"),
+        ("/data/run", {"dataClaim": "data"}, ""),
+        ("s3://bucket", {}, ""),
+        ("s3://bucket", {"podPatches": [{"hosts": {}}]}, "unknown key"),
+    ],
+)
+def test_the_chart_refuses_wrong_values(
+    folder: str, values: dict[str, Any], error: str, tmp_path: Path
+) -> None:
+    text = f'[job]\ndump_folder = "{folder}"\n[checkpoint]\nenable = true\n'
+    done = helm({"image": "x", "runFile": text, **values}, tmp_path)
+    assert bool(done.returncode) == bool(error) and error in done.stderr, done.stderr
+
+
+@needs_helm
 @pytest.mark.parametrize("options", VARIANTS.values(), ids=VARIANTS)
 def test_the_chart_makes_the_same_objects(render: Render, options: str, tmp_path: Path) -> None:
     ours, (values,) = render(options), render(f"{options} --values")
     token = next((made["stringData"]["token"] for made in ours if made["kind"] == "Secret"), "")
     assert values.keys() == yaml.safe_load((ROOT / "configs/helm/values.yaml").read_text()).keys()
-    (tmp_path / "values.yaml").write_text(json.dumps(values | {"token": token}))
-    command = [
-        "helm",
-        "template",
-        "demo",
-        ROOT / "configs/helm",
-        "-f",
-        tmp_path / "values.yaml",
-        "--kube-version",
-        "1.34.0",
-    ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = helm(values | {"token": token}, tmp_path)
     assert done.returncode == 0, done.stderr
 
     def by_name(objects: Any) -> dict[tuple[str, str], Any]:
@@ -136,68 +180,222 @@ def set_state(server: ApiServer, name: str, **state: object) -> None:
         "ready": False,
         "restartCount": 0,
     }
-    path = f"/api/v1/namespaces/default/pods/{name}/status"
-    server.call(
-        "PATCH",
-        path,
-        {"status": {"containerStatuses": [status]}},
-        **{"Content-Type": "application/merge-patch+json"},
-    )
+    server.patch(f"{PODS}/{name}/status", {"status": {"containerStatuses": [status]}})
 
 
-@pytest.mark.long
-@pytest.mark.timeout(400)
-@pytest.mark.skipif(
-    not (shutil.which("kube-apiserver") and shutil.which("etcd")),
-    reason="needs conda-forge's kubernetes-server, and etcd",
-)
-def test_a_real_api_server_takes_the_objects_and_lets_their_accounts_do_what_we_do(
-    render: Render, make_run: Callable[..., ClusterRun], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[ApiServer]:
+    """An API server that stores JobSets. ``JOBSET_CRD`` may name their real definition, which also validates them."""
+    if not all(map(shutil.which, ("kube-apiserver", "kube-controller-manager", "kubectl", "etcd"))):
+        pytest.skip("needs conda-forge's kubernetes-server and kubernetes-client, and etcd")
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    definition = {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": "jobsets.jobset.x-k8s.io"},
+        "spec": {
+            "group": "jobset.x-k8s.io",
+            "scope": "Namespaced",
+            "names": {"plural": "jobsets", "kind": "JobSet"},
+            "versions": [{"name": "v1alpha2", "served": True, "storage": True, "schema": schema}],
+        },
+    }
+    if path := os.environ.get("JOBSET_CRD"):  # It is in config/components/crd/bases of JobSet's repository.
+        definition = yaml.safe_load(Path(path).read_text())
     with (
         contextlib.closing(Etcd(tmp_path, 1)) as etcd,
         contextlib.closing(ApiServer(tmp_path, etcd)) as server,
     ):
         eventually(lambda: server.call("GET", "/api/v1/namespaces/default"))
-        if definition := os.environ.get(
-            "JOBSET_CRD"
-        ):  # It is in config/components/crd/bases of JobSet's repository.
-            server.create(yaml.safe_load(Path(definition).read_text()))
-            eventually(lambda: server.call("GET", "/apis/jobset.x-k8s.io/v1alpha2/jobsets"))
-        objects = [
-            made for name, options in VARIANTS.items() for made in render(options.replace("demo", name))
+        server.create(definition)
+        eventually(lambda: server.call("GET", JOB_SETS))
+        yield server
+
+
+def apply(server: ApiServer, run: ClusterRun, *words: str) -> None:
+    """Give what the command prints to kubectl, and create each JobSet's Job as its controller would."""
+    rendered = subprocess.check_output([*PROGRAM, "kubernetes", *words], cwd=run.directory, timeout=120)
+    kubectl = ["kubectl", f"--kubeconfig={server.kubeconfig()}", f"--cache-dir={run.directory}/cache"]
+    subprocess.run([*kubectl, "apply", "-f", "-"], input=rendered, check=True, timeout=120)
+    name = words[words.index("--name") + 1]
+    for job_set in server.call("GET", f"{JOB_SETS}?labelSelector=torchft-plus/run={name}")["items"]:
+        owner = {key: (job_set | job_set["metadata"])[key] for key in ("apiVersion", "kind", "name", "uid")}
+        metadata = {"name": f"{owner['name']}-hosts-0", "ownerReferences": [owner]}
+        template = job_set["spec"]["replicatedJobs"][0]["template"]
+        server.create({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, **template})
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_a_real_api_server_takes_the_objects_and_lets_their_accounts_do_what_we_do(
+    server: ApiServer, make_run: Callable[..., ClusterRun], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = make_run(0)
+    for name, options in VARIANTS.items():
+        apply(server, run, FILE, "--no-check", *options.replace("demo", name).split())
+    jobs = {
+        job["metadata"]["name"]: job["spec"]["template"]
+        for job in server.call("GET", "/apis/batch/v1/namespaces/default/jobs")["items"]
+    }
+    assert "3e-4" in jobs["all-launcher"]["spec"]["containers"][0]["args"]
+    for index in range(3):
+        template = jobs["all-g2-hosts-0"]
+        metadata = {
+            "name": f"pod{index}",
+            "annotations": {"batch.kubernetes.io/job-completion-index": str(index)},
+        }
+        server.create(
+            {"apiVersion": "v1", "kind": "Pod", **template, "metadata": template["metadata"] | metadata}
+        )
+        set_state(server, f"pod{index}", running={})
+    for name, value in server.pod_variables("all-launcher").items():
+        monkeypatch.setenv(name, value)
+    check_backend(server)
+    check_leases(run, server.pod_variables("plain-lighthouse"))
+
+    def is_admitted(template: dict[str, Any]) -> bool:
+        pod = {"metadata": {"name": "trial"}, "spec": template["spec"]}
+        return server.call("POST", f"{PODS}?dryRun=All", pod, allowed=(403,)) is not None
+
+    level = {"pod-security.kubernetes.io/enforce": "restricted"}
+    server.patch("/api/v1/namespaces/default", {"metadata": {"labels": level}})
+    eventually(lambda: not is_admitted(jobs["plain-launcher"]))
+    assert is_admitted(jobs["restricted-launcher"]) and is_admitted(jobs["restricted-g0-hosts-0"])
+
+
+class Nodes:
+    """Stands in for the scheduler and the kubelets: it sends heartbeats, and starts and ends pods without running them."""
+
+    def __init__(self, server: ApiServer) -> None:
+        self._server, self.alive, self._closing = server, ["a", "b", "c"], threading.Event()
+        for name in self.alive:
+            server.create({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})
+        self._thread = threading.Thread(target=self._run)
+        self._thread.start()
+
+    def pods(self, job: str) -> list[Any]:
+        return self._server.call("GET", f"{PODS}?labelSelector=job-name={job}")["items"]
+
+    def running(self, job: str) -> list[Any]:
+        pods = [pod for pod in self.pods(job) if "deletionTimestamp" not in pod["metadata"]]
+        return [
+            pod
+            for pod in pods
+            if pod["status"]["phase"] == "Running" and pod["spec"]["nodeName"] in self.alive
         ]
-        for made in objects:
-            if definition or made["kind"] != "JobSet":
-                server.create(made)
-        template = objects[-1]["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]
-        for index in range(3):
-            metadata = {
-                "name": f"pod{index}",
-                "annotations": {"batch.kubernetes.io/job-completion-index": str(index)},
+
+    def set_phase(self, pod: Any, phase: str, **state: object) -> None:
+        name = pod["spec"]["containers"][0]["name"]
+        status = {
+            "name": name,
+            "state": state,
+            "image": "x",
+            "imageID": "x",
+            "ready": False,
+            "restartCount": 0,
+        }
+        path = f"{PODS}/{pod['metadata']['name']}/status"
+        self._server.patch(path, {"status": {"phase": phase, "containerStatuses": [status]}})
+
+    def close(self) -> None:
+        self._closing.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        while not self._closing.wait(0.5):
+            ready = {
+                "type": "Ready",
+                "status": "True",
+                "lastHeartbeatTime": time.strftime("%FT%TZ", time.gmtime()),
             }
-            server.create(
-                {"apiVersion": "v1", "kind": "Pod", **template, "metadata": template["metadata"] | metadata}
-            )
-            set_state(server, f"pod{index}", running={})
-        for name, value in server.pod_variables("all-launcher").items():
-            monkeypatch.setenv(name, value)
-        check_backend(server)
-        check_leases(make_run(0), server.pod_variables("plain-lighthouse"))
+            for name in list(self.alive):
+                self._server.patch(f"/api/v1/nodes/{name}/status", {"status": {"conditions": [ready]}})
+            for pod in self._server.call("GET", PODS)["items"]:
+                name, node = pod["metadata"]["name"], pod["spec"].get("nodeName")
+                if node is None:
+                    target = "b" if "-g1-" in name else self.alive[0]
+                    binding = {"metadata": {"name": name}, "target": {"name": target}}
+                    self._server.call("POST", f"{PODS}/{name}/binding", binding, (404, 409))
+                    self.set_phase(pod, "Running", running={})
+                elif node in self.alive and "deletionTimestamp" in pod["metadata"]:
+                    self._server.call("DELETE", f"{PODS}/{name}?gracePeriodSeconds=0", allowed=(404,))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_pods_on_a_dead_node_are_replaced_and_a_run_that_ends_frees_its_hosts(
+    server: ApiServer, make_run: Callable[..., ClusterRun]
+) -> None:
+    def launch(pod: Any, *overrides: str) -> subprocess.Popen[bytes]:
+        """Run the pod's command here, with this machine's addresses and paths."""
+        name = pod["metadata"]["labels"]["torchft-plus/run"]
+        _, _, *arguments = pod["spec"]["containers"][0]["args"]
+        here = [
+            f"--launch.bind=127.0.0.1:{PORTS.pick()}",
+            "--launch.address=127.0.0.1",
+            f"--launch.folder={name}",
+        ]
+        here += [f"--fault_tolerance.lighthouse={lighthouse}", *overrides]
+        variables = server.pod_variables(f"{name}-launcher") | {"TORCHFT_PLUS_RUN": name}
+        return run.start(name, [*PROGRAM, "run", "run.toml", *arguments, *here], **variables)
+
+    def check_the_end(pod: Any, status: int) -> None:
+        name = pod["metadata"]["labels"]["torchft-plus/run"]
+        eventually(lambda: not nodes.pods(f"{name}-g1-hosts-0"))
+        assert nodes.running(f"{name}-launcher"), "its log is kept"
+        nodes.set_phase(pod, "Failed", terminated={"exitCode": status})
+        path = f"/apis/batch/v1/namespaces/default/jobs/{name}-launcher"
+        eventually(lambda: server.call("GET", path)["status"].get("conditions"))
+        assert server.call("GET", path)["status"]["conditions"][0]["reason"] == "BackoffLimitExceeded"
+        assert not nodes.running(f"{name}-launcher")
+
+    run, lighthouse = make_run(2), f"127.0.0.1:{PORTS.pick()}"
+    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
+    run.start(
+        "lighthouse", [*PROGRAM, "lighthouse", "--store=memory", "--http-bind=off", "--bind", lighthouse]
+    )
+    server.start_controllers()
+    with contextlib.closing(Nodes(server)) as nodes:
+        apply(server, run, "run.toml", "--name", "demo", "--image", "x", "--data-claim", "data")
+        jobs = ("demo-launcher", "demo-g0-hosts-0", "demo-g1-hosts-0")
+        eventually(lambda: all(map(nodes.running, jobs)))
+        nodes.alive.remove("a")
+        since = time.monotonic()
+        eventually(lambda: all(map(nodes.running, jobs)), 200)
+        print(f"both pods are replaced after {time.monotonic() - since:.0f} s")
+        assert [len(nodes.pods(job)) for job in jobs] == [2, 2, 1], "the old ones are still terminating"
+
+        (pod,) = nodes.running("demo-launcher")
+        assert launch(pod, '--launch.command=["python", "missing.py"]').wait(120) == 2
+        assert len(server.call("GET", JOB_SETS)["items"]) == 2, "a successor's refusal ends no run"
+        for name in ("demo-g0", "demo-g1"):
+            server.patch(f"{JOB_SETS}/{name}", {"spec": {"suspend": True}})
+        launcher = launch(pod, "--launch.host_wait_s=1")
+        run.until(lambda: "are suspended" in (run.directory / "demo.out").read_text(), "the queue")
+        assert not (run.directory / "demo" / "launcher.address").exists(), "no clock runs yet"
+        server.patch(f"{JOB_SETS}/demo-g0", {"spec": {"suspend": False}})
+        assert launcher.wait(120) == 1, "no agent comes"
+        assert launch(pod).wait(120) == 1, "a successor repeats the verdict"
+        check_the_end(pod, 1)
+
+        apply(server, run, "run.toml", "--name", "refused", "--image", "x", "--data-claim", "data")
+        (pod,) = eventually(lambda: nodes.running("refused-g1-hosts-0") and nodes.running("refused-launcher"))
+        assert launch(pod, '--launch.command=["python", "missing.py"]').wait(120) == 2
+        check_the_end(pod, 2)
 
 
 def check_backend(server: ApiServer) -> None:
     backend, losses = KubernetesBackend([], "all"), []
     backend.replace("host-2-0")
     eventually(lambda: server.call("GET", "/api/v1/namespaces/default/pods/pod0", allowed=(404,)) is None)
-    set_state(server, "pod1", terminated={"exitCode": 137, "reason": "OOMKilled"})
+    set_state(server, "pod1", terminated={"exitCode": 137, "reason": "OOMKilled", "message": "first\nlast\n"})
     set_state(server, "pod2", terminated={"exitCode": 137, "reason": "ContainerStatusUnknown"})
     eventually(lambda: losses.extend(backend.poll()) or len(losses) == 3)
-    backend.close(keep_agents=False)
+    backend.close(keep_agents=True)
     assert sorted(losses, key=lambda loss: loss.host) == [
-        Loss("host-2-0", "its pod pod0 is deleted", certain=False),
-        Loss("host-2-1", "its pod pod1 has ended (OOMKilled, status 137)", certain=True),
-        Loss("host-2-2", "its pod pod2 has ended (ContainerStatusUnknown, status 137)", certain=False),
+        Loss("host-2-0", "its pod pod0 was deleted", certain=False),
+        Loss("host-2-1", "its pod pod1 exited (OOMKilled, status 137): last", certain=True),
+        Loss("host-2-2", "its pod pod2 exited (ContainerStatusUnknown, status 137)", certain=False),
     ]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import tempfile
 import time
@@ -12,6 +13,9 @@ from pathlib import Path
 import pytest
 from cluster_run import PROGRAM, ClusterRun, kill, read_events
 from slurm_cluster import CONTROLLER, SlurmCluster, why_no_slurm
+
+from torchft_plus.config import RunFile
+from torchft_plus.render.slurm import SlurmOptions, batch_script
 
 # One worker runs all that have namespaces.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.xdist_group("network")]
@@ -35,14 +39,15 @@ def slurm(request: pytest.FixtureRequest) -> Iterator[SlurmCluster]:
         shutil.rmtree(folder)
 
 
-def submit(slurm: SlurmCluster, run: ClusterRun, *options: str) -> str:
+def submit(slurm: SlurmCluster, run: ClusterRun, *options: str, starts: bool = True) -> str:
     (run.directory / "job.sh").write_text(
         run.tool("slurm", "run.toml", "--for-launcher=--partition=batch", *options)
     )
     job = slurm.ask(
         "sbatch", "--parsable", "job.sh", cwd=run.directory, env=run.environment | slurm.environment
     )
-    follow(run, 1)
+    if starts:
+        follow(run, 1)
     return job
 
 
@@ -61,10 +66,14 @@ def check(run: ClusterRun, what: str, since: float, back_s: float, limit_s: floa
 def test_a_task_a_node_a_cut_the_lighthouse_and_the_controller(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
-    run = make_run(2, f"spare_hosts = 2\n{ENVIRONMENT}")
+    run = make_run(2, f"spare_hosts = 2\nsrun_options = ['--job-name=named']\n{ENVIRONMENT}")
     submit(slurm, run)
     run.await_all()
     run.until(lambda: len(run.events("launcher", "host", state="up")) == 4, "the spares")
+    assert slurm.ask("squeue", "--steps", "-ho%j", "-ptrain").split() == ["named"] * 4
+    assert "AllocMem=20000" in slurm.ask("scontrol", "show", "node", "n1"), "all of the node's memory"
+    assert slurm.ask("scontrol", "show", "step").count("mem=20000M") == 4, "and each agent's step has it"
+    assert (run.folder / "logs" / "agent-n1.0.log").exists()
 
     since = kill(run.life("replica_1")["pids"])
     check(run, "a task killed", since, run.await_life("replica_1", since), 0, ["replica_0"])
@@ -111,6 +120,7 @@ def test_the_batch_node_dies_and_the_requeued_launcher_adopts_groups_of_two_node
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
     run = make_run(2, f"ranks_per_replica = 2\nhosts_per_replica = 2\n{ENVIRONMENT}")
+    run.environment["TORCHFT_PLUS_BIND"] = "eth0"
     job = submit(slurm, run)
     run.await_all()
     lives, since = (
@@ -123,6 +133,7 @@ def test_the_batch_node_dies_and_the_requeued_launcher_adopts_groups_of_two_node
     run.until(lambda: slurm.ask("squeue", "-ho%t", "-j", job) == "PD", "SLURM to requeue the job")
     slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now")  # Otherwise it waits for two minutes.
     run.until(lambda: run.events("launcher", "run", adopted=True), "the next launcher", 200)
+    run.until(lambda: len(run.events("launcher", "host", since, state="up")) == 4, "all agents to reconnect")
     check(run, "the batch node killed", since, run.await_all(time.time()) - since, 0, run.names)
     assert [run.life(name) for name in run.names] == lives
 
@@ -136,7 +147,7 @@ def test_the_end_of_the_allocation_leaves_a_checkpoint_and_the_next_job_resumes(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
     run = make_run(2, ENVIRONMENT)
-    job = submit(slurm, run, "--links", "2")
+    job = submit(slurm, run, "--max-jobs", "2")
     run.await_all()
     first = run.folder
     slurm.ask("scancel", "--batch", "--signal=USR1", job)  # This is what --signal=B:USR1 sends.
@@ -148,6 +159,70 @@ def test_the_end_of_the_allocation_leaves_a_checkpoint_and_the_next_job_resumes(
     )
     run.finish()
     run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left")
+
+
+@pytest.mark.long
+def test_a_chain_survives_its_time_limit_in_the_queue_and_watches_the_nodes_own_limit(
+    slurm: SlurmCluster, make_run: MakeRun
+) -> None:
+    def queued() -> list[str]:
+        return slurm.ask("squeue", "-ho%j", "-ptrain").split()
+
+    def outcome(job: str) -> str:
+        run.until(lambda: job not in slurm.ask("squeue", "-ho%A").split(), f"job {job} to end")
+        return slurm.ask("scontrol", "show", "job", job).partition("ExitCode=")[2].split()[0]
+
+    run = make_run(2, ENVIRONMENT)
+    slurm.ask("scontrol", "update", "PartitionName=train", "State=DOWN")
+    job = submit(slurm, run, "--for-hosts=--time=5", "--warning-s", "295", starts=False)
+    run.until(queued, "the request for nodes")
+    slurm.ask("scancel", "--batch", "--signal=USR1", job)
+    assert (
+        outcome(job) == "0:0" and "submits itself again" in (run.directory / f"slurm-{job}.out").read_text()
+    )
+    run.until(lambda: queued() and queued() != [f"run-hosts-{job}"], "the next request")
+    (name,) = queued()
+    slurm.ask("scontrol", "update", "PartitionName=train", "State=UP")
+    assert outcome(name.rpartition("-")[2]) == "138:0", "five seconds after it got the nodes"
+    run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left")
+
+    slurm.ask("scontrol", "update", "PartitionName=train", "State=DOWN")
+    job = submit(slurm, run, starts=False)
+    run.until(queued, "the request for nodes")
+    slurm.ask("scancel", job)
+    run.until(lambda: not slurm.ask("squeue", "-h"), "scancel to end the chain")
+
+    (run.directory / "run.toml").write_text(
+        (run.directory / "run.toml").read_text().replace("stand_in.py", "missing.py")
+    )
+    job = slurm.ask(
+        "sbatch", "--parsable", "job.sh", cwd=run.directory, env=run.environment | slurm.environment
+    )
+    assert outcome(job) == "2:0", "although no nodes can be had"
+
+
+def test_a_failed_query_is_not_taken_for_a_missing_allocation(make_run: MakeRun, tmp_path: Path) -> None:
+    run = make_run(2)
+    programs = {
+        "squeue": "[ -e asked ] || { touch asked; exit 1; }; [[ $* = *%A ]] && echo 7",
+        "python": "exit 4",
+        **dict.fromkeys(("salloc", "scancel", "sleep"), ""),
+    }
+    for name, body in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/bash\necho {name} >> calls\n{body}\nexit 0\n")
+        (tmp_path / name).chmod(0o755)
+    options = SlurmOptions(10, 60, 1, [], [])
+    script = batch_script(RunFile.load(tmp_path / "run.toml"), "run", "python", tmp_path, options)
+    job = run.start("job", ["bash", "-c", script], SLURM_JOB_ID="6", PATH=f"{tmp_path}:{os.environ['PATH']}")
+    assert job.wait(60) == 4
+    assert (tmp_path / "calls").read_text().split() == [
+        "squeue",
+        "sleep",
+        "squeue",
+        "squeue",
+        "python",
+        "scancel",
+    ]
 
 
 @pytest.mark.long

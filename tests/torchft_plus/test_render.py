@@ -26,7 +26,7 @@ OF_ALL = [
     ("--launch.host_start_s 0", "launch.host_start_s is 0"),
     ("--launch.bind nowhere", "launch.bind is 'nowhere'"),
     ("--launch.adopt true", "launch.adopt needs launch.folder"),
-    ('--launch.hosts \'["a", "b"]\'', 'launch.hosts applies only with launch.backend = "ssh"'),
+    ('--launch.hosts \'["a", "b"]\'', 'launch.hosts applies only to launch.backend = "ssh"'),
     ("--launch.monarch_hosts a:b", "launch.monarch_hosts applies only"),
     ("--fault_tolerance.lighthouse a:1,b", "fault_tolerance.lighthouse is 'b'"),
 ]
@@ -48,23 +48,33 @@ OF_ONE = [
     (f'{SSH} \'["a", "-oProxyCommand=x"]\'', "launch.hosts has '-oProxyCommand=x'"),
     ("slurm --minutes 0", "--minutes is 0"),
     ("slurm --minutes 1.5", "'1.5' is not a whole number"),
-    ("slurm --links 0", "--links is 0"),
+    ("slurm --links 0", "--max-jobs is 0"),
     ("slurm --minutes 5", "--warning-s is 300"),
     ("slurm --warning-s 0", "--warning-s is 0"),
     ("slurm --minutes 2000 --warning-s 65536", "--warning-s is 65536"),
-    ("slurm --for-hosts gpu", "'gpu' is no option of SLURM"),
-    ("slurm '--for-launcher=-p a\nreboot'", "is no option of SLURM"),
+    ("slurm --for-hosts gpu", "'gpu' is not a SLURM option"),
+    ("slurm '--for-launcher=-p a\nreboot'", "is not a SLURM option"),
     ("kubernetes", "required: --image"),
     ("kubernetes --image ' '", "--image is empty"),
     (f"{KUBERNETES} --lighthouse-replicas 0", "--lighthouse-replicas is 0"),
     *(
         (f"{KUBERNETES} --{flag} 'My thing'", f"--{flag} is 'My thing'")
-        for flag in ("data-claim", "token-secret", "tls-secret", "queue", "gpu-resource", "topology")
+        for flag in (
+            "data-claim",
+            "run-claim",
+            "token-secret",
+            "tls-secret",
+            "queue",
+            "gpu-resource",
+            "topology",
+        )
     ),
-    (f"{KUBERNETES} --topology example.org/rack", "name its LocalQueue by --queue"),
-    (f"{KUBERNETES} --restart-job --launch.replicas 1024 --launch.spare_hosts 1", "1,024 groups at most"),
+    (f"{KUBERNETES} --topology example.org/rack", "name its LocalQueue with --queue"),
+    (f"{KUBERNETES} --pod-patch none.yaml", "none.yaml cannot be read"),
+    ("slurm --launch.srun_options '[\"image\"]'", "launch.srun_options has 'image'"),
+    ("skypilot --launch.host_python python3", "launch.host_python applies only"),
     *(
-        (f"{KUBERNETES} --{key} a:1", "are the manifests' to set")
+        (f"{KUBERNETES} --{key} a:1", "are set by the manifests")
         for key in (
             "security.token_file",
             "lighthouse.bind",
@@ -72,7 +82,7 @@ OF_ONE = [
             "fault_tolerance.lighthouse",
         )
     ),
-    ("skypilot --launch.gpus_per_rank 1", "say which by --accelerator"),
+    ("skypilot --launch.gpus_per_rank 1", "name their type with --accelerator"),
     ("skypilot --accelerator H100:8", "--accelerator is 'H100:8'"),
     ("skypilot --port 0", "--port is 0"),
     ("skypilot --port 65536", "--port is 65536"),
@@ -85,8 +95,8 @@ MISTAKES = [
     ),
     *((f"{command} {words}", PLAIN, sentence) for command in RENDERERS for words, sentence in OF_RENDERERS),
     *((line, PLAIN, sentence) for line, sentence in OF_ONE),
-    ("slurm --links 2", TITAN, "--links needs a checkpoint"),
-    (KUBERNETES, f'{PLAIN}[[chaos]]\nat_step = 1\nkill = "lighthouse"', "a pod of its own"),
+    ("slurm --links 2", TITAN, "--max-jobs needs a checkpoint"),
+    (KUBERNETES, f'{PLAIN}[[chaos]]\nat_step = 1\nkill = "lighthouse"', "a separate pod"),
 ]
 
 
@@ -200,3 +210,66 @@ def test_an_sbatch_line_keeps_its_value_whole(call: Call, option: str, words: li
 @pytest.mark.parametrize("line", RENDERERS)
 def test_paths_are_left_for_the_cluster_to_expand(call: Call, line: str) -> None:
     assert "~/$ONLY_THERE/runs" in call(line, f"{PLAIN}folder = '~/$ONLY_THERE/runs'")
+
+
+@pytest.mark.parametrize(
+    ("patch", "message"),
+    [
+        ("", "must be a mapping"),
+        ("a: [", "is not one YAML document"),
+        ("hosts: {}", "unknown key 'hosts'"),
+        ("host: {nodeSelector: {}}", "unknown key 'nodeSelector'"),
+        ("host: {spec: null}", "host.spec in"),
+        ("host: {metadata: {labels: {day: 2026-01-01}}}", "is not one YAML document"),
+        ("host: {container: {env: {A: b}}}", "host.container.env in a pod patch must be a list"),
+        ("all: {spec: {containers: [{name: agent}]}}", "use all.container"),
+    ],
+)
+def test_a_wrong_pod_patch_is_refused(call: Call, patch: str, message: str) -> None:
+    Path("patch.yaml").write_text(patch)
+    assert message in call(f"{KUBERNETES} --pod-patch patch.yaml", status=2)
+
+
+@pytest.mark.parametrize(
+    ("words", "is_kept"),
+    [
+        ("", False),
+        ("--data-claim d", False),
+        ("--job.dump_folder /data/x", False),
+        ("--data-claim d --job.dump_folder /database", False),
+        ("--data-claim d --job.dump_folder /data/../x", False),
+        ("--data-claim d --job.dump_folder /data/x --checkpoint.folder /dev/shm/x", False),
+        ("--data-claim d --job.dump_folder '$OUT/x' --launch.env.OUT /tmp", False),
+        ("--pod-patch patch.yaml", False),
+        ("--data-claim d --job.dump_folder /data/x", True),
+        ("--data-claim d --checkpoint.folder /data/x", True),
+        ("--data-claim d --job.dump_folder '$OUT/x' --launch.env.OUT /data", True),
+        ("--checkpoint.folder s3://bucket/x", True),
+        ("--pod-patch patch.yaml --job.dump_folder $PWD/x", True),
+        ("--checkpoint.no-enable", True),
+    ],
+)
+def test_checkpoints_must_outlive_a_pod(call: Call, tmp_path: Path, words: str, is_kept: bool) -> None:
+    mount = {"container": {"volumeMounts": [{"name": "n", "mountPath": str(tmp_path)}]}}
+    volume = {"spec": {"volumes": [{"name": "n", "nfs": {"server": "s", "path": "/"}}]}}
+    Path("patch.yaml").write_text(yaml.safe_dump({"host": mount | volume}))
+    line = f"{KUBERNETES} --no-check {words.replace('$PWD', str(tmp_path))}"
+    printed = call(line, f"{TITAN}[checkpoint]\nenable = true", status=0 if is_kept else 2)
+    assert ("inside a container" in printed) != is_kept
+
+
+def test_the_grace_period_covers_a_last_checkpoint(call: Call) -> None:
+    line = f"{KUBERNETES} --values --launch.stop_grace_s 100.5 --fault_tolerance.busy_timeout_ms 200000"
+    assert yaml.safe_load(call(line))["hostGraceSeconds"] == 131
+    assert yaml.safe_load(call(f"{line} --fault_tolerance.checkpoint_on_sigterm"))["hostGraceSeconds"] == 331
+
+
+def test_a_memory_request_replaces_the_default(call: Call) -> None:
+    assert re.findall(r"--mem\S*", call("slurm")) == ["--mem=4G", "--mem=0"]
+    script = call("slurm --for-hosts=--mem-per-gpu=9G --for-launcher=--mem=1G")
+    assert re.findall(r"--mem\S*", script) == ["--mem=1G", "--mem-per-gpu=9G"]
+
+
+def test_slurm_warns_about_a_missing_file(call: Call, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("run.toml").write_text(f'{TITAN}command = ["python", "missing.py"]')
+    assert main(["slurm", "run.toml"]) == 0 and "missing.py" in capsys.readouterr().err

@@ -1,8 +1,12 @@
-"""``slurm``, ``kubernetes``, ``skypilot`` and ``examples``: the commands that write files for somebody else to start."""
+"""``slurm``, ``kubernetes``, ``skypilot`` and ``examples``: the commands that generate files instead of running."""
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import io
+import math
+import os
 import re
 import secrets
 import shutil
@@ -13,16 +17,19 @@ from typing import Any
 
 import yaml
 
-from lighthouse.common.command_line import GOOD, Parser, whole
+from lighthouse.common.command_line import GOOD, PROGRAM, Parser, whole
 from lighthouse.tools import Command
 from torchft_plus.commands.running import file_parser
 from torchft_plus.config import ConfigError, RunFile, read_document, toml_file
-from torchft_plus.launch.check import check_for_elsewhere
+from torchft_plus.launch.check import check, check_for_elsewhere
+from torchft_plus.launch.host.main import longest_shutdown_s
 from torchft_plus.launch.lighthouse_keeper import quorum_arguments
 from torchft_plus.launch.run import load_for_launch
+from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.render import LAUNCHER_PORT, kubernetes, skypilot, slurm
+from torchft_plus.render.outputs import output_folders
+from torchft_plus.render.pod_patch import parse_patch
 
-_SETUP = 'pip install torch==2.14.1 && pip install ".[titan]"'
 _LABEL = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
 _QUALIFIED_NAME = rf"({_LABEL}(\.{_LABEL})*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{{0,61}}[A-Za-z0-9])?"
 
@@ -58,27 +65,29 @@ def _print_yaml(*documents: object) -> int:
 
 def _parser(command: str, description: str) -> Parser:
     parser = file_parser(command, description)
-    parser.add_argument("--name", default="", help="of the run (default: that of the file)")
+    parser.add_argument("--name", default="", help="the run's name (default: from the file name)")
     parser.add_argument(
         "--no-check",
         action="store_true",
-        help="do not check TorchTitan's tables, as when the model's code is not here",
+        help="skip the checks that need the model's code or files, if this machine lacks them",
     )
     return parser
 
 
 def _load(options: argparse.Namespace, backend: str) -> tuple[RunFile, str]:
-    """The run file as the backend will read it, and the run's name."""
+    """Load the run file as the backend will read it, and return it with the run's name."""
     as_read = load_for_launch(options.file, [*options.overrides, f"--launch.backend={backend}"])
     run = replace(as_read, trainer_arguments=as_read.trainer_arguments[:-2])
     overridden = any(word.startswith("--launch.") for word in run.trainer_arguments)
     if not overridden and "launch" not in read_document(run.path):
-        raise ConfigError(f"{run.path} has no [launch] table: it says how many replica groups to start.")
+        raise ConfigError(
+            f"{run.path} has no [launch] table: add one with the number of replica groups to start."
+        )
     name = options.name or re.sub("[^a-z0-9]+", "-", options.file.stem.lower()).strip("-")
     if not re.fullmatch(rf"(?=[a-z]){_LABEL}", name) or len(name) > kubernetes.MAX_NAME_CHARS:
         raise ConfigError(
-            f"the run's name {name!r} is not a letter and up to {kubernetes.MAX_NAME_CHARS - 1} small letters, digits or"
-            " dashes: give another by --name."
+            f"the run's name {name!r} must be a lowercase letter and up to {kubernetes.MAX_NAME_CHARS - 1} lowercase"
+            " letters, digits or dashes: choose another with --name."
         )
     if not options.no_check:
         check_for_elsewhere(as_read)
@@ -87,19 +96,28 @@ def _load(options: argparse.Namespace, backend: str) -> tuple[RunFile, str]:
 
 def _slurm_parser() -> Parser:
     parser = _parser(
-        "slurm", "Print the batch script of a run, for sbatch. Its paths are those of this directory."
+        "slurm", "Print the SLURM batch script of a run, for sbatch. The job runs in the current directory."
     )
     parser.add_argument(
         "--minutes", type=whole, default=240, help="the time limit of each job (default: 240)"
     )
     parser.add_argument(
-        "--warning-s", type=whole, default=300, help="stop so long before it, to save (default: 300)"
+        "--warning-s",
+        type=whole,
+        default=300,
+        help="seconds before the limit at which the run stops to save (default: 300)",
     )
     parser.add_argument(
-        "--links", type=whole, default=1, help="submit the next job at the limit, up to so many in all"
+        "--max-jobs",
+        "--links",
+        dest="links",
+        metavar="N",
+        type=whole,
+        default=1,
+        help="chain up to N jobs, each submitted at the limit of the last (default: 1)",
     )
     for name, what in (("hosts", "salloc for the hosts"), ("launcher", "sbatch for the launcher")):
-        text = f"an option of {what}, as in --for-{name}=--partition=gpu; may be repeated"
+        text = f"pass an option to {what}, as in --for-{name}=--partition=gpu; may be repeated"
         parser.add_argument(f"--for-{name}", action="append", default=[], metavar="OPTION", help=text)
     return parser
 
@@ -107,49 +125,96 @@ def _slurm_parser() -> Parser:
 def _slurm(options: argparse.Namespace) -> int:
     run, name = _load(options, "slurm")
     if not options.minutes or not options.links:
-        raise ConfigError(f"--{'links' if options.minutes else 'minutes'} is 0: give 1 or more.")
+        raise ConfigError(f"--{'max-jobs' if options.minutes else 'minutes'} is 0: give 1 or more.")
     if not 0 < options.warning_s < 60 * options.minutes or options.warning_s > 65_535:
         raise ConfigError(f"--warning-s is {options.warning_s}: give 1 to 65535, and less than --minutes.")
     if options.links > 1 and run.launch.runs_titan and not slurm.saves(run):
         raise ConfigError(
-            "--links needs a checkpoint for the next job to go on from: set checkpoint.enable = true."
+            "--max-jobs needs a checkpoint for the next job to resume from: set checkpoint.enable = true."
         )
     for option in (*options.for_hosts, *options.for_launcher):
         if not option.startswith("-") or not option.isprintable():
             raise ConfigError(
-                f"{option!r} is no option of SLURM: write it as in --for-hosts=--partition=gpu."
+                f"{option!r} is not a SLURM option: write it as in --for-hosts=--partition=gpu."
             )
     chosen = slurm.SlurmOptions(
-        options.minutes, options.warning_s, options.links, options.for_hosts, options.for_launcher
+        options.minutes,
+        options.warning_s,
+        options.links,
+        options.for_hosts,
+        options.for_launcher,
+        not options.no_check,
     )
+    if chosen.check:
+        _warn_about_files(options)
     print(slurm.batch_script(run, name, sys.executable, Path.cwd(), chosen), end="")
     return GOOD
 
 
+def _warn(message: str) -> None:
+    print(f"{PROGRAM}: warning: {message}", file=sys.stderr)
+
+
+def _warn_about_files(options: argparse.Namespace) -> None:
+    """Run the launcher's own checks. The nodes share this directory, but a file may still be added before the job starts."""
+    try:
+        with contextlib.redirect_stderr(io.StringIO()):  # _load has printed the warnings.
+            run = load_for_launch(options.file, [*options.overrides, "--launch.backend=slurm"])
+            check(for_launcher(run, os.environ), thorough=False)
+    except ConfigError as error:
+        _warn(f"the job will fail before it requests nodes, unless you fix this: {error}")
+
+
 def _kubernetes_parser() -> Parser:
     parser = _parser(
-        "kubernetes", "Print the manifests of a run, for kubectl apply. The cluster needs JobSet."
+        "kubernetes", "Print the Kubernetes manifests of a run, for kubectl apply. The cluster needs JobSet."
     )
     parser.add_argument(
-        "--image", required=True, help="with torch, this package and your code (configs/Dockerfile)"
+        "--image",
+        required=True,
+        help="a container image with torch, this package and your code (see configs/Dockerfile)",
     )
     parser.add_argument(
-        "--gpu-resource", default="", help="default: amd.com/gpu for rccl, and else nvidia.com/gpu"
+        "--gpu-resource",
+        default="",
+        help="the GPU resource (default: amd.com/gpu for rccl, otherwise nvidia.com/gpu)",
     )
-    parser.add_argument("--data-claim", default="", help="a PersistentVolumeClaim, mounted at /data")
     parser.add_argument(
-        "--token-secret", default="", help='a Secret with the key "token" (default: a new one is printed)'
+        "--data-claim", default="", help="a ReadWriteMany claim for data and checkpoints, mounted at /data"
+    )
+    parser.add_argument(
+        "--run-claim", default="", help="a ReadWriteMany claim for the run folder (default: the data claim)"
+    )
+    parser.add_argument(
+        "--pod-patch",
+        action="append",
+        default=[],
+        type=Path,
+        metavar="FILE",
+        help="YAML to merge into the pods, such as configs/kubernetes/rdma.yaml; may be repeated",
+    )
+    parser.add_argument(
+        "--token-secret",
+        default="",
+        help='a Secret with the key "token" (default: generate one in the manifests)',
     )
     parser.add_argument("--tls-secret", default="", help="a Secret with tls.crt, tls.key and ca.crt")
     parser.add_argument(
-        "--lighthouse-replicas", type=whole, default=1, help="all but one stand by (default: 1)"
+        "--lighthouse-replicas",
+        type=whole,
+        default=1,
+        help="the number of Lighthouses; all but one are standbys (default: 1)",
     )
     parser.add_argument(
-        "--restart-job", action="store_true", help="one JobSet for all; needs its feature gate RestartJob"
+        "--one-job-set",
+        "--restart-job",
+        dest="restart_job",
+        action="store_true",
+        help="use one JobSet for all groups, which Kueue admits together",
     )
-    parser.add_argument("--queue", default="", help="Kueue's LocalQueue")
+    parser.add_argument("--queue", default="", help="the Kueue LocalQueue to submit to")
     parser.add_argument(
-        "--topology", default="", help="the node label within which Kueue is to place a group"
+        "--topology", default="", help="the node label of the domain within which Kueue places each group"
     )
     parser.add_argument(
         "--values", action="store_true", help="print the values for the chart in configs/helm instead"
@@ -167,6 +232,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         "token_secret",
         "tls_secret",
         "data_claim",
+        "run_claim",
         "restart_job",
         "queue",
         "topology",
@@ -180,23 +246,63 @@ def _kubernetes(options: argparse.Namespace) -> int:
         hosts_per_group=size,
         gpus_per_host=run.gpus_per_host,
         gpu_resource=options.gpu_resource or f"{vendor}.com/gpu",
+        host_cpus=launch.ranks_per_host,
+        host_memory=f"{8 * run.gpus_per_host or 2 * launch.ranks_per_host}Gi",
+        host_grace_seconds=math.ceil(longest_shutdown_s(run)),
+        pod_patches=[_read_patch(path) for path in options.pod_patch],
         lighthouse_arguments=quorum_arguments(run),
         token="" if options.values or options.token_secret else secrets.token_hex(32),
         **{key: getattr(options, key) for key in same},
     )
+    objects = kubernetes.manifests(values)
+    _check_storage(run, values, thorough=not options.no_check)
     if not options.values:
-        return _print_yaml(*kubernetes.manifests(values))
+        return _print_yaml(*objects)
     camel = {
         re.sub("_(.)", lambda found: found[1].upper(), key): value for key, value in asdict(values).items()
     }
     return _print_yaml({key: value for key, value in camel.items() if key != "name"})
 
 
+def _read_patch(path: Path) -> kubernetes.Object:
+    try:
+        return parse_patch(toml_file.decode(path.read_bytes()), f"the pod patch {path}")
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(
+            f"the pod patch {path} cannot be read: {getattr(error, 'strerror', error)}."
+        ) from error
+
+
+def _check_storage(run: RunFile, values: kubernetes.Values, thorough: bool) -> None:
+    """Refuse checkpoints that would be deleted with a pod, and warn about other data that would."""
+    container = kubernetes.host_pod(values, 0)["spec"]["containers"][0]
+    variables = {
+        one["name"]: str(one["value"]) for one in container.get("env", ()) if {"name", "value"} <= one.keys()
+    }
+    fix = f"pass --data-claim and put job.dump_folder under {kubernetes.DATA}, or mount a shared volume with --pod-patch"
+    folders = output_folders(run, variables | run.launch.env, thorough) if run.launch.runs_titan else {}
+    for what, folder in folders.items():
+        if folder is None:
+            _warn(f"cannot tell here where {what} are written: make sure that it is a shared volume.")
+        elif not kubernetes.is_kept(values, folder):
+            message = (
+                f"{what} would be written to {folder} inside a container, and be lost with its pod: {fix}."
+            )
+            if what == "checkpoints":
+                raise ConfigError(message)
+            _warn(message)
+    if not (values.run_claim or values.data_claim):
+        _warn(
+            "the run folder gets a ReadWriteOnce claim, which stays attached to a dead node and then blocks the next"
+            " launcher: pass a ReadWriteMany claim with --data-claim or --run-claim."
+        )
+
+
 def _check_for_kubernetes(run: RunFile, options: argparse.Namespace) -> None:
-    for key in ("data_claim", "token_secret", "tls_secret", "queue"):
+    for key in ("data_claim", "run_claim", "token_secret", "tls_secret", "queue"):
         if (value := getattr(options, key)) and not re.fullmatch(rf"{_LABEL}(\.{_LABEL})*", value):
             raise ConfigError(
-                f"--{key.replace('_', '-')} is {value!r}, expected small letters, digits, dashes and dots."
+                f"--{key.replace('_', '-')} is {value!r}, expected lowercase letters, digits, dashes and dots."
             )
     for key in ("gpu_resource", "topology"):
         if (value := getattr(options, key)) and not re.fullmatch(_QUALIFIED_NAME, value):
@@ -204,11 +310,11 @@ def _check_for_kubernetes(run: RunFile, options: argparse.Namespace) -> None:
                 f"--{key.replace('_', '-')} is {value!r}, expected a name such as example.org/name."
             )
     if options.topology and not options.queue:
-        raise ConfigError("--topology is read by Kueue only: name its LocalQueue by --queue.")
-    if not options.lighthouse_replicas or not options.image.strip():
-        raise ConfigError("--image is empty, or --lighthouse-replicas is 0: a run needs both.")
-    if options.restart_job and run.launch.host_count > 1_024 * run.launch.cluster.hosts_per_replica:
-        raise ConfigError("--restart-job allows 1,024 groups at most: leave it out.")
+        raise ConfigError("--topology needs Kueue: name its LocalQueue with --queue.")
+    if not options.image.strip():
+        raise ConfigError("--image is empty: name an image with torch, this package and your code.")
+    if not options.lighthouse_replicas:
+        raise ConfigError("--lighthouse-replicas is 0: give 1 or more.")
     if (
         any(vars(run.security).values())
         or run.lighthouse.bind
@@ -216,21 +322,30 @@ def _check_for_kubernetes(run: RunFile, options: argparse.Namespace) -> None:
         or run.fault_tolerance.lighthouse
     ):
         raise ConfigError(
-            "[security], lighthouse.bind, lighthouse.store and fault_tolerance.lighthouse are the manifests' to set:"
+            "[security], lighthouse.bind, lighthouse.store and fault_tolerance.lighthouse are set by the manifests:"
             " remove them from the run file."
         )
     if any(entry.target == "lighthouse" for entry in run.chaos):
-        raise ConfigError('[[chaos]] strikes "lighthouse", which is a pod of its own here: remove the entry.')
+        raise ConfigError('[[chaos]] targets "lighthouse", which runs in a separate pod: remove the entry.')
 
 
 def _skypilot_parser() -> Parser:
     parser = _parser(
-        "skypilot", "Print the task of a run, for sky launch or sky jobs launch in this directory."
+        "skypilot", "Print the SkyPilot task of a run, for sky launch or sky jobs launch in this directory."
     )
-    parser.add_argument("--accelerator", default="", help="such as H100; their number follows from the file")
-    parser.add_argument("--setup", default=_SETUP, help=f"installs what is needed (default: {_SETUP})")
     parser.add_argument(
-        "--port", type=whole, default=LAUNCHER_PORT, help="of the launcher (default: %(default)s)"
+        "--accelerator", default="", help="the GPU type, such as H100; the count comes from the run file"
+    )
+    parser.add_argument(
+        "--setup",
+        default=skypilot.SETUP,
+        help="commands that each node runs first (default: install Python 3.11, torch and the package in this directory)",
+    )
+    parser.add_argument(
+        "--port",
+        type=whole,
+        default=LAUNCHER_PORT,
+        help="the port on which the launcher listens for agents (default: %(default)s)",
     )
     return parser
 
@@ -238,15 +353,17 @@ def _skypilot_parser() -> Parser:
 def _skypilot(options: argparse.Namespace) -> int:
     run, name = _load(options, "agents")
     if run.path.is_absolute() or ".." in run.path.parts:
-        raise ConfigError(f"only this directory is copied to the nodes: name {run.path} by a path within it.")
+        raise ConfigError(
+            f"only this directory is copied to the nodes: move {run.path} into it, and give a relative path."
+        )
     if not 0 < options.port <= 65_535:
         raise ConfigError(f"--port is {options.port}: give 1 to 65535.")
     if run.uses_gpus and not options.accelerator:
-        raise ConfigError("the run uses GPUs: say which by --accelerator, such as H100.")
+        raise ConfigError("the run uses GPUs: name their type with --accelerator, such as H100.")
     if not re.fullmatch(r"[\w.-]*", options.accelerator):
         raise ConfigError(
-            f"--accelerator is {options.accelerator!r}: give its name only, such as H100, since the number follows"
-            " from the file."
+            f"--accelerator is {options.accelerator!r}: give only the type, such as H100, because the count comes"
+            " from the run file."
         )
     return _print_yaml(skypilot.task(run, name, options.setup, options.accelerator, options.port))
 
@@ -254,9 +371,15 @@ def _skypilot(options: argparse.Namespace) -> int:
 def _examples_parser() -> Parser:
     parser = Parser(
         "examples",
-        "Copy the run files, the Helm chart, the monitoring and the example scripts of this package.",
+        "Copy the example run files and scripts, the Helm chart and the monitoring configuration.",
     )
-    parser.add_argument("folder", type=Path, nargs="?", default=Path(), help="where to (default: here)")
+    parser.add_argument(
+        "folder",
+        type=Path,
+        nargs="?",
+        default=Path(),
+        help="the destination (default: the current directory)",
+    )
     return parser
 
 
@@ -267,18 +390,19 @@ def _examples(options: argparse.Namespace) -> int:
         shipped / "examples": options.folder / "docs" / "examples",
     }
     if taken := [str(target) for target in places.values() if target.exists()]:
-        raise ConfigError(f"{taken[0]} is there already: name another folder.")
+        raise ConfigError(f"{taken[0]} already exists: choose another folder.")
     for source, target in places.items():
-        shutil.copytree(source, target, ignore=shutil.ignore_patterns("__pycache__"))
+        # The Dockerfile copies the sources of a checkout, so it cannot be built here.
+        shutil.copytree(source, target, ignore=shutil.ignore_patterns("__pycache__", "Dockerfile"))
     print(f"Now, in {options.folder}: torchft-plus run configs/plain_pytorch.toml")
     return GOOD
 
 
 COMMANDS = {
-    "slurm": Command("print the batch script of a run", _slurm_parser, _slurm),
+    "slurm": Command("print the SLURM batch script of a run", _slurm_parser, _slurm),
     "kubernetes": Command(
-        "print its manifests, or the values for the Helm chart", _kubernetes_parser, _kubernetes
+        "print the Kubernetes manifests or Helm values of a run", _kubernetes_parser, _kubernetes
     ),
-    "skypilot": Command("print its SkyPilot task", _skypilot_parser, _skypilot),
+    "skypilot": Command("print the SkyPilot task of a run", _skypilot_parser, _skypilot),
     "examples": Command("copy the example run files and scripts", _examples_parser, _examples),
 }

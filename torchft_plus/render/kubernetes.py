@@ -1,28 +1,34 @@
 """``torchft-plus kubernetes``: the manifests of a run (docs/clusters/kubernetes.md).
 
-The chart in ``configs/helm`` makes the same objects of the same values; a test holds the two together.
+The chart in ``configs/helm`` creates the same objects from the same values. A test compares the two.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import PurePosixPath
+from posixpath import join, normpath
 from typing import Any
 
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES
 from lighthouse.rpc import DEFAULT_PORT
 from torchft_plus.render import LAUNCHER_PORT
+from torchft_plus.render.pod_patch import apply_patches
 
 Object = dict[str, Any]
 MAX_NAME_CHARS = 36
-"""A pod's name has 63 at most, and JobSet appends to that of the run."""
+"""A pod's name has at most 63 characters, and JobSet appends to the run's name."""
+DATA = "/data"
+_POD_LOCAL = {"emptyDir", "ephemeral", "configMap", "secret", "projected", "downwardAPI", "image"}
+_MAX_INT32 = 2**31 - 1
 _COMMAND = ["python", "-m", "torchft_plus"]
 _RUN_FILE, _FOLDER, _TLS = "/etc/torchft-plus/run/run.toml", "/var/lib/torchft-plus", "/etc/torchft-plus/tls"
 
 
 @dataclass(frozen=True, slots=True)
 class Values:
-    """``configs/helm/values.yaml`` explains them."""
+    """The settings of the manifests. ``configs/helm/values.yaml`` documents them."""
 
     name: str
     image: str
@@ -32,30 +38,40 @@ class Values:
     hosts_per_group: int
     gpus_per_host: int
     gpu_resource: str
+    host_cpus: int
+    host_memory: str
+    host_grace_seconds: int
     lighthouse_arguments: Sequence[str]
     lighthouse_replicas: int
     token: str
     token_secret: str
     tls_secret: str
     data_claim: str
+    run_claim: str
     restart_job: bool
     queue: str
     topology: str
+    pod_patches: Sequence[Object]
 
 
 def manifests(values: Values) -> list[Object]:
-    """All objects of a run, in the order in which they can be applied."""
+    """Return all objects of a run, in the order in which they can be applied."""
     secret = _object(values, "v1", "Secret", "token", stringData={"token": values.token})
+    launcher_rules = [
+        _rule("", "pods", "list", "delete"),
+        _rule("jobset.x-k8s.io", "jobsets", "list", "deletecollection"),
+        _rule("batch", "jobs", "get", "patch") | {"resourceNames": [f"{values.name}-launcher"]},
+    ]
     return [
         *([] if values.token_secret else [secret]),
         _object(values, "v1", "ConfigMap", "run", data={"run.toml": values.run_file}),
-        *_account(values, "lighthouse", "coordination.k8s.io", "leases", ["get", "create", "update"]),
-        *_account(values, "launcher", "", "pods", ["list", "delete"]),
+        *_account(values, "lighthouse", [_rule("coordination.k8s.io", "leases", "get", "create", "update")]),
+        *_account(values, "launcher", launcher_rules),
         _network_policy(values),
         _service(values, "lighthouse", {"grpc": DEFAULT_PORT, "http": DEFAULT_PORT + 1}),
         _lighthouse(values),
         _service(values, "launcher", {"grpc": LAUNCHER_PORT}),
-        _claim(values),
+        *([] if values.run_claim or values.data_claim else [_claim(values)]),
         _launcher(values),
         _disruption_budget(values),
         *(_job_set(values, group) for group in ([None] if values.restart_job else range(values.groups))),
@@ -73,9 +89,12 @@ def _object(values: Values, version: str, kind: str, suffix: str, **body: Any) -
     return {"apiVersion": version, "kind": kind, "metadata": metadata, **body}
 
 
-def _account(values: Values, component: str, group: str, resource: str, verbs: list[str]) -> list[Object]:
+def _rule(group: str, resource: str, *verbs: str) -> Object:
+    return {"apiGroups": [group], "resources": [resource], "verbs": list(verbs)}
+
+
+def _account(values: Values, component: str, rules: list[Object]) -> list[Object]:
     rbac, name = "rbac.authorization.k8s.io", f"{values.name}-{component}"
-    rules = [{"apiGroups": [group], "resources": [resource], "verbs": verbs}]
     binding = {
         "roleRef": {"apiGroup": rbac, "kind": "Role", "name": name},
         "subjects": [{"kind": "ServiceAccount", "name": name}],
@@ -88,9 +107,11 @@ def _account(values: Values, component: str, group: str, resource: str, verbs: l
 
 
 def _network_policy(values: Values) -> Object:
-    """Gradients and rendezvous have no token, so only the run's own pods reach them. The page has one."""
+    """Admit only the run's own pods, because gradient traffic is unauthenticated. The named ports need the token."""
     own = {"matchLabels": _labels(values)}
-    ingress = [{"from": [{"podSelector": own}]}, {"ports": [{"port": "http"}]}]
+    # A pod selector does not match pods on the host's network.
+    ports = ["http", "grpc"] if host_pod(values, 0)["spec"].get("hostNetwork") else ["http"]
+    ingress = [{"from": [{"podSelector": own}]}, {"ports": [{"port": port} for port in ports]}]
     spec = {"podSelector": own, "policyTypes": ["Ingress"], "ingress": ingress}
     return _object(values, "networking.k8s.io/v1", "NetworkPolicy", "own-pods", spec=spec)
 
@@ -108,7 +129,7 @@ def _claim(values: Values) -> Object:
 
 
 def _disruption_budget(values: Values) -> Object:
-    """A drain takes one group at a time."""
+    """Let a node drain evict only one group's number of pods at a time."""
     least = (values.groups - 1) * values.hosts_per_group
     spec = {"minAvailable": least, "selector": {"matchLabels": _labels(values, "host")}}
     return _object(values, "policy/v1", "PodDisruptionBudget", "hosts", spec=spec)
@@ -117,7 +138,7 @@ def _disruption_budget(values: Values) -> Object:
 def _pod(
     values: Values, component: str, container: Object, volumes: dict[str, tuple[str, Object]], **spec: Any
 ) -> Object:
-    """``volumes`` has the path and the source of each, by name."""
+    """Return a pod template with the user's patches applied. ``volumes`` maps names to a mount path and a source."""
     token = {"secretKeyRef": {"name": values.token_secret or f"{values.name}-token", "key": "token"}}
     environment: list[Object] = [{"name": TOKEN_VARIABLE, "valueFrom": token}]
     if values.tls_secret:
@@ -129,10 +150,11 @@ def _pod(
     container = container | {
         "image": values.image,
         "command": _COMMAND,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
         "env": environment + container.get("env", []),
         "volumeMounts": [{"name": name, "mountPath": path} for name, (path, _) in volumes.items()],
     }
-    # By default a pod stays on a node that is out of reach for five minutes.
+    # By default a pod stays on an unreachable node for five minutes.
     tolerations = [
         {
             "key": f"node.kubernetes.io/{key}",
@@ -143,14 +165,21 @@ def _pod(
         for key in ("unreachable", "not-ready")
     ]
     listed = [{"name": name, **source} for name, (_, source) in volumes.items()]
-    spec |= {"containers": [container], "volumes": listed, "tolerations": tolerations}
-    return {"metadata": {"labels": _labels(values, component)}, "spec": spec}
+    spec |= {"volumes": listed, "tolerations": tolerations}
+    metadata = {"labels": _labels(values, component)}
+    pod = apply_patches(
+        {"metadata": metadata, "spec": spec, "container": container}, values.pod_patches, component
+    )
+    pod["spec"]["containers"] = [pod.pop("container"), *pod["spec"].get("containers", [])]
+    if pod["spec"].get("hostNetwork"):  # Otherwise the names of the Services would not resolve.
+        pod["spec"].setdefault("dnsPolicy", "ClusterFirstWithHostNet")
+    return pod
 
 
-def _of_the_run(values: Values) -> dict[str, tuple[str, Object]]:
+def _run_volumes(values: Values) -> dict[str, tuple[str, Object]]:
     volumes = {"run": (_RUN_FILE.rpartition("/")[0], {"configMap": {"name": f"{values.name}-run"}})}
     if values.data_claim:
-        volumes["data"] = ("/data", {"persistentVolumeClaim": {"claimName": values.data_claim}})
+        volumes["data"] = (DATA, {"persistentVolumeClaim": {"claimName": values.data_claim}})
     return volumes
 
 
@@ -162,7 +191,7 @@ def _run_arguments(values: Values) -> list[str]:
 
 
 def _lighthouse(values: Values) -> Object:
-    """It has no liveness probe, since one that stands by does not listen. gRPC probes know no TLS."""
+    """Return the Deployment. It has no liveness probe, because a standby does not listen. gRPC probes do not support TLS."""
     probe = {"tcpSocket" if values.tls_secret else "grpc": {"port": DEFAULT_PORT}, "periodSeconds": 1}
     container = {
         "name": "lighthouse",
@@ -172,6 +201,7 @@ def _lighthouse(values: Values) -> Object:
             {"name": "http", "containerPort": DEFAULT_PORT + 1},
         ],
         "readinessProbe": probe,
+        "resources": {"requests": {"cpu": "500m", "memory": "512Mi"}},
     }
     spec = {
         "replicas": values.lighthouse_replicas,
@@ -182,34 +212,49 @@ def _lighthouse(values: Values) -> Object:
     return _object(values, "apps/v1", "Deployment", "lighthouse", spec=spec)
 
 
-def _fails_on(container: str, statuses: Sequence[int]) -> Object:
-    codes = {"containerName": container, "operator": "In", "values": list(statuses)}
+def _job(pod: Object, backoff_limit: int, **spec: Any) -> Object:
+    """Return the spec of a Job that replaces a pod as soon as it is evicted.
+
+    A ``podFailurePolicy`` would make it wait for the phase Failed, which a pod on a dead node never reaches.
+    """
     return {
-        "podReplacementPolicy": "Failed",
-        "podFailurePolicy": {"rules": [{"action": "FailJob", "onExitCodes": codes}]},
+        **spec,
+        "backoffLimit": backoff_limit,
+        "podReplacementPolicy": "TerminatingOrFailed",
+        "template": pod,
     }
+
+
+def _field(name: str, path: str) -> Object:
+    return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}
 
 
 def _launcher(values: Values) -> Object:
-    """A verdict ends the Job. After any other end the next pod adopts the groups."""
-    name = f"{values.name}-launcher"
+    """Return the launcher's Job. Each new pod adopts the groups, until a launcher ends the Job with a verdict."""
+    name, volumes = f"{values.name}-launcher", _run_volumes(values)
+    root = DATA if values.data_claim and values.run_claim in ("", values.data_claim) else _FOLDER
+    if root == _FOLDER:
+        volumes["folder"] = (_FOLDER, {"persistentVolumeClaim": {"claimName": values.run_claim or name}})
+    # The user's claim outlives the run, so a later run of the same name needs another folder.
+    folder = f"runs/{values.name}-$(JOB_UID)" if values.run_claim or values.data_claim else "run"
     own = [f"--launch.bind=0.0.0.0:{LAUNCHER_PORT}", f"--launch.address={name}", "--launch.adopt=true"]
     container = {
         "name": "launcher",
-        "args": ["run", *_run_arguments(values), *own, f"--launch.folder={_FOLDER}/run"],
-        "env": [{"name": "TORCHFT_PLUS_RUN", "value": values.name}],
+        "args": ["run", *_run_arguments(values), *own, f"--launch.folder={root}/{folder}"],
+        "env": [
+            {"name": "TORCHFT_PLUS_RUN", "value": values.name},
+            _field("JOB_UID", "metadata.labels['batch.kubernetes.io/controller-uid']"),
+        ],
+        "ports": [{"name": "grpc", "containerPort": LAUNCHER_PORT}],
+        "resources": {"requests": {"cpu": "1", "memory": "1Gi"}},
     }
-    volumes = _of_the_run(values) | {"folder": (_FOLDER, {"persistentVolumeClaim": {"claimName": name}})}
     pod = _pod(values, "launcher", container, volumes, serviceAccountName=name, restartPolicy="Never")
-    spec = {"backoffLimit": 100, **_fails_on("launcher", range(1, 9)), "template": pod}
-    return _object(values, "batch/v1", "Job", "launcher", spec=spec)
+    return _object(values, "batch/v1", "Job", "launcher", spec=_job(pod, 100))
 
 
-def _host_pod(values: Values, group: int | None) -> Object:
-    def annotation(name: str, key: str) -> Object:
-        return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": f"metadata.annotations['{key}']"}}}
-
-    index = annotation("GROUP", "jobset.sigs.k8s.io/job-index")
+def host_pod(values: Values, group: int | None) -> Object:
+    """Return the pod template of a group's hosts, or of all groups' if ``group`` is None."""
+    index = _field("GROUP", "metadata.annotations['jobset.sigs.k8s.io/job-index']")
     own = [
         "--host=host-$(GROUP)-$(HOST)",
         f"--launcher={values.name}-launcher:{LAUNCHER_PORT}",
@@ -220,33 +265,61 @@ def _host_pod(values: Values, group: int | None) -> Object:
         "args": ["agent", *_run_arguments(values), *own],
         "env": [
             index if group is None else {"name": "GROUP", "value": str(group)},
-            annotation("HOST", "batch.kubernetes.io/job-completion-index"),
+            _field("HOST", "metadata.annotations['batch.kubernetes.io/job-completion-index']"),
         ],
+        "resources": {"requests": {"cpu": str(values.host_cpus), "memory": values.host_memory}},
     }
     if values.gpus_per_host:
-        container["resources"] = {"limits": {values.gpu_resource: values.gpus_per_host}}
-    volumes = _of_the_run(values) | {
+        container["resources"]["limits"] = {values.gpu_resource: values.gpus_per_host}
+    volumes = _run_volumes(values) | {
         "folder": (_FOLDER, {"emptyDir": {}}),
         "shm": ("/dev/shm", {"emptyDir": {"medium": "Memory"}}),
     }
-    pod = _pod(values, "host", container, volumes, automountServiceAccountToken=False, restartPolicy="Never")
+    pod = _pod(
+        values,
+        "host",
+        container,
+        volumes,
+        automountServiceAccountToken=False,
+        restartPolicy="Never",
+        terminationGracePeriodSeconds=values.host_grace_seconds,
+    )
     pod["metadata"]["labels"] |= {} if group is None else {"torchft-plus/group": str(group)}
     if values.topology:
-        pod["metadata"]["annotations"] = {"kueue.x-k8s.io/podset-preferred-topology": values.topology}
+        pod["metadata"].setdefault("annotations", {})["kueue.x-k8s.io/podset-preferred-topology"] = (
+            values.topology
+        )
     return pod
 
 
-def _job_set(values: Values, group: int | None) -> Object:
-    """Of one group, or with None of all. Only JobSet's gated ``RestartJob`` restarts one of several Jobs alone."""
-    size = values.hosts_per_group
-    job = {"completionMode": "Indexed", "completions": size, "parallelism": size, "backoffLimit": 0}
-    job |= {**_fails_on("agent", [2]), "template": _host_pod(values, group)}
-    rules = [
-        {"name": "refused", "action": "FailJobSet", "onJobFailureReasons": ["PodFailurePolicy"]},
-        {"name": "again", "action": f"Restart{'Job' if group is None else 'JobSet'}AndIgnoreMaxRestarts"},
+def is_kept(values: Values, path: str) -> bool:
+    """Return whether what a host writes to ``path`` outlives its pod."""
+    if "://" in path:
+        return True
+    spec = host_pod(values, 0)["spec"]
+    container = spec["containers"][0]
+    place = PurePosixPath(normpath(join(container.get("workingDir", ""), path)))
+    mounts = [
+        one for one in container.get("volumeMounts", ()) if place.is_relative_to(str(one.get("mountPath")))
     ]
+    if not mounts:
+        return False
+    mount = max(mounts, key=lambda mount: len(mount["mountPath"]))
+    volume = next((one for one in spec.get("volumes", ()) if one.get("name") == mount.get("name")), None)
+    return bool(volume) and not mount.get("readOnly") and not _POD_LOCAL.intersection(volume)
+
+
+def _job_set(values: Values, group: int | None) -> Object:
+    """Return the JobSet of one group, or of all groups if ``group`` is None.
+
+    Its Jobs replace their own pods and never fail. JobSet could not restart a failed Job while a pod is stuck on a dead
+    node, because it deletes the old Job in the foreground.
+    """
+    size = values.hosts_per_group
+    job = _job(
+        host_pod(values, group), _MAX_INT32, completionMode="Indexed", completions=size, parallelism=size
+    )
     spec = {
-        "failurePolicy": {"rules": rules},
         "replicatedJobs": [
             {"name": "hosts", "replicas": values.groups if group is None else 1, "template": {"spec": job}}
         ],

@@ -9,15 +9,25 @@ from lighthouse.common.security import TOKEN_VARIABLE
 from torchft_plus.config import RunFile
 from torchft_plus.render import LAUNCHER_PORT
 
+_ENVIRONMENT = "~/.torchft-plus-venv"
+# The images' own Python may be older than 3.11.
+SETUP = f"""\
+set -e
+command -v uv || pip install uv
+uv venv --allow-existing --python 3.11 {_ENVIRONMENT}
+source {_ENVIRONMENT}/bin/activate
+uv pip install torch==2.16.0 ".[titan]"
+"""
 _RUN = """\
+if [ -e {environment} ]; then source {environment}/bin/activate; fi
 first=$(echo "$SKYPILOT_NODE_IPS" | head -n 1)
 folder={folder}/$SKYPILOT_TASK_ID
 run_file=({run_file} --launch.backend agents)
-agent() {{  # It is started again until it ends by itself: the run is over, or it cannot take part.
+agent() {{  # Restart the agent until it exits by itself. Never fail: SkyPilot would cancel all other nodes.
   while :; do
     python -m torchft_plus agent "${{run_file[@]}}" --launcher "$first:{port}" --folder "$folder" \\
       --host "host-$((SKYPILOT_NODE_RANK / {size}))-$((SKYPILOT_NODE_RANK % {size}))" && status=0 || status=$?
-    if [ $status -le 3 ]; then return $status; fi
+    if [ $status -le 3 ]; then echo "The agent exited with status $status."; return 0; fi
     sleep 1
   done
 }}
@@ -29,14 +39,14 @@ python -m torchft_plus run "${{run_file[@]}}" --launch.bind "0.0.0.0:{port}" --l
 
 
 def task(run: RunFile, name: str, setup: str, accelerator: str, port: int = LAUNCHER_PORT) -> dict[str, Any]:
-    """A node for each host. The first one also runs the launcher and the Lighthouse.
+    """Return a task with one node per host. The first node also runs the launcher and the Lighthouse.
 
     Args:
-        run: whose path counts from the working directory, which SkyPilot copies to the nodes.
-        name: of the task.
-        setup: the commands that install torch and this package.
-        accelerator: such as "H100"; empty for none.
-        port: of the launcher.
+        run: The run file. Its path is relative to the working directory, which SkyPilot copies to the nodes.
+        name: The task's name.
+        setup: The commands that install torch and this package.
+        accelerator: The GPU type, such as "H100", or empty for none.
+        port: The port on which the launcher listens.
     """
     launch, size = run.launch, run.launch.cluster.hosts_per_replica
     gpus = run.gpus_per_host or launch.ranks_per_host
@@ -52,6 +62,7 @@ def task(run: RunFile, name: str, setup: str, accelerator: str, port: int = LAUN
         "run": _RUN.format(
             folder=shlex.quote(launch.folder or f"outputs/{name}"),
             run_file=shlex.join([str(run.path), *run.trainer_arguments]),
+            environment=_ENVIRONMENT,
             port=port,
             size=size,
         ),

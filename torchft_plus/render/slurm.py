@@ -24,35 +24,69 @@ _SCRIPT = """\
 #SBATCH --signal=B:USR1@{warning_s}
 #SBATCH --requeue
 #SBATCH --open-mode=append
-{launcher_options}# This job runs the launcher and the Lighthouse. The groups run in a second job, which has no batch node to lose:
-# SLURM never requeues a job that goes on without one. If this job's node fails, its next run adopts the groups.
+{launcher_options}# This job runs the launcher and the Lighthouse. The groups run in a second job, which has no batch node and so
+# survives the loss of any node. If this job's node fails, SLURM requeues it, and the next launcher adopts the groups.
 set -u
-cd {directory}
+cd {directory} || exit 1
 job=$SLURM_JOB_ID
+link=${{TORCHFT_PLUS_LINK:-1}}
 unset $(compgen -e | grep '^SLURM_' | grep -vx SLURM_CONF)
 
-hosts_job() {{ squeue --noheader --me --name={name}-hosts-$job --states="$1" --format=%A; }}
-if [ -z "$(hosts_job RUNNING)" ]; then
-    for waiting in $(hosts_job PENDING); do scancel "$waiting"; done
-    {salloc} --job-name={name}-hosts-$job || exit 1
+retry() {{  # The controller may be restarting. A failed query must not be read as "no such job".
+    for _ in {{1..60}}; do "$@" && return; sleep 5; done
+    echo "torchft-plus: $1 keeps failing: check squeue for the job {name}-hosts-$job, and cancel it." >&2
+    return 1
+}}
+hosts_job() {{ SLURM_TIME_FORMAT=%s retry squeue --noheader --me --name={name}-hosts-$job --states=RUNNING --format="$1"; }}
+release() {{ retry scancel --user="$(id -un)" --name={name}-hosts-$job; }}
+resubmit() {{ TORCHFT_PLUS_LINK=$1 sbatch --export=ALL --dependency=afterany:"$job" "$0"; }}
+await() {{ while kill -0 "$1" 2>/dev/null; do wait "$1"; done; wait "$1"; }}  # A signal interrupts wait.
+
+# Only the first signal is passed on, because a second one would make the launcher kill the ranks.
+signal= queued= launcher=
+pass_on() {{
+    if [ -n "$queued" ]; then kill "$queued"; fi
+    if [ -n "$launcher" ] && [ -n "$signal" ]; then kill -"$signal" "$launcher"; launcher=; fi
+}}
+trap 'signal=${{signal:-USR1}}; pass_on' USR1
+trap 'signal=TERM; pass_on' TERM
+
+hosts=$(hosts_job %A) || exit 1
+if [ -z "$hosts" ]; then
+    release || exit 1
+{check}    {salloc} --job-name={name}-hosts-$job &
+    queued=$!
+    if [ -n "$signal" ]; then pass_on; fi
+    await "$queued"
+    status=$? queued=
+    if [ -n "$signal" ]; then
+        release
+        if [ "$signal" = TERM ]; then exit 143; fi
+        echo "torchft-plus: this job reached its time limit while it waited for nodes, and submits itself again."
+        resubmit "$link"
+        exit
+    fi
+    if [ $status -ne 0 ]; then release; exit 1; fi
+    hosts=$(hosts_job %A) || exit 1
 fi
-hosts=$(hosts_job RUNNING)
+
+# The nodes' time limit has its own clock, which may run out before this job's.
+end=$(hosts_job %e)
+if [[ $end =~ ^[0-9]+$ ]]; then
+    while [ "$(date +%s)" -lt $((end - {warning_s})) ]; do sleep 1; done && kill -USR1 $$ &
+    trap "kill $! 2>/dev/null" EXIT
+fi
 
 {launcher} \\
     --launch.backend slurm --launch.slurm_job "$hosts" --launch.adopt true --launch.folder {folder}/"$hosts" &
 launcher=$!
-trap 'kill -USR1 $launcher' USR1
-trap 'kill -TERM $launcher' TERM
-while kill -0 $launcher 2>/dev/null; do wait $launcher; done  # A signal ends a wait before the launcher has.
-wait $launcher
+pass_on
+await $!
 status=$?
 
 if [ $status -eq 137 ] && scontrol requeue "$job"; then exit $status; fi  # Only the launcher was killed.
-scancel "$hosts"
-link=${{TORCHFT_PLUS_LINK:-1}}
-if [ $status -eq {out_of_time} ] && [ "$link" -lt {links} ]; then
-    TORCHFT_PLUS_LINK=$((link + 1)) sbatch --export=ALL --dependency=afterany:"$job" "$0" && exit 0
-fi
+release
+if [ $status -eq {out_of_time} ] && [ "$link" -lt {links} ]; then resubmit $((link + 1)) && exit 0; fi
 exit $status
 """
 
@@ -66,10 +100,11 @@ class SlurmOptions:
     links: int
     for_hosts: Sequence[str]
     for_launcher: Sequence[str]
+    check: bool = True
 
 
 def saves(run: RunFile) -> bool:
-    """True if TorchTitan's ``checkpoint.enable`` is set, by the file or by its last override."""
+    """Return whether TorchTitan's ``checkpoint.enable`` is set, by the file or by its last override."""
     enabled = bool(run.training.get("checkpoint", {}).get("enable"))
     for section, key, text in parse_overrides(run.trainer_arguments):
         if section == "checkpoint" and key in ("enable", "no_enable"):
@@ -88,12 +123,34 @@ def _directive(option: str) -> str:
     return flag + '"' + re.sub(r'["\\]', r"\\\g<0>", value) + '"'
 
 
+def _unless_given(default: str, options: Sequence[str]) -> list[str]:
+    """Return a default memory request, unless the user gave one: SLURM refuses two kinds together."""
+    return [] if any(re.search(r"(^|\s)--mem(-per-[cg]pu)?([=\s]|$)", one) for one in options) else [default]
+
+
 def batch_script(run: RunFile, name: str, python: str, directory: Path, options: SlurmOptions) -> str:
-    """For ``sbatch``. ``python`` and ``directory`` must be the same on all nodes."""
+    """Return the script for ``sbatch``. ``python`` and ``directory`` must be the same on all nodes."""
     launch = run.launch
     gpus = [f"--gpus-per-node={run.gpus_per_host}"] * run.uses_gpus
     salloc = ["salloc", "--no-shell", "--no-kill", "--exclusive", f"--nodes={launch.host_count}"]
-    salloc += [f"--time={options.minutes}", *gpus, *options.for_hosts]
+    # Even an exclusive job gets only the default memory, unless it asks for all of it with --mem=0.
+    salloc += [
+        f"--time={options.minutes}",
+        *_unless_given("--mem=0", options.for_hosts),
+        *gpus,
+        *options.for_hosts,
+    ]
+    sbatch = ["--cpus-per-task=2", *_unless_given("--mem=4G", options.for_launcher), *options.for_launcher]
+    check = [
+        python,
+        "-m",
+        "torchft_plus",
+        "check",
+        "--require-files",
+        str(run.path),
+        *run.trainer_arguments,
+        "--launch.backend=slurm",
+    ]
     launcher = [python, "-m", "torchft_plus", "run", str(run.path), *run.trainer_arguments]
     if launch.runs_titan and saves(run):
         launcher += ["--fault_tolerance.checkpoint_on_sigterm", "true"]
@@ -101,7 +158,8 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         name=name,
         minutes=options.minutes,
         warning_s=options.warning_s,
-        launcher_options="".join(f"#SBATCH {_directive(option)}\n" for option in options.for_launcher),
+        launcher_options="".join(f"#SBATCH {_directive(option)}\n" for option in sbatch),
+        check=f"    {shlex.join(check)} || exit\n" if options.check else "",
         directory=shlex.quote(str(directory)),
         salloc=shlex.join(salloc),
         launcher=shlex.join(launcher),

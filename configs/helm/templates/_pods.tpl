@@ -1,9 +1,9 @@
-{{/* The head of an object. Arguments: the root, apiVersion, kind, the end of its name. */}}
+{{/* An object's header. Arguments: the root, apiVersion, kind, and the suffix of its name. */}}
 {{- define "head" -}}
 apiVersion: {{ index . 1 }}
 kind: {{ index . 2 }}
 metadata:
-  name: {{ (first .).Release.Name }}-{{ index . 3 }}
+  name: {{ printf "%s-%s" (first .).Release.Name (index . 3) | quote }}
   labels:
     torchft-plus/run: {{ (first .).Release.Name | quote }}
 {{- end }}
@@ -31,45 +31,127 @@ app.kubernetes.io/component: {{ last . }}
 {{- end }}
 {{- end }}
 
-{{/* What all pods have in their spec. Arguments: the root, the container, its further variables, its volumes. */}}
-{{- define "pod" -}}
-{{- $root := first . }}
-{{- $volumes := index . 3 }}
-{{- $tls := "/etc/torchft-plus/tls" }}
-{{- with $root.Values.tlsSecret }}
-{{- $volumes = append $volumes (list "tls" $tls (dict "secret" (dict "secretName" . "defaultMode" 288))) }}
-{{- end -}}
-containers:
-  - image: {{ required "image is not set: name one with torch and torchft-plus" $root.Values.image | quote }}
-    command: [python, -m, torchft_plus]
-    {{- toYaml (index . 1) | nindent 4 }}
-    env:
-      - name: TORCHFT_PLUS_TOKEN
-        valueFrom:
-          secretKeyRef:
-            name: {{ $root.Values.tokenSecret | default (printf "%s-token" $root.Release.Name) | quote }}
-            key: token
-      {{- if $root.Values.tlsSecret }}
-      - {name: TORCHFT_PLUS_TLS_CERT, value: {{ $tls }}/tls.crt}
-      - {name: TORCHFT_PLUS_TLS_KEY, value: {{ $tls }}/tls.key}
-      - {name: TORCHFT_PLUS_TLS_CA, value: {{ $tls }}/ca.crt}
+{{/* Merges the second mapping into the first, in place, by the rules of torchft_plus/render/pod_patch.py. */}}
+{{- define "merge" -}}
+{{- $base := first . }}
+{{- range $key, $value := last . }}
+  {{- $old := get $base $key }}
+  {{- if kindIs "invalid" $value }}
+    {{- $_ := unset $base $key }}
+  {{- else if and (has (kindOf $old) (list "map" "slice")) (ne (kindOf $old) (kindOf $value)) }}
+    {{- fail (printf "%s in podPatches must be a %s" $key (ternary "mapping" "list" (kindIs "map" $old))) }}
+  {{- else if kindIs "map" $value }}
+    {{- $old = ternary $old dict (kindIs "map" $old) }}
+    {{- include "merge" (list $old $value) }}
+    {{- $_ := set $base $key $old }}
+  {{- else if kindIs "slice" $old }}
+    {{- range $item := $value }}
+      {{- $identity := include "identity" $item }}
+      {{- $found := false }}
+      {{- range $old }}
+        {{- if and $identity (not $found) (eq $identity (include "identity" .)) }}
+          {{- include "merge" (list . $item) }}
+          {{- $found = true }}
+        {{- end }}
       {{- end }}
-      {{- range index . 2 }}
-      - {{ toJson . }}
-      {{- end }}
-    volumeMounts: [{{ range $volumes }}{{ dict "name" (index . 0) "mountPath" (index . 1) | toJson }}, {{ end }}]
-volumes: [{{ range $volumes }}{{ merge (dict "name" (index . 0)) (index . 2) | toJson }}, {{ end }}]
-tolerations:
-  {{- range list "unreachable" "not-ready" }}
-  - {key: node.kubernetes.io/{{ . }}, operator: Exists, effect: NoExecute, tolerationSeconds: 15}
+      {{- if not $found }}{{ $old = append $old $item }}{{ end }}
+    {{- end }}
+    {{- $_ := set $base $key $old }}
+  {{- else }}
+    {{- $_ := set $base $key $value }}
   {{- end }}
 {{- end }}
+{{- end }}
 
-{{/* Arguments: the container's name, the exit statuses that end its Job. */}}
-{{- define "failsOn" -}}
-podReplacementPolicy: Failed
-podFailurePolicy:
-  rules:
-    - action: FailJob
-      onExitCodes: {containerName: {{ first . }}, operator: In, values: {{ toJson (last .) }}}
+{{- define "identity" -}}
+{{- if kindIs "map" . }}{{ .mountPath | default .name | default .key | default "" }}{{ end }}
+{{- end }}
+
+{{/* A variable from the pod's own fields, as JSON. Arguments: its name, the field's path. */}}
+{{- define "field" -}}
+{{ dict "name" (first .) "valueFrom" (dict "fieldRef" (dict "fieldPath" (last .))) | toJson }}
+{{- end }}
+
+{{/* A patched pod template, as JSON. Arguments: the root, the component, its container, its volumes, its spec. */}}
+{{- define "pod" -}}
+{{- $root := first . }}
+{{- $component := index . 1 }}
+{{- $container := index . 2 }}
+{{- $volumes := index . 3 }}
+{{- $secret := $root.Values.tokenSecret | default (printf "%s-token" $root.Release.Name) }}
+{{- $env := list (dict "name" "TORCHFT_PLUS_TOKEN" "valueFrom" (dict "secretKeyRef" (dict "name" $secret "key" "token"))) }}
+{{- with $root.Values.tlsSecret }}
+  {{- $tls := "/etc/torchft-plus/tls" }}
+  {{- $volumes = append $volumes (list "tls" $tls (dict "secret" (dict "secretName" . "defaultMode" 288))) }}
+  {{- range list (list "CERT" "tls.crt") (list "KEY" "tls.key") (list "CA" "ca.crt") }}
+    {{- $env = append $env (dict "name" (print "TORCHFT_PLUS_TLS_" (first .)) "value" (print $tls "/" (last .))) }}
+  {{- end }}
+{{- end }}
+{{- $mounts := list }}
+{{- $sources := list }}
+{{- range $volumes }}
+  {{- $mounts = append $mounts (dict "name" (index . 0) "mountPath" (index . 1)) }}
+  {{- $sources = append $sources (set (deepCopy (index . 2)) "name" (index . 0)) }}
+{{- end }}
+{{- $tolerations := list }}
+{{- range list "unreachable" "not-ready" }}
+  {{- $tolerations = append $tolerations
+    (dict "key" (print "node.kubernetes.io/" .) "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 15) }}
+{{- end }}
+{{- $_ := set $container "env" (concat $env ($container.env | default list)) }}
+{{- $_ := set $container "volumeMounts" $mounts }}
+{{- $pod := dict
+  "metadata" (dict "labels" (include "labels" (list $root $component) | fromYaml))
+  "spec" (set (set (index . 4) "volumes" $sources) "tolerations" $tolerations)
+  "container" (merge $container (dict
+    "image" (required "image is not set: set it to an image with torch and torchft-plus" $root.Values.image)
+    "command" (list "python" "-m" "torchft_plus")
+    "terminationMessagePolicy" "FallbackToLogsOnError")) }}
+{{- range $patch := $root.Values.podPatches }}
+  {{- range keys (omit $patch "all" "host" "launcher" "lighthouse") }}
+    {{- fail (printf "podPatches has the unknown key %q: use all, host, launcher, lighthouse" .) }}
+  {{- end }}
+  {{- range list "all" $component }}
+    {{- $section := get $patch . | default dict | toJson | fromJson }}
+    {{- range keys (omit $section "metadata" "spec" "container") }}
+      {{- fail (printf "podPatches has the unknown key %q: use metadata, spec, container" .) }}
+    {{- end }}
+    {{- include "merge" (list $pod $section) }}
+  {{- end }}
+{{- end }}
+{{- $_ := set $pod.spec "containers" (prepend ($pod.spec.containers | default list) $pod.container) }}
+{{- if and $pod.spec.hostNetwork (not $pod.spec.dnsPolicy) }}
+  {{- $_ := set $pod.spec "dnsPolicy" "ClusterFirstWithHostNet" }}
+{{- end }}
+{{- omit $pod "container" | toJson }}
+{{- end }}
+
+{{/* The hosts' pod template, as JSON. Arguments: the root, the group's number, or "" for all groups. */}}
+{{- define "hostPod" -}}
+{{- $root := first . }}
+{{- $group := toString (last .) }}
+{{- $values := $root.Values }}
+{{- $own := list "--host=host-$(GROUP)-$(HOST)" (printf "--launcher=%s-launcher:29520" $root.Release.Name)
+  "--folder=/var/lib/torchft-plus" }}
+{{- $index := include "field" (list "GROUP" "metadata.annotations['jobset.sigs.k8s.io/job-index']") | fromJson }}
+{{- $host := include "field" (list "HOST" "metadata.annotations['batch.kubernetes.io/job-completion-index']") | fromJson }}
+{{- $container := dict
+  "name" "agent"
+  "args" (concat (list "agent") (include "runArguments" $root | fromYamlArray) $own)
+  "env" (list (ternary $index (dict "name" "GROUP" "value" $group) (empty $group)) $host)
+  "resources" (dict "requests" (dict "cpu" (toString $values.hostCpus) "memory" $values.hostMemory)) }}
+{{- if $values.gpusPerHost }}
+  {{- $_ := set $container.resources "limits" (dict $values.gpuResource $values.gpusPerHost) }}
+{{- end }}
+{{- $volumes := concat (include "runVolumes" $root | fromYamlArray) (list
+  (list "folder" "/var/lib/torchft-plus" (dict "emptyDir" dict))
+  (list "shm" "/dev/shm" (dict "emptyDir" (dict "medium" "Memory")))) }}
+{{- $spec := dict
+  "automountServiceAccountToken" false "restartPolicy" "Never" "terminationGracePeriodSeconds" $values.hostGraceSeconds }}
+{{- $pod := include "pod" (list $root "host" $container $volumes $spec) | fromJson }}
+{{- with $group }}{{ $_ := set $pod.metadata.labels "torchft-plus/group" . }}{{ end }}
+{{- with $values.topology }}
+  {{- include "merge" (list $pod.metadata (dict "annotations" (dict "kueue.x-k8s.io/podset-preferred-topology" .))) }}
+{{- end }}
+{{- toJson $pod }}
 {{- end }}

@@ -1,5 +1,5 @@
 {{- if gt (len .Release.Name) 36 }}
-{{- fail "the release's name has more than 36 characters, and those of its pods would be too long: shorten it" }}
+{{- fail "the release name has more than 36 characters, so the pod names would be too long: shorten it" }}
 {{- end }}
 {{- if not .Values.tokenSecret }}
 {{- $kept := dig "data" "token" "" (lookup "v1" "Secret" .Release.Namespace (printf "%s-token" .Release.Name)) }}
@@ -11,15 +11,38 @@ stringData:
 {{ include "head" (list . "v1" "ConfigMap" "run") }}
 data:
   run.toml: {{ required "runFile is not set: give --set-file runFile=my_run.toml" .Values.runFile | toJson }}
+{{- /* The common case of checkpoints inside a container. `torchft-plus kubernetes --values` checks all cases. */}}
+{{- $file := fromToml .Values.runFile }}
+{{- $launch := $file.launch | default dict }}
+{{- $overridden := regexMatch "checkpoint|dump.folder|launch.(command|module)" (join " " .Values.arguments) }}
+{{- if and (dig "checkpoint" "enable" false $file) (not (or $overridden $file.run $launch.command $launch.module)) }}
+  {{- $folder := dig "checkpoint" "folder" "checkpoint" $file }}
+  {{- if not (regexMatch "^[/$]|://" $folder) }}
+    {{- $folder = printf "%s/%s" (dig "job" "dump_folder" "outputs" $file) $folder }}
+  {{- end }}
+  {{- $isMounted := or (contains "://" $folder) (hasPrefix "$" $folder) }}
+  {{- range (first (include "hostPod" (list . 0) | fromJson).spec.containers).volumeMounts }}
+    {{- $isOwn := has .name (list "run" "folder" "shm" "tls") }}
+    {{- $isMounted = or $isMounted (and (not $isOwn) (hasPrefix (print (clean .mountPath) "/") (print (clean $folder) "/"))) }}
+  {{- end }}
+  {{- if not $isMounted }}
+    {{- fail (printf "checkpoints would be written to %s inside a container: set dataClaim, and put job.dump_folder under /data" $folder) }}
+  {{- end }}
+{{- end }}
 {{- $rules := dict
-  "lighthouse" (dict "apiGroups" (list "coordination.k8s.io") "resources" (list "leases") "verbs" (list "get" "create" "update"))
-  "launcher" (dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "list" "delete")) }}
+  "lighthouse" (list
+    (dict "apiGroups" (list "coordination.k8s.io") "resources" (list "leases") "verbs" (list "get" "create" "update")))
+  "launcher" (list
+    (dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "list" "delete"))
+    (dict "apiGroups" (list "jobset.x-k8s.io") "resources" (list "jobsets") "verbs" (list "list" "deletecollection"))
+    (dict "apiGroups" (list "batch") "resources" (list "jobs") "verbs" (list "get" "patch")
+      "resourceNames" (list (printf "%s-launcher" .Release.Name)))) }}
 {{- range $component, $rule := $rules }}
 ---
 {{ include "head" (list $ "v1" "ServiceAccount" $component) }}
 ---
 {{ include "head" (list $ "rbac.authorization.k8s.io/v1" "Role" $component) }}
-rules: [{{ toJson $rule }}]
+rules: {{ toJson $rule }}
 ---
 {{ include "head" (list $ "rbac.authorization.k8s.io/v1" "RoleBinding" $component) }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $.Release.Name }}-{{ $component }}}
@@ -32,4 +55,4 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - from: [{podSelector: {matchLabels: {torchft-plus/run: {{ quote .Release.Name }}}}}]
-    - ports: [{port: http}]
+    - ports: [{port: http}{{ if (include "hostPod" (list . 0) | fromJson).spec.hostNetwork }}, {port: grpc}{{ end }}]

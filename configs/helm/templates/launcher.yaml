@@ -4,24 +4,32 @@ spec:
   selector: {{- include "labels" (list . "launcher") | nindent 4 }}
   ports: [{name: grpc, port: 29520}]
 ---
+{{- $claim := .Values.runClaim | default .Values.dataClaim }}
+{{- if not $claim }}
 {{ include "head" (list . "v1" "PersistentVolumeClaim" "launcher") }}
 spec:
   accessModes: [ReadWriteOnce]
   resources: {requests: {storage: 4Gi}}
+{{- end }}
 ---
+{{- $volumes := include "runVolumes" . | fromYamlArray }}
+{{- $root := "/data" }}
+{{- if or (not $claim) (ne $claim .Values.dataClaim) }}
+{{- $root = "/var/lib/torchft-plus" }}
+{{- $volumes = append $volumes (list "folder" $root (dict "persistentVolumeClaim" (dict "claimName" ($claim | default $name)))) }}
+{{- end }}
+{{- $folder := ternary "run" (printf "runs/%s-$(JOB_UID)" .Release.Name) (empty $claim) }}
 {{- $own := list "--launch.bind=0.0.0.0:29520" (printf "--launch.address=%s" $name) "--launch.adopt=true"
-  "--launch.folder=/var/lib/torchft-plus/run" }}
-{{- $container := dict "name" "launcher" "args" (concat (list "run") (include "runArguments" . | fromYamlArray) $own) }}
-{{- $variables := list (dict "name" "TORCHFT_PLUS_RUN" "value" .Release.Name) }}
-{{- $folder := list "folder" "/var/lib/torchft-plus" (dict "persistentVolumeClaim" (dict "claimName" $name)) }}
+  (printf "--launch.folder=%s/%s" $root $folder) }}
+{{- $uid := include "field" (list "JOB_UID" "metadata.labels['batch.kubernetes.io/controller-uid']") | fromJson }}
+{{- $container := dict
+  "name" "launcher"
+  "args" (concat (list "run") (include "runArguments" . | fromYamlArray) $own)
+  "env" (list (dict "name" "TORCHFT_PLUS_RUN" "value" .Release.Name) $uid)
+  "ports" (list (dict "name" "grpc" "containerPort" 29520))
+  "resources" (dict "requests" (dict "cpu" "1" "memory" "1Gi")) }}
 {{ include "head" (list . "batch/v1" "Job" "launcher") }}
 spec:
   backoffLimit: 100
-  {{- include "failsOn" (list "launcher" (untilStep 1 9 1)) | nindent 2 }}
-  template:
-    metadata:
-      labels: {{- include "labels" (list . "launcher") | nindent 8 }}
-    spec:
-      serviceAccountName: {{ $name }}
-      restartPolicy: Never
-      {{- include "pod" (list . $container $variables (append (include "runVolumes" . | fromYamlArray) $folder)) | nindent 6 }}
+  podReplacementPolicy: TerminatingOrFailed
+  template: {{ include "pod" (list . "launcher" $container $volumes (dict "serviceAccountName" $name "restartPolicy" "Never")) }}

@@ -7,6 +7,7 @@ spec:
   "name" "lighthouse"
   "args" (concat (list "lighthouse" (printf "--store=kubernetes://%s" .Release.Name)) .Values.lighthouseArguments)
   "ports" (list (dict "name" "grpc" "containerPort" 29510) (dict "name" "http" "containerPort" 29511))
+  "resources" (dict "requests" (dict "cpu" "500m" "memory" "512Mi"))
   "readinessProbe" (dict (ternary "grpc" "tcpSocket" (empty .Values.tlsSecret)) (dict "port" 29510) "periodSeconds" 1) }}
 {{ include "head" (list . "apps/v1" "Deployment" "lighthouse") }}
 spec:
@@ -14,9 +15,5 @@ spec:
   strategy: {type: Recreate}
   selector:
     matchLabels: {{- include "labels" (list . "lighthouse") | nindent 6 }}
-  template:
-    metadata:
-      labels: {{- include "labels" (list . "lighthouse") | nindent 8 }}
-    spec:
-      serviceAccountName: {{ .Release.Name }}-lighthouse
-      {{- include "pod" (list . $container list list) | nindent 6 }}
+  {{- $spec := dict "serviceAccountName" (printf "%s-lighthouse" .Release.Name) }}
+  template: {{ include "pod" (list . "lighthouse" $container list $spec) }}

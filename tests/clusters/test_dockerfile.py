@@ -1,0 +1,55 @@
+"""The Dockerfile's pip commands, with the real pip and stub wheels. No container is built."""
+
+import os
+import re
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+from cluster_run import ROOT
+
+
+def wheel(folder: Path, name: str, version: str, source: str = "", requires: str = "") -> Path:
+    path, info = folder / f"{name}-{version}-py3-none-any.whl", f"{name}-{version}.dist-info"
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr(f"{name}.py", source)
+        archive.writestr(
+            f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{requires}"
+        )
+        archive.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        archive.writestr(f"{info}/RECORD", "")
+    return path
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("base", "gpu", "result"),
+    [
+        ("2.13.0+rocm7.2", "rocm", "2.13.0+rocm7.2"),
+        ("2.11.0+rocm7.2", "", None),
+        ("", "rocm", None),
+        ("", "", "2.14.1"),
+    ],
+)
+def test_the_torch_of_the_base_is_never_replaced(
+    tmp_path: Path, base: str, gpu: str, result: str | None
+) -> None:
+    def shell(command: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            command, shell=True, cwd=tmp_path, env=environment, capture_output=True, text=True
+        )
+
+    (index := tmp_path / "index").mkdir()
+    wheel(index, "torch", "2.14.1", "class version: hip = None")
+    ours = wheel(tmp_path, "ours", "1", requires="Requires-Dist: torch>=2.13\n")
+    subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
+    environment = {"PATH": f"{tmp_path}/venv/bin:{os.environ['PATH']}", "TORCH": "torch==2.14.1", "GPU": gpu}
+    environment |= {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(index), "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+    if base:
+        assert not shell(f"pip install {wheel(tmp_path, 'torch', base, 'class version: hip = 7')}").returncode
+    text = (ROOT / "configs/Dockerfile").read_text().replace("\\\n", "").replace('".[${EXTRA}]"', str(ours))
+    commands = re.findall("^RUN (?!apt-get)(.*)", text, re.MULTILINE)
+    assert all(shell(command).returncode == 0 for command in commands) == bool(result)
+    assert f"torch=={result or base or '2.14.1'}" in shell("pip list --format=freeze").stdout.split()

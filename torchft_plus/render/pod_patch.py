@@ -1,0 +1,98 @@
+"""Pod patches, which fit the pods of a run to a cluster (docs/clusters/kubernetes.md).
+
+The template "merge" in ``configs/helm/templates/_pods.tpl`` implements the same rules.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any, cast
+
+import yaml
+
+from torchft_plus.config import ConfigError
+
+Object = dict[str, Any]
+_SECTIONS = ("all", "host", "launcher", "lighthouse")
+_PARTS = ("metadata", "spec", "container")
+
+
+def parse_patch(text: str, source: str) -> Object:
+    """Parse the YAML of a patch. ``source`` names it in errors. Raises ConfigError."""
+    try:
+        patch = json.loads(json.dumps(yaml.safe_load(text), allow_nan=False))
+    except (yaml.YAMLError, TypeError, ValueError, RecursionError) as error:
+        problem = " ".join(str(error).split())
+        raise ConfigError(
+            f"{source} is not one YAML document of strings, numbers and booleans: {problem}."
+        ) from error
+    for section, parts in _mapping(patch, source, _SECTIONS).items():
+        for part, value in _mapping(parts, f"{section} in {source}", _PARTS).items():
+            if not isinstance(value, dict):
+                raise ConfigError(f"{section}.{part} in {source} is {value!r}, expected a mapping.")
+        containers = parts.get("spec", {}).get("containers", [])
+        if not isinstance(containers, list) or not all(
+            isinstance(one, dict) and "image" in one for one in cast(list[Any], containers)
+        ):
+            raise ConfigError(
+                f"{section}.spec.containers in {source} adds sidecars, and must be a list in which each has an image:"
+                f" to change the main container, use {section}.container."
+            )
+    return patch
+
+
+def apply_patches(pod: Object, patches: Sequence[Object], component: str) -> Object:
+    """Merge each patch's section "all", and then its section ``component``, into ``pod``. Raises ConfigError."""
+    for patch in patches:
+        for section in ("all", component):
+            pod = _merge(pod, patch.get(section, {}), section)
+    return pod
+
+
+def _mapping(value: Any, subject: str, keys: Sequence[str]) -> Object:
+    if not isinstance(value, dict):
+        raise ConfigError(f"{subject} must be a mapping with some of the keys {', '.join(keys)}.")
+    for key in (mapping := cast(Object, value)):
+        if key not in keys:
+            raise ConfigError(f"{subject} has the unknown key {key!r}: use {', '.join(keys)}.")
+    return mapping
+
+
+def _merge(base: Object, patch: Object, path: str) -> Object:
+    merged = dict(base)
+    for key, value in patch.items():
+        old: Any = base.get(key)
+        if value is None:
+            merged.pop(key, None)
+        elif isinstance(old, dict | list) and not isinstance(value, kind := type(cast(object, old))):
+            raise ConfigError(
+                f"{path}.{key} in a pod patch must be a {'list' if kind is list else 'mapping'}."
+            )
+        elif isinstance(value, dict):
+            merged[key] = _merge(
+                cast(Object, old) if isinstance(old, dict) else {}, cast(Object, value), f"{path}.{key}"
+            )
+        elif isinstance(old, list):
+            merged[key] = _merge_list(cast(list[Any], old), cast(list[Any], value), f"{path}.{key}")
+        else:
+            merged[key] = value
+    return merged
+
+
+def _merge_list(base: list[Any], patch: list[Any], path: str) -> list[Any]:
+    merged = list(base)
+    for item in patch:
+        identities = [_identity(one) for one in merged]
+        if (identity := _identity(item)) and identity in identities:
+            index = identities.index(identity)
+            merged[index] = _merge(merged[index], item, path)
+        else:
+            merged.append(item)
+    return merged
+
+
+def _identity(item: object) -> object:
+    """Return what identifies an item of a list, or None if it is always appended."""
+    fields = cast(Object, item) if isinstance(item, dict) else {}
+    return fields.get("mountPath") or fields.get("name") or fields.get("key")
