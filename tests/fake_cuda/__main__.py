@@ -1,4 +1,4 @@
-"""``PYTHONPATH=tests python -m fake_cuda [COMMAND...]``: build the rig, and run a command on it. Status 77: there is none."""
+"""``PYTHONPATH=tests python -m fake_cuda [--rocm] [COMMAND...]``: build the rig and run a command on it (status 77: no rig)."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from pathlib import Path
 
 from fake_cuda.build import Unavailable, environment
 
+rocm = sys.argv[1:2] == ["--rocm"]
+command = sys.argv[1 + rocm :]
 with tempfile.TemporaryDirectory() as folder:
     try:
-        variables = environment(Path(folder))
+        variables = environment(Path(folder), "rccl" if rocm else "new")
     except Unavailable as error:
         print(error, file=sys.stderr)
         sys.exit(77)
-    sys.exit(subprocess.call(sys.argv[1:], env=variables) if sys.argv[1:] else 0)
+    sys.exit(subprocess.call(command, env=variables) if command else 0)

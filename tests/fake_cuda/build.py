@@ -1,10 +1,11 @@
-"""Fetches what is real (torch's CUDA wheel, NVIDIA's headers and libraries) and compiles what is fake. All is cached."""
+"""Fetches NVIDIA's headers and libraries, and torch's CUDA wheel unless it is installed, and compiles the fakes. All is cached."""
 
 from __future__ import annotations
 
 import fcntl
 import functools
 import hashlib
+import importlib.metadata
 import inspect
 import os
 import platform
@@ -20,16 +21,16 @@ HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[1]
 CACHE = Path(os.environ.get("FAKE_CUDA_CACHE") or CHECKOUT / ".venv-fake-cuda")
 
-TORCH = "torch===2.13.0"  # With "==" pip would take a "+cpu" build too.
+TORCH = importlib.metadata.distribution("torch")
 NVIDIA = (
     "nvidia-cuda-runtime==13.0.*",
     "nvidia-cuda-crt==13.0.*",
     "nvidia-cuda-cccl==13.0.*",
-    "nvidia-nccl-cu13==2.29.7",
+    "nvidia-nccl-cu13==2.32.3",
 )
 NCCL_LACKS = {
     "new": (),
-    "shrink": ("ncclCommRevoke", "ncclCommGrow", "ncclCommGetUniqueId"),  # As RCCL 2.27 of ROCm 7.2.
+    "rccl": ("ncclCommRevoke", "ncclCommGrow", "ncclCommGetUniqueId"),  # As RCCL 2.27 of ROCm 7.2.
     "old": ("ncclCommRevoke", "ncclCommGrow", "ncclCommGetUniqueId", "ncclCommShrink"),
 }
 _NVIDIAS = re.compile(r"__cuda|nccl|cu(da|[A-Z]|blas|dnn|fft|sparse|solver|rand|pti)|nv(rtc|ml|shmem)")
@@ -61,16 +62,16 @@ def environment(folder: Path, nccl: str = "new") -> dict[str, str]:
 
     Args:
         folder: where the ranks of a communicator meet.
-        nccl: a key of ``NCCL_LACKS``.
+        nccl: a key of ``NCCL_LACKS``. With "rccl", the devices act as AMD's and torch claims to be a ROCm build.
 
     Raises:
         Unavailable: one sentence.
     """
     fakes, site = fake_libraries(), _torch().parent
-    stubs = _cached("stubs", [TORCH, fakes.name, inspect.getsource(_compile_stubs)], _compile_stubs)
+    stubs = _cached("stubs", [site.name, fakes.name, inspect.getsource(_compile_stubs)], _compile_stubs)
     sources = [(HERE / "src" / name).read_text() for name in ("fake.h", "kernels.cpp")]
-    kernels = _cached("kernels", [TORCH, *sources], _compile_kernels)
-    # torch goes on to load NVIDIA's own libraries from sys.path, where a CUDA build has put them. It stops at one that fails.
+    kernels = _cached("kernels", [site.name, *sources], _compile_kernels)
+    # torch preloads NVIDIA's own libraries from sys.path, where a CUDA build has put them. It stops at one that fails.
     (stop := site / "nvidia" / "cublas" / "lib" / "libcublasLt.so.13").parent.mkdir(
         parents=True, exist_ok=True
     )
@@ -81,12 +82,27 @@ def environment(folder: Path, nccl: str = "new") -> dict[str, str]:
         "LD_LIBRARY_PATH": f"{stubs}:{fakes / nccl}:{kernels}:{os.environ.get('LD_LIBRARY_PATH', stubs)}",
         "PYTHONPATH": f"{site}:{HERE / 'autoload'}:{CHECKOUT}:{HERE.parent}",
         "FAKE_NCCL_FOLDER": str(folder),
+        "FAKE_CUDA": ",".join(filter(None, [os.environ.get("FAKE_CUDA"), f"rocm={int(nccl == 'rccl')}"])),
         "OMP_NUM_THREADS": "1",
     }
 
 
 def _torch() -> Path:
-    return _cached("torch", [TORCH], lambda folder: _install(folder, [TORCH])) / "torch"
+    """Return a CUDA build of the installed torch version, in a folder without NVIDIA's libraries beside it."""
+    installed = Path(str(TORCH.locate_file("torch")))
+    if (installed / "lib" / "libtorch_cuda.so").exists() and "'13." in (installed / "version.py").read_text():
+        return _cached("torch", [TORCH.version, str(installed)], functools.partial(_mirror, installed)) / "torch"
+    wheel = f"torch==={TORCH.version.partition('+')[0]}"  # With "==" pip would take a "+cpu" build too.
+    return _cached("torch", [wheel], lambda folder: _install(folder, [wheel])) / "torch"
+
+
+def _mirror(installed: Path, folder: Path) -> None:
+    """Link torch into ``folder``. ``lib`` is a real directory, so that its RPATH (../../nvidia) finds nothing."""
+    for part in ("", "lib"):
+        (folder / "torch" / part).mkdir()
+        for entry in (installed / part).iterdir():
+            if entry != installed / "lib":
+                (folder / "torch" / part / entry.name).symlink_to(entry)
 
 
 def _cached(name: str, inputs: Iterable[str], make: Callable[[Path], None]) -> Path:
@@ -188,6 +204,8 @@ def _compile_stubs(folder: Path) -> None:
         version = "NVSHMEM" if "nvshmem" in name else name.replace("-", "_")
         rest = runtime if name == _CUDART else folder / _CUDART
         _link(folder / name, source, rest, script=f"{version} {{ global: *; }};")
+    # A ROCm build's GPU library, through which the product finds HIP and RCCL.
+    _link(folder / "libtorch_hip.so", folder / _CUDART, runtime.with_name("rccl") / "libnccl.so.2")
 
 
 def _compile_kernels(folder: Path) -> None:

@@ -30,7 +30,8 @@ class Member:
             shutil.copy(fake_libraries() / nccl / "both.so", str(folder / f"{next(_numbers)}.so"))
         )
         self.device = device
-        library, runtime = Nccl(self.fake.library), Runtime(self.fake.library, "cuda")
+        self.fake["rocm"] = nccl == "rccl"
+        library, runtime = Nccl(self.fake.library), Runtime(self.fake.library, "hip" if nccl == "rccl" else "cuda")
         runtime.enter_thread(device)
         self.settings = NcclSettings(
             library, runtime, torch.device("cpu", device), library.features, **patience

@@ -13,6 +13,8 @@ _library = torch.library.Library("aten", "IMPL")
 def install() -> None:
     """Let the CPU's kernels compute for the fake devices."""
     ctypes.CDLL("libfake_kernels.so").fake_install_kernels()
+    if ctypes.CDLL("libtorch_hip.so").fake_get(b"rocm"):
+        torch.version.hip = "7.2"
     # The fake devices cannot run what triton compiles, so nobody finds it, also where it is installed.
     sys.modules["triton"] = None
     # These choose fused kernels that have no twin on the CPU, so they are taken apart before autograd sees them.

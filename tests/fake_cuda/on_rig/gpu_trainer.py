@@ -71,7 +71,7 @@ def main() -> None:
     torch.cuda.set_device(gpu := 7 - index * ranks - rank)
     device = torch.device("cuda", gpu) if backend == "nccl" else torch.device("cpu")
     group = ProcessGroupNCCL() if backend == "nccl" else ProcessGroupGloo()
-    dist.init_process_group(backend, timeout=timedelta(seconds=100))
+    dist.init_process_group(backend, timeout=timedelta(seconds=200), device_id=device if backend == "nccl" else None)
     model = Model().to(device)
     plain = environment.get("TRAINER_PLAIN") == "1"
     if ranks > 1 and not plain:

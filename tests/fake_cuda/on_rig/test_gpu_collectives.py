@@ -23,8 +23,8 @@ from torchft_plus.communicators.errors import CommunicatorError
 
 
 def _groups(rank: Rank, timeout_s: float = 30) -> ProcessGroupNCCL:
-    torch.cuda.set_device(rank.rank + 1)
-    dist.init_process_group("nccl", store=rank.store("torch"), rank=rank.rank, world_size=rank.size)
+    torch.cuda.set_device(device := torch.device("cuda", rank.rank + 1))
+    dist.init_process_group("nccl", store=rank.store("torch"), rank=rank.rank, world_size=rank.size, device_id=device)
     dist.all_reduce(one := torch.ones(1, device="cuda"))
     assert one.item() == rank.size
     ours = ProcessGroupNCCL(timedelta(seconds=timeout_s))

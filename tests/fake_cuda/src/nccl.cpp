@@ -1,7 +1,9 @@
-// libnccl on a CPU, with the rules of NCCL 2.29.7 (its src/init.cc and user guide). It is compiled against the real nccl.h.
+// libnccl on a CPU, with the rules of NCCL 2.30.7 (its src/init.cc and user guide). It is compiled against the real nccl.h.
 //
 // A call on a non-blocking communicator starts a job on a thread and returns ncclInProgress. Algorithms connect at their
 // first use. A kernel waits for its peers until it is aborted, and then ends like a good one, with garbage as its result.
+//
+// With the setting "rocm" it acts as RCCL 2.27.7 (ROCm 7.1 and 7.2). The comments name the sources of each difference.
 #include <fcntl.h>
 #include <signal.h>
 #include <sys/mman.h>
@@ -24,6 +26,9 @@ struct ncclComm {
   bool blocking = true;
   Shared* shared = nullptr;
   ncclComm* parent = nullptr;  // While it is shrunk from that one, whose abort ends it too.
+  // A shrink links the parent to the child's abort flags, and only its success unlinks them (ncclCommInitChildComm and
+  // ncclCommInitRankFunc in init.cc, of both libraries).
+  std::atomic<ncclComm*> linked_child{nullptr};
   std::thread job;
   std::atomic<ncclResult_t> result{ncclSuccess}, proxy_result{ncclSuccess};
   std::atomic<bool> stop{false}, revoked{false}, aborted{false};
@@ -104,8 +109,18 @@ ncclResult_t ensure_ready(ncclComm* comm) {
   return ncclInvalidArgument;
 }
 
-ncclResult_t start(ncclComm* comm, std::function<ncclResult_t()> job) {
+// RCCL runs a job on the caller's thread even for a non-blocking communicator: ncclGroupEndInternal (group.cc) tests a queue
+// that it has just emptied. ROCm/rocm-systems#10796 fixes this. Only point-to-point connections still get a thread.
+// No job is linked to the communicator, so an abort waits for nothing and frees it (ncclCommAbort_impl in init.cc).
+ncclResult_t start(ncclComm* comm, std::function<ncclResult_t()> job, bool has_thread_in_rccl = false) {
   if (comm->blocking) return job();
+  if (fake::get("rocm") && !has_thread_in_rccl) {
+    fake::add("blocked_calls");
+    comm->result = job();
+    if (comm->aborted) fake::violation("use after free: a communicator was aborted while a call was blocked in it");
+    fake::add("blocked_calls", -1);
+    return comm->result;
+  }
   comm->result = ncclInProgress;
   comm->job = std::thread([=] {
     cudaSetDevice(comm->device);
@@ -122,7 +137,8 @@ ncclComm* make(const std::string& path, int size, int rank, const ncclConfig_t* 
   auto* comm = new ncclComm{path, size, rank};
   cudaGetDevice(&comm->device);
   comm->blocking = config.blocking != 0 || is_set("NCCL_COMM_BLOCKING", "1");
-  if (config.maxCTAs > 0) comm->ctas = config.maxCTAs;
+  // RCCL clamps the channels to maxCTAs and then expands them again (ncclTopoPostset in graph/connect.cc).
+  if (config.maxCTAs > 0 && !fake::get("rocm")) comm->ctas = config.maxCTAs;
   int file = open((std::string(getenv("FAKE_NCCL_FOLDER")) + "/" + path).c_str(), O_RDWR | O_CREAT, 0600);
   if (file < 0 || ftruncate(file, sizeof(Shared))) return nullptr;
   comm->shared = static_cast<Shared*>(mmap(nullptr, sizeof(Shared), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0));
@@ -139,8 +155,9 @@ ncclResult_t meet(ncclComm* comm, const char* point) {
   ranks[comm->rank].device = fake::physical_device(comm->device);
   ranks[comm->rank].pid = getpid();
   comm->shared->ring();
-  if (!await(comm, [&] { return std::all_of(ranks, ranks + comm->size, [](auto& one) { return one.pid != 0; }); }))
-    return ncclInternalError;
+  // The bootstrap has no timeout (socketTryAccept in misc/socket.cc), so only an abort ends the wait for a dead peer.
+  auto complete = [&] { return std::all_of(ranks, ranks + comm->size, [](auto& one) { return one.pid != 0; }); };
+  if (!await(comm, [&] { return complete() || fake::get("fail_builds"); }) || !complete()) return ncclInternalError;
   auto shares_device = [&](auto& one) { return one.device == ranks[comm->rank].device; };
   return std::count_if(ranks, ranks + comm->size, shares_device) > 1 ? ncclInvalidUsage : ncclSuccess;
 }
@@ -187,7 +204,8 @@ bool advance(ncclComm* comm, Transfer& one, bool& moved) {
 
 // A model of NCCL's issue 863: a kernel that waits reads the buffers of its peers, also those that were freed.
 void read_peers(ncclComm* comm) {
-  if (comm->blocking || (is_set("NCCL_CUMEM_ENABLE", "1") && is_set("NCCL_NVLS_ENABLE", "0"))) return;
+  // Whether RCCL faults in the same way is unknown.
+  if (comm->blocking || fake::get("rocm") || (is_set("NCCL_CUMEM_ENABLE", "1") && is_set("NCCL_NVLS_ENABLE", "0"))) return;
   for (int peer = 0; peer < comm->size; peer++)
     if (comm->shared->ranks[peer].freed && !comm->stop) fake_poison(comm->device, cudaErrorIllegalAddress);
 }
@@ -227,6 +245,10 @@ bool connect(ncclComm* comm, const Kernel& kernel) {
     });
   };
   if (connected(false)) return true;
+  // Collectives connect lazily only with cuMem and NCCL_RUNTIME_CONNECT (initTransportsRank in init.cc). RCCL has no cuMem
+  // by default, so its init connects them.
+  bool lazy = !fake::get("rocm") || (is_set("NCCL_CUMEM_ENABLE", "1") && !is_set("NCCL_RUNTIME_CONNECT", "0"));
+  if (!lazy && !(kernel.algorithms >> 2 * kPointToPoint)) return true;
   fault_point(comm, "connect", true);
   if (comm->proxy_result || comm->stopped()) return false;
   for (auto& one : kernel.transfers) ranks[comm->rank].connected[one.peer] |= kernel.algorithms;
@@ -275,6 +297,9 @@ struct Call {
 };
 
 void stop_kernels(ncclComm* comm) {
+  // setCommAbortFlags (init.cc) writes to the linked child's flags, which commFree has freed if the child was aborted first.
+  if (ncclComm* child = comm->linked_child; child && child->aborted)
+    fake::violation("use after free: a parent was aborted after the child of its failed shrink");
   comm->stop = true;
   comm->shared->ring();
   reap(comm);
@@ -301,6 +326,7 @@ ncclResult_t ncclGroupEnd() {
     Inside inside(comm, "a collective");
     fault_point(comm, "call", true);
     if ((result = comm->revoked ? ncclInvalidUsage : ensure_ready(comm))) continue;
+    bool point_to_point = group.begin()->second.algorithms >> 2 * kPointToPoint;
     result = start(comm, [comm, kernel = std::move(group.begin()->second)] {
       if (!connect(comm, kernel)) return ncclSystemError;
       int priority;
@@ -310,7 +336,7 @@ ncclResult_t ncclGroupEnd() {
       if (!comm->blocking && fake::get("launch.skip")) fake::add("launch.skip", -1);
       else fault_point(comm, "launch", true);
       return ncclSuccess;
-    });
+    }, point_to_point);
   }
   return result;
 }
@@ -389,7 +415,7 @@ ncclResult_t ncclRedOpDestroy(ncclRedOp_t, ncclComm_t) { return ncclSuccess; }
 
 const char* ncclGetErrorString(ncclResult_t result) { return result == ncclRemoteError ? "remote process exited" : "error of the fake"; }
 const char* ncclGetLastError(ncclComm_t) { return ""; }
-ncclResult_t ncclGetVersion(int* version) { return *version = NCCL_VERSION_CODE, ncclSuccess; }
+ncclResult_t ncclGetVersion(int* version) { return *version = fake::get("rocm") ? 22707 : NCCL_VERSION_CODE, ncclSuccess; }
 ncclResult_t ncclCommCount(const ncclComm_t comm, int* size) { return *size = comm->size, ncclSuccess; }
 ncclResult_t ncclCommUserRank(const ncclComm_t comm, int* rank) { return *rank = comm->rank, ncclSuccess; }
 
@@ -457,13 +483,35 @@ ncclResult_t ncclCommShrink(ncclComm_t comm, int* excluded, int count, ncclComm_
   int rank = comm->rank - std::count_if(excluded, excluded + count, [&](int one) { return one < comm->rank; });
   auto* child = make(std::to_string(std::hash<std::string>()(comm->path)), comm->size - count, rank, config);
   child->parent = comm;
+  comm->linked_child = child;
   *out = nullptr;
   return start(comm, [=] {
     auto result = meet(child, "shrink");
-    child->parent = nullptr;
+    if (result == ncclSuccess) comm->linked_child = child->parent = nullptr;
     *out = child;
     return result;
   });
+}
+
+// Only torch's own communicators are split, so this always blocks.
+ncclResult_t ncclCommSplit(ncclComm_t comm, int color, int key, ncclComm_t* out, ncclConfig_t* config) {
+  auto* ranks = comm->shared->ranks;
+  int number = ranks[comm->rank].split_count, size = 0, rank = 0;
+  ranks[comm->rank].color_and_key[number % 2][0] = color;
+  ranks[comm->rank].color_and_key[number % 2][1] = key;
+  ranks[comm->rank].split_count++;
+  comm->shared->ring();
+  if (!await(comm, [&] { return std::all_of(ranks, ranks + comm->size, [&](auto& one) { return one.split_count > number; }); }))
+    return ncclInternalError;
+  *out = nullptr;
+  if (color == NCCL_SPLIT_NOCOLOR) return ncclSuccess;
+  for (int peer = 0; peer < comm->size; peer++) {
+    auto [their_color, their_key] = ranks[peer].color_and_key[number % 2];
+    size += their_color == color;
+    rank += their_color == color && std::pair(their_key, peer) < std::pair(key, comm->rank);
+  }
+  *out = make(comm->path + "." + std::to_string(number) + "." + std::to_string(color), size, rank, config);
+  return *out ? meet(*out, "split") : ncclInvalidArgument;
 }
 
 ncclResult_t ncclCommGetUniqueId(ncclComm_t comm, ncclUniqueId* id) {

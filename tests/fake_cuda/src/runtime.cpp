@@ -1,9 +1,11 @@
 // libcudart on a CPU. A stream is a thread with a queue, an event is a place in that queue, device memory is host memory.
+// With the setting "rocm" it acts as HIP 7.2, whose sources (ROCm's clr) are cited below.
 #include <dlfcn.h>
 #include <pthread.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <condition_variable>
 #include <cstring>
@@ -57,6 +59,8 @@ struct CUstream_st {
   std::deque<std::function<void()>> queue;
   uint64_t submitted = 0, done = 0;
   bool running = false;
+  cudaStream_t hardware_queue = nullptr;  // On ROCm, the stream that runs this one's work.
+  int users = 0;                          // If this is a hardware queue, how many streams use it.
 
   CUstream_st(int device, int priority) : device(device), priority(priority) {}
 
@@ -106,6 +110,7 @@ struct CUevent_st {
   int device;
   cudaStream_t stream = nullptr;
   uint64_t place = 0;
+  bool spins = false;
 };
 
 namespace {
@@ -115,6 +120,7 @@ struct Device {
   std::atomic<bool> has_context{false};
   std::atomic<int> sticky{0};
   std::vector<cudaStream_t> streams;  // The first one is the default stream.
+  std::map<int, std::vector<cudaStream_t>> hardware_queues;  // By priority.
   size_t used_bytes = 0;
   int busy_multiprocessors = 0;
 };
@@ -166,9 +172,33 @@ Lock context(int device) { return fake::get("context_lock") ? Lock(devices[devic
 
 bool is_default(cudaStream_t stream) { return !stream || stream == cudaStreamLegacy || stream == cudaStreamPerThread; }
 
-cudaStream_t resolve(cudaStream_t stream) {
+cudaStream_t named(cudaStream_t stream) {
   Lock lock(registry);
   return is_default(stream) ? devices[current].streams[0] : stream;
+}
+
+// Returns the queue that runs a stream's work. HIP has GPU_MAX_HW_QUEUES queues for each priority, 4 by default, and a further
+// stream shares the least used one (Device::acquireQueue in rocdevice.cpp, flags.hpp). Packets carry the barrier bit
+// (rocvirtual.cpp), so a shared queue is serial. We assign a queue at a stream's first use, since the CUDA build of torch
+// creates its whole pool of streams at once.
+cudaStream_t resolve(cudaStream_t stream) {
+  stream = named(stream);
+  if (!fake::get("rocm")) return stream;
+  Lock lock(registry);
+  if (!stream->hardware_queue) {
+    auto& device = devices[stream->device];
+    auto& pool = device.hardware_queues[stream->priority];
+    const char* limit = getenv("GPU_MAX_HW_QUEUES");
+    auto least = std::min_element(pool.begin(), pool.end(), [](auto a, auto b) { return a->users < b->users; });
+    if (pool.empty() || ((*least)->users && pool.size() < size_t(limit ? atoi(limit) : 4))) {
+      auto* queue = new CUstream_st(stream->device, stream->priority);
+      device.streams.push_back(queue->hardware_queue = queue);
+      least = pool.insert(pool.end(), queue);
+    }
+    if ((*least)->users++) fake::add("streams_sharing_a_queue");
+    stream->hardware_queue = *least;
+  }
+  return stream->hardware_queue;
 }
 
 bool trains() {
@@ -356,7 +386,7 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
 
 cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
   answer(least, 0);
-  return answer(greatest, -5);
+  return answer(greatest, fake::get("rocm") ? -1 : -5);
 }
 
 cudaError_t cudaDeviceSynchronize() {
@@ -433,12 +463,13 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, i
   return enter();
 }
 
-cudaError_t cudaStreamDestroy(cudaStream_t) {
+cudaError_t cudaStreamDestroy(cudaStream_t stream) {
   fake::add("streams", -1);
+  if (Lock lock(registry); stream->hardware_queue) stream->hardware_queue->users--;
   return enter();
 }
 
-cudaError_t cudaStreamGetPriority(cudaStream_t stream, int* priority) { return answer(priority, resolve(stream)->priority); }
+cudaError_t cudaStreamGetPriority(cudaStream_t stream, int* priority) { return answer(priority, named(stream)->priority); }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   return block_on(resolve(stream), resolve(stream)->end(), "cudaStreamSynchronize");
@@ -473,7 +504,7 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   stream = resolve(stream);
   if (stream->device != event->device) return cudaErrorInvalidResourceHandle;
   auto held = context(stream->device);
-  *event = {event->device, stream, stream->end()};
+  *event = {event->device, stream, stream->end(), event->spins};
   return enter();
 }
 
@@ -493,16 +524,16 @@ cudaError_t cudaEventQuery(cudaEvent_t event) {
 
 cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode) {
   global_captures++;
-  return answer(&resolve(stream)->capturing, true);
+  return answer(&named(stream)->capturing, true);
 }
 
 cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t*) {
   global_captures--;
-  return answer(&resolve(stream)->capturing, false);
+  return answer(&named(stream)->capturing, false);
 }
 
 cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* status) {
-  return answer(status, resolve(stream)->capturing ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone);
+  return answer(status, named(stream)->capturing ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone);
 }
 
 cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
@@ -515,5 +546,36 @@ cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
 cudaError_t cudaLaunchKernel(const void*, dim3, dim3, void**, size_t, cudaStream_t) { return launch_real_kernel(); }
 cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t*, const void*, void**) { return launch_real_kernel(); }
 unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, void*) { return launch_real_kernel(); }
+
+// --- HIP's names for the functions that the product calls ---
+
+#define SAME_IN_HIP(name) decltype(cuda##name) hip##name __attribute__((alias("cuda" #name)));
+SAME_IN_HIP(SetDevice)
+SAME_IN_HIP(ThreadExchangeStreamCaptureMode)
+SAME_IN_HIP(StreamCreateWithPriority)
+SAME_IN_HIP(StreamDestroy)
+SAME_IN_HIP(StreamWaitEvent)
+SAME_IN_HIP(StreamIsCapturing)
+SAME_IN_HIP(EventRecord)
+SAME_IN_HIP(EventQuery)
+SAME_IN_HIP(GetErrorString)
+
+// HIP has one priority below normal and one above (Stream::Priority in hip_internal.hpp).
+cudaError_t hipDeviceGetStreamPriorityRange(int* least, int* greatest) {
+  answer(least, 1);
+  return answer(greatest, -1);
+}
+
+// A waiter sleeps only if hipEventBlockingSync is the event's only flag (Event::synchronize in hip_event.cpp).
+cudaError_t hipEventCreateWithFlags(cudaEvent_t* event, unsigned flags) {
+  auto result = cudaEventCreateWithFlags(event, flags);
+  (*event)->spins = flags != cudaEventBlockingSync;
+  return result;
+}
+
+cudaError_t hipEventSynchronize(cudaEvent_t event) {
+  if (event->spins) fake::add("spinning_waits");
+  return cudaEventSynchronize(event);
+}
 
 }  // extern "C"

@@ -38,6 +38,8 @@ struct Shared {
   struct Rank {
     std::atomic<int> pid, device, freed;
     std::atomic<unsigned> connected[kMaxRanks];  // One bit for each algorithm.
+    std::atomic<int> split_count;
+    int color_and_key[2][2];  // Of the last two splits: no rank can be further ahead.
   } ranks[kMaxRanks];
   std::atomic<int> bell;
   Pipe pipes[kMaxRanks][kMaxRanks];
