@@ -58,8 +58,16 @@ class Registrable(Base):
         unique = f"torchft_plus_{name}_{next(_numbers)}"
         if dist.is_initialized():
             dist.Backend.register_backend(unique, lambda *_: self, devices=["cpu", "cuda"])
-            # Only this rank creates the group, so no other rank may be required to take part.
-            dist.new_group([dist.get_rank()], backend=unique, group_desc=name, use_local_synchronization=True)
+            # If the default group is bound to a device (always, with torch 2.16's NCCL), torch would look for a native backend.
+            world: Any = dist.group.WORLD
+            device, world.bound_device_id = world.bound_device_id, None
+            try:
+                # Only this rank creates the group, so no other rank may be required to take part.
+                dist.new_group(
+                    [dist.get_rank()], backend=unique, group_desc=name, use_local_synchronization=True
+                )
+            finally:
+                world.bound_device_id = device
             self._known_to_torch = True
         else:
             self._set_group_name(unique)
