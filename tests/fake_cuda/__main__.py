@@ -13,7 +13,7 @@ rocm = sys.argv[1:2] == ["--rocm"]
 command = sys.argv[1 + rocm :]
 with tempfile.TemporaryDirectory() as folder:
     try:
-        variables = environment(Path(folder), "rccl" if rocm else "new")
+        variables = environment(Path(folder), rocm)
     except Unavailable as error:
         print(error, file=sys.stderr)
         sys.exit(77)

@@ -57,12 +57,12 @@ def fake_libraries() -> Path:
     )
 
 
-def environment(folder: Path, nccl: str = "new") -> dict[str, str]:
+def environment(folder: Path, rocm: bool = False) -> dict[str, str]:
     """The environment of a process whose ``import torch`` gives the CUDA build, with eight devices that compute.
 
     Args:
         folder: where the ranks of a communicator meet.
-        nccl: a key of ``NCCL_LACKS``. With "rccl", the devices act as AMD's and torch claims to be a ROCm build.
+        rocm: the devices act as AMD's, and torch claims to be a ROCm build.
 
     Raises:
         Unavailable: one sentence.
@@ -79,10 +79,10 @@ def environment(folder: Path, nccl: str = "new") -> dict[str, str]:
     inherited = {name: value for name, value in os.environ.items() if not name.endswith("_VISIBLE_DEVICES")}
     inherited.pop("PYTHONDONTWRITEBYTECODE", None)  # The wheel is compiled as it is used.
     return inherited | {
-        "LD_LIBRARY_PATH": f"{stubs}:{fakes / nccl}:{kernels}:{os.environ.get('LD_LIBRARY_PATH', stubs)}",
+        "LD_LIBRARY_PATH": f"{stubs}:{fakes / 'new'}:{fakes / 'rccl'}:{kernels}:{os.environ.get('LD_LIBRARY_PATH', stubs)}",
         "PYTHONPATH": f"{site}:{HERE / 'autoload'}:{CHECKOUT}:{HERE.parent}",
         "FAKE_NCCL_FOLDER": str(folder),
-        "FAKE_CUDA": ",".join(filter(None, [os.environ.get("FAKE_CUDA"), f"rocm={int(nccl == 'rccl')}"])),
+        "FAKE_CUDA": ",".join(filter(None, [os.environ.get("FAKE_CUDA"), f"rocm={int(rocm)}"])),
         "OMP_NUM_THREADS": "1",
     }
 
@@ -91,7 +91,9 @@ def _torch() -> Path:
     """Return a CUDA build of the installed torch version, in a folder without NVIDIA's libraries beside it."""
     installed = Path(str(TORCH.locate_file("torch")))
     if (installed / "lib" / "libtorch_cuda.so").exists() and "'13." in (installed / "version.py").read_text():
-        return _cached("torch", [TORCH.version, str(installed)], functools.partial(_mirror, installed)) / "torch"
+        return (
+            _cached("torch", [TORCH.version, str(installed)], functools.partial(_mirror, installed)) / "torch"
+        )
     wheel = f"torch==={TORCH.version.partition('+')[0]}"  # With "==" pip would take a "+cpu" build too.
     return _cached("torch", [wheel], lambda folder: _install(folder, [wheel])) / "torch"
 
@@ -176,7 +178,9 @@ def _compile_fakes(folder: Path) -> None:
     for name, lacks in NCCL_LACKS.items():
         hidden = "".join(f"{function}; " for function in ("nothing", *lacks))
         script = f"{{ global: *; local: {hidden}}};"
-        _link(folder / name / "libnccl.so.2", nccl, folder / _CUDART, script=script)
+        # torch itself always gets the complete library, whose every function it imports.
+        soname = "librccl.so.1" if name == "rccl" else "libnccl.so.2"
+        _link(folder / name / soname, "-Wl,-Bsymbolic", nccl, folder / _CUDART, script=script)
         _link(folder / name / "both.so", "-Wl,-Bsymbolic", nccl, folder / "runtime.o", script=script)
 
 
@@ -205,7 +209,7 @@ def _compile_stubs(folder: Path) -> None:
         rest = runtime if name == _CUDART else folder / _CUDART
         _link(folder / name, source, rest, script=f"{version} {{ global: *; }};")
     # A ROCm build's GPU library, through which the product finds HIP and RCCL.
-    _link(folder / "libtorch_hip.so", folder / _CUDART, runtime.with_name("rccl") / "libnccl.so.2")
+    _link(folder / "libtorch_hip.so", folder / _CUDART, runtime.with_name("rccl") / "librccl.so.1")
 
 
 def _compile_kernels(folder: Path) -> None:

@@ -7,6 +7,9 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
+PRIMUS = {"GPU_MAX_HW_QUEUES": "2", "CUDA_DEVICE_MAX_CONNECTIONS": "1", "TORCH_NCCL_HIGH_PRIORITY": "1"}
+"""What AMD's Primus exports by default (runner/helpers/envs/base_env.sh), as far as it concerns streams."""
+
 
 class Fake:
     """By default the runtime under torch's CUDA build."""
@@ -30,6 +33,13 @@ class Fake:
             yield
         finally:
             self["hold"] = 0
+
+
+def act_as_rocm() -> None:
+    """Switch a process on the rig to ROCm 7.2, before its first use of a device."""
+    import torch
+
+    Fake()["rocm"], torch.version.hip = 1, "7.2"
 
 
 def eventually(condition: Callable[[], object], timeout_s: float = 20) -> None:

@@ -31,7 +31,10 @@ class Member:
         )
         self.device = device
         self.fake["rocm"] = nccl == "rccl"
-        library, runtime = Nccl(self.fake.library), Runtime(self.fake.library, "hip" if nccl == "rccl" else "cuda")
+        library, runtime = (
+            Nccl(self.fake.library),
+            Runtime(self.fake.library, "hip" if nccl == "rccl" else "cuda"),
+        )
         runtime.enter_thread(device)
         self.settings = NcclSettings(
             library, runtime, torch.device("cpu", device), library.features, **patience

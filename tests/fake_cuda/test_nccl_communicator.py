@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import random
 import threading
 import time
@@ -19,6 +20,7 @@ from fake_cuda.control import eventually
 from fake_cuda.members import Member, begin_build, build, outcome
 from torchft_plus.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.communicators.nccl.api import DTYPES
+from torchft_plus.communicators.nccl.backend import MAX_BLOCKED_BUILDS
 from torchft_plus.device.environment import WITHOUT_REVOKE
 
 Make = Callable[..., list[Member]]
@@ -36,7 +38,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
     before = set(threading.enumerate())
 
     def make(count: int, nccl: str = "new", **patience: int) -> list[Member]:
-        for name, value in WITHOUT_REVOKE.items() if nccl != "new" else ():
+        for name, value in WITHOUT_REVOKE.items() if nccl == "old" else ():
             monkeypatch.setenv(name, value)
         try:
             for _ in range(count):
@@ -47,7 +49,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
 
     yield make
     for member in made:
-        member.fake["end_hangs"] = 1
+        member.fake["end_hangs"] = member.fake["fail_builds"] = 1
         if member.communicator is not None:
             member.communicator.retire()
         member.backend.release()
@@ -57,7 +59,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
     for member in made:
         assert (member.fatal_messages, member.fake["violations"], member.fake["communicators"]) == ([], 0, 0)
         assert member.fake["contexts"] == 1 << member.device, "stray context"
-        assert member.fake["event_queries"] == 0, "events were polled"
+        assert member.fake["event_queries"] == member.fake["spinning_waits"] == 0, "events were polled"
 
 
 def test_every_dtype_and_reduction(make: Make) -> None:
@@ -155,6 +157,72 @@ def test_a_build_that_hangs_is_given_up_and_freed(make: Make, way: str, ending: 
     eventually(lambda: all(one.fake["communicators"] == 1 for one in members))
 
 
+def _abandon_build(members: list[Member], way: str, **options: object) -> None:
+    """The last member stops responding inside the library, and the quorum is then cancelled."""
+    cancelled, blocked = threading.Event(), [one.fake["blocked_calls"] for one in members]
+    members[-1].fake[f"{way}.hang_ms"] = FOR_EVER_MS
+    builds = begin_build(members, cancelled=cancelled, build_timeout_ms=FOR_EVER_MS, **options)
+    eventually(
+        lambda: all(one.fake["blocked_calls"] > count for one, count in zip(members, blocked, strict=True))
+    )
+    cancelled.set()
+    assert all(isinstance(future.exception(20), CommunicatorError) for future in builds)
+
+
+@pytest.mark.parametrize("ending", ["deadline", "cancel"])
+@pytest.mark.parametrize("way", ["init", "shrink"])
+def test_nothing_is_aborted_under_a_build_that_blocks_in_rccl(make: Make, way: str, ending: str) -> None:
+    members = make(4, "rccl", grace_ms=50)
+    build(members if way == "shrink" else members[:3])
+    if ending == "cancel":
+        _abandon_build(members[:3], way)
+    else:
+        members[2].fake[f"{way}.hang_ms"] = FOR_EVER_MS
+        builds = begin_build(members[:3], build_timeout_ms=2_000)
+        assert all(isinstance(future.exception(20), CommunicatorTimeout) for future in builds)
+    eventually(lambda: "nccl abort" not in [one.name for one in threading.enumerate()])
+    survivors = members[:2]
+    assert build(survivors) == "init"
+    # The blocked call keeps its own communicator and a shrink's parent. All is freed when it returns.
+    assert [one.fake["communicators"] for one in survivors] == [2 + (way == "shrink")] * 2
+    for one in survivors:
+        one.fake["fail_builds"] = 1
+    eventually(lambda: all(one.fake["communicators"] == 1 for one in survivors))
+
+
+@pytest.mark.parametrize("contributors", [3, 4])
+def test_blocked_builds_restart_only_the_oldest_member_and_only_if_others_hold_the_state(
+    make: Make, contributors: int
+) -> None:
+    members = make(3, "rccl", grace_ms=50)
+    for _ in range(MAX_BLOCKED_BUILDS + 1):
+        assert not any(one.fatal_messages for one in members)
+        _abandon_build(members, "init", contributors=contributors)
+    assert [len(one.fatal_messages) for one in members] == [int(contributors == 4), 0, 0]
+    members[0].fatal_messages.clear()
+
+
+@pytest.mark.parametrize("nccl", ["new", "rccl"])
+def test_after_a_failed_shrink_the_parent_is_aborted_before_its_child(make: Make, nccl: str) -> None:
+    build(members := make(3, nccl, grace_ms=50))
+    for one in members[:2]:
+        one.fake["shrink.error"] = 1
+    assert all(isinstance(future.exception(20), CommunicatorError) for future in begin_build(members[:2]))
+    eventually(lambda: not any(one.fake["communicators"] for one in members[:2]))
+    assert build(members[:2]) == "init"
+
+
+def test_the_timeout_counts_from_the_last_progress(make: Make) -> None:
+    build(members := make(2), timeout_ms=1_000, build_timeout_ms=30_000)
+    communicator = members[0].communicator
+    assert communicator.progress() == 1 and communicator.renewed_s > 0
+    communicator.renewed_s = math.inf
+    operation = members[0].spin()
+    assert not communicator.stopped.wait(1.2)
+    communicator.renew_deadline()
+    assert isinstance(outcome(operation), CommunicatorTimeout) and communicator.progress() == 1
+
+
 def test_a_handle_that_the_library_gives_too_late_is_freed(make: Make) -> None:
     members = make(2)
     members[0].fake["init_call.hang_ms"] = FOR_EVER_MS
@@ -172,10 +240,13 @@ def test_operations_whose_peer_is_gone_end(make: Make, nccl: str, size: int, tol
     members = make(3, nccl)
     build(members, timeout_ms=FOR_EVER_MS if told else 1_500, build_timeout_ms=30_000)
     survivors = members[1:]
+    before = survivors[0].fake["kernel.reached"] + survivors[0].fake["connect.reached"]
     operations = [
         one.communicator.allreduce(torch.ones(count)) for one in survivors for count in (size, 4, 1 << 20)
     ]
-    eventually(lambda: all(one.fake["kernel.reached"] + one.fake["connect.reached"] > 2 for one in survivors))
+    eventually(
+        lambda: all(one.fake["kernel.reached"] + one.fake["connect.reached"] > before for one in survivors)
+    )
     for one in survivors if told else ():
         one.communicator.abort("the mesh says so")
         one.communicator.abort("a second time")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -22,6 +23,16 @@ WITHOUT_REVOKE = {"NCCL_NVLS_ENABLE": "0", "NCCL_CUMEM_ENABLE": "1"}
 """With these, memory that a peer frees stays mapped for the kernels that still read it (NCCL's issue 863)."""
 
 _NOT_INITIALISED = 3
+_WATCHDOG_MARGIN_S = 60
+
+
+def watchdog_floor_s(operation_timeout_ms: int) -> int:
+    """Return the shortest safe timeout for torch's own NCCL groups, given that of a collective between groups.
+
+    If one of our kernels blocks the device, the trainer's collectives stall until our timeout stops it. torch's watchdog must
+    not end the process before that. The margin covers stopping the kernel and finishing the step.
+    """
+    return math.ceil(operation_timeout_ms / 1000) + _WATCHDOG_MARGIN_S
 
 
 def slice_devices(environment: Mapping[str, str], first: int, count: int) -> dict[str, str]:

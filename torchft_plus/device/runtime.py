@@ -10,7 +10,7 @@ import ctypes
 import functools
 import os
 from ctypes import POINTER, byref, c_char_p, c_int, c_uint, c_void_p
-from typing import Any
+from typing import Any, Literal
 
 import torch
 
@@ -34,6 +34,7 @@ STREAM_NON_BLOCKING = 1
 EVENT_BLOCKING_SYNC, EVENT_DISABLE_TIMING = 1, 2
 CAPTURE_RELAXED = 2
 NOT_READY = 600
+Priority = Literal["low", "normal", "high"]
 
 
 class DeviceError(RuntimeError):
@@ -74,14 +75,15 @@ class Runtime:
         self._call("SetDevice", device_index)
         self._call("ThreadExchangeStreamCaptureMode", byref(c_int(CAPTURE_RELAXED)))
 
-    def create_stream(self, urgent: bool = False) -> int:
+    def create_stream(self, priority: Priority = "normal") -> int:
         """Create a stream on this thread's device, and return its handle.
 
-        The stream does not synchronize with the default stream. If ``urgent``, it has the highest priority.
+        The stream does not synchronize with the default stream.
         """
         stream, least, greatest = c_void_p(), c_int(), c_int()
         self._call("DeviceGetStreamPriorityRange", byref(least), byref(greatest))
-        self._call("StreamCreateWithPriority", byref(stream), STREAM_NON_BLOCKING, greatest if urgent else 0)
+        level = {"low": least.value, "normal": 0, "high": greatest.value}[priority]
+        self._call("StreamCreateWithPriority", byref(stream), STREAM_NON_BLOCKING, level)
         return stream.value or 0
 
     def destroy_stream(self, stream: int) -> None:
@@ -97,7 +99,9 @@ class Runtime:
     def create_event(self) -> int:
         """Create an event on this thread's device. Threads that wait for it sleep instead of spinning."""
         event = c_void_p()
-        self._call("EventCreateWithFlags", byref(event), EVENT_BLOCKING_SYNC | EVENT_DISABLE_TIMING)
+        # HIP sleeps only if blocking sync is the event's only flag (hip_event.cpp).
+        flags = EVENT_BLOCKING_SYNC | (0 if self._prefix == "hip" else EVENT_DISABLE_TIMING)
+        self._call("EventCreateWithFlags", byref(event), flags)
         return event.value or 0
 
     def record(self, event: int, stream: int) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from fake_cuda.control import Fake
+from fake_cuda.control import Fake, act_as_rocm
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
@@ -28,6 +28,7 @@ from torchft_plus.reduce.local_tensors import local_part
 COUNTERS = (
     "contexts",
     "communicators",
+    "blocked_calls",
     "helper_launches_on_default_stream",
     "init.reached",
     "shrink.reached",
@@ -68,10 +69,14 @@ def main() -> None:
     index, backend = "abcde".index(name), environment.get("TRAINER_BACKEND", "nccl")
     for setting, value in json.loads(environment.get("TRAINER_FAKE", "{}")).items():
         fake[setting] = value
+    if fake["rocm"]:
+        act_as_rocm()
     torch.cuda.set_device(gpu := 7 - index * ranks - rank)
     device = torch.device("cuda", gpu) if backend == "nccl" else torch.device("cpu")
     group = ProcessGroupNCCL() if backend == "nccl" else ProcessGroupGloo()
-    dist.init_process_group(backend, timeout=timedelta(seconds=200), device_id=device if backend == "nccl" else None)
+    dist.init_process_group(
+        backend, timeout=timedelta(seconds=200), device_id=device if backend == "nccl" else None
+    )
     model = Model().to(device)
     plain = environment.get("TRAINER_PLAIN") == "1"
     if ranks > 1 and not plain:

@@ -3,28 +3,35 @@
 from __future__ import annotations
 
 import ctypes
+import logging
 import os
 import time
 from datetime import timedelta
+from logging.handlers import BufferingHandler
 from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
-from fake_cuda.control import Fake, eventually
+from fake_cuda.control import Fake, act_as_rocm, eventually
 from gpu_cluster import IMPATIENT_TORCH, WATCH_S
 from rank_processes import Rank, run_ranks, start_ranks
 from torch.distributed import ReduceOp
 from torch.distributed.device_mesh import DeviceMesh
 
 from torchft_plus import ProcessGroupNCCL
+from torchft_plus.communicators.backends import backend
+from torchft_plus.communicators.base import CommunicatorSpec
 from torchft_plus.communicators.errors import CommunicatorError
+from torchft_plus.communicators.rendezvous import StoreRendezvous
 
 
 def _groups(rank: Rank, timeout_s: float = 30) -> ProcessGroupNCCL:
     torch.cuda.set_device(device := torch.device("cuda", rank.rank + 1))
-    dist.init_process_group("nccl", store=rank.store("torch"), rank=rank.rank, world_size=rank.size, device_id=device)
+    dist.init_process_group(
+        "nccl", store=rank.store("torch"), rank=rank.rank, world_size=rank.size, device_id=device
+    )
     dist.all_reduce(one := torch.ones(1, device="cuda"))
     assert one.item() == rank.size
     ours = ProcessGroupNCCL(timedelta(seconds=timeout_s))
@@ -90,7 +97,7 @@ def test_every_collective_gives_what_torchs_own_group_gives(size: int) -> None:
 
 
 def _time_out(rank: Rank, ours: bool) -> None:
-    os.environ.update(IMPATIENT_TORCH, TORCH_NCCL_ASYNC_ERROR_HANDLING="0")
+    os.environ.update(IMPATIENT_TORCH, TORCH_NCCL_ASYNC_ERROR_HANDLING="3")
     group, tensor = _groups(rank, timeout_s=3), torch.ones(1, device="cuda")
     if not ours:
         group.unregister()
@@ -103,7 +110,7 @@ def _time_out(rank: Rank, ours: bool) -> None:
 
 
 @pytest.mark.parametrize("ours", [True, False], ids=["our communicator", "control: torch's group"])
-def test_torchs_monitor_ends_no_process_for_a_timeout_of_ours(ours: bool) -> None:
+def test_torchs_watchdog_ends_no_process_for_a_timeout_of_ours(ours: bool) -> None:
     with start_ranks(_time_out, 2, ours) as ranks:
         ranks.message(0)
         ranks.processes[0].join(3 + (WATCH_S if ours else 4 * WATCH_S))
@@ -134,6 +141,59 @@ def test_two_communicators_in_opposite_orders_do_not_deadlock_with_few_ctas(
     max_ctas: str, passes: bool
 ) -> None:
     assert all(run_ranks(_opposite_orders, 2, max_ctas)) == passes
+
+
+def _opposite_orders_on_rocm(rank: Rank, priority: str) -> bool:
+    """FSDP2 runs its collectives on high-priority streams, which here have a single hardware queue."""
+    os.environ.update(GPU_MAX_HW_QUEUES="1", TORCHFT_PLUS_NCCL_PRIORITY=priority)
+    act_as_rocm()
+    ours, fake, fsdp = _groups(rank, timeout_s=3), Fake(), torch.cuda.Stream(priority=-1)
+    tensors, works = [torch.ones(1, device="cuda") for _ in range(2)], []
+
+    def between_groups() -> None:
+        works.append(dist.all_reduce(tensors[0], group=ours, async_op=True))
+
+    def within_group() -> None:
+        with torch.cuda.stream(fsdp):
+            dist.all_reduce(tensors[1])
+
+    first, second = (between_groups, within_group) if rank.rank else (within_group, between_groups)
+    first()
+    eventually(lambda: fake["kernels_running"])
+    store = rank.store("resident")
+    store.set(str(rank.rank), "")
+    store.wait(["0", "1"])
+    second()
+    try:
+        return works[0].wait()
+    except CommunicatorError:
+        return False
+    finally:
+        torch.cuda.synchronize()
+
+
+@pytest.mark.parametrize(("priority", "passes"), [("", True), ("high", False)])
+def test_on_rocm_our_stream_shares_no_hardware_queue_with_fsdp(priority: str, passes: bool) -> None:
+    assert all(run_ranks(_opposite_orders_on_rocm, 2, priority)) == passes
+
+
+def _short_watchdog(rank: Rank) -> list[int]:
+    torch.cuda.set_device(device := torch.device("cuda", rank.rank))
+    options = {"rank": rank.rank, "world_size": 2, "device_id": device}
+    dist.init_process_group("nccl", store=rank.store("torch"), timeout=timedelta(seconds=100), **options)
+    logging.getLogger("torchft_plus").addHandler(log := BufferingHandler(100))
+    nccl, counts = backend("nccl"), []
+    for timeout_ms in (40_000, 120_000, 120_001):
+        store = rank.store(str(timeout_ms))
+        nccl.create(
+            CommunicatorSpec(store, rank.rank, 2, 1, timeout_ms, rendezvous=StoreRendezvous(store, rank.rank))
+        )
+        counts.append(sum("at least 180 s" in one.getMessage() for one in log.buffer))
+    return counts
+
+
+def test_a_torch_timeout_that_would_fire_before_ours_is_reported_once() -> None:
+    assert run_ranks(_short_watchdog, 2) == [[0, 1, 1]] * 2
 
 
 def _capture(rank: Rank) -> None:

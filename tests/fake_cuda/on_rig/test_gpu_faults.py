@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from cluster import MakeCluster, clusters, started, until
+from fake_cuda.control import PRIMUS
 from gpu_cluster import IMPATIENT_TORCH, WATCH_S, GpuCluster
 
 from torchft_plus.device.environment import TORCH_DEFAULTS
@@ -24,15 +25,28 @@ class RunShape:
     ranks: int = 1
     revokes: bool = True
     fake: str = "{}"
+    features: str = "shrink,grow"
+
+    @property
+    def is_rocm(self) -> bool:
+        return "rocm" in self.fake
+
+    def has(self, phase: str) -> bool:
+        """RCCL connects collectives during its init."""
+        return {"growth": "grow" in self.features, "first use": not self.is_rocm}.get(phase, True)
 
 
 LAYOUTS = {
-    "3": RunShape("abc", "a"),
+    "3": RunShape("abc", "a", features=""),
     "2": RunShape("ab", "b", fake='{"jitter_us": 200}'),
     "4, two victims": RunShape("abcd", "bc", fake='{"remote_errors": 1}'),
     "2x2 FSDP": RunShape("ab", "b", ranks=2, fake='{"context_lock": 1}'),
-    "3 without revoke": RunShape("abc", "b", revokes=False),
+    "3 without revoke": RunShape("abc", "b", revokes=False, features="shrink"),
     "2x2 FSDP, monitored": RunShape("ab", "b", ranks=2),
+}
+ROCM_LAYOUTS = {
+    "RCCL, 2x2 FSDP": RunShape("ab", "b", ranks=2, revokes=False, fake='{"rocm": 1}', features=""),
+    "RCCL, 3 with shrink": RunShape("abc", "b", revokes=False, fake='{"rocm": 1}', features="shrink"),
 }
 PHASES = {
     "build": "init",
@@ -51,12 +65,16 @@ FAULTS = {
 
 
 def cases() -> Iterator[object]:
-    """Each fault at each phase in one layout; ``--long`` adds the other layouts."""
+    """Each fault at each phase in one layout, and a death during RCCL's init and shrink; ``--long`` adds the rest."""
     for number, (phase, fault) in enumerate(itertools.product(PHASES, FAULTS)):
-        names = [name for name, layout in LAYOUTS.items() if layout.revokes or phase != "growth"]
+        names = [name for name, layout in LAYOUTS.items() if layout.has(phase)]
         for name in names:
             yield pytest.param(
                 phase, fault, name, marks=[] if name == names[number % len(names)] else [pytest.mark.long]
+            )
+        for name in (name for name, layout in ROCM_LAYOUTS.items() if layout.has(phase)):
+            yield pytest.param(
+                phase, fault, name, marks=[] if (phase, fault) == ("rebuild", "kill") else [pytest.mark.long]
             )
 
 
@@ -68,12 +86,13 @@ def make(tmp_path: Path) -> Iterator[MakeCluster]:
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("phase", "fault", "name"), list(cases()))
 def test_no_survivor_is_lost_or_doomed(make: MakeCluster, phase: str, fault: str, name: str) -> None:
-    layout = LAYOUTS[name]
+    layout = (LAYOUTS | ROCM_LAYOUTS)[name]
     groups, extra = list(layout.groups), "abcde"[len(layout.groups)]
     survivors = [group for group in groups if group not in layout.victims]
     # A locked context does stop torch's watchdog, which is why the launcher switches its monitor off.
     variables = IMPATIENT_TORCH | (TORCH_DEFAULTS if "context_lock" in layout.fake else {})
-    variables["TORCHFT_PLUS_NCCL_WITHOUT"] = "" if layout.revokes else "revoke,grow"
+    variables["TORCHFT_PLUS_NCCL_WITHOUT"] = "" if layout.revokes else "revoke"
+    variables |= {"TORCHFT_PLUS_NCCL_WITH": layout.features} | (PRIMUS if layout.is_rocm else {})
     cluster = started(
         make, groups + [extra] * (phase == "rebuild"), layout.ranks, variables=variables, fake=layout.fake
     )
@@ -110,8 +129,10 @@ def test_no_survivor_is_lost_or_doomed(make: MakeCluster, phase: str, fault: str
     cluster.assert_clean(groups if fault in ("error", "hang") else survivors)
     for survivor in survivors:
         cluster.assert_no_step_lost(survivor)
-        until(
-            lambda one=survivor: cluster.counters(one)["communicators"] <= 1,
+        until(  # A call that is blocked in RCCL keeps its communicator, and a shrink also the parent.
+            lambda one=survivor: (
+                (last := cluster.counters(one))["communicators"] <= 1 + 2 * last["blocked_calls"]
+            ),
             30,
             "a communicator is left",
             cluster,
@@ -150,7 +171,8 @@ def test_who_cannot_revoke_tells_its_peers_before_it_aborts(
 
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_killed_group_returns_by_shrink_and_grow(make: MakeCluster, ranks: int) -> None:
-    cluster = started(make, list("abc"), ranks, timeout_ms=30_000, fake=json.dumps({"jitter_us": 100}))
+    variables, fake = {"TORCHFT_PLUS_NCCL_WITH": "shrink,grow"}, json.dumps({"jitter_us": 100})
+    cluster = started(make, list("abc"), ranks, timeout_ms=30_000, variables=variables, fake=fake)
     killed = cluster.kill("a")
     cluster.until_step("b", cluster.step("b") + 3)
     cluster.start("a", ranks)

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 from cluster import ROOT, until
+from fake_cuda.build import environment
+from fake_cuda.control import PRIMUS
 
 from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
 
@@ -25,7 +27,7 @@ TINY = {
     "lr_scheduler.warmup_steps": 1,
     "metrics.log_freq": 1,
     "compile.enable": "false",  # Triton's kernels need a real GPU.
-    "fault_tolerance.process_group": "nccl",  # No ROCm build of torch can be had: see README.md.
+    "fault_tolerance.process_group": "nccl",
     "fault_tolerance.group_size": 2,
     "fault_tolerance.min_replica_size": 1,
     "fault_tolerance.digest_every": 1,
@@ -72,13 +74,14 @@ def test_a_shipped_gpu_run_takes_its_first_steps(config: str, tmp_path: Path) ->
     shape = {"launch.ranks_per_replica": 4, "parallelism.data_parallel_shard_degree": 4}
     if "diloco" in config:
         shape |= {"training.steps": 8, "fault_tolerance.sync_steps": 8}
-    libraries = os.environ["LD_LIBRARY_PATH"].replace("/new:", "/new:" if config == "h100" else "/shrink:")
-    summary, logs = _run(
-        ROOT / f"configs/llama3_8b_{config}.toml", tmp_path, TINY | shape, LD_LIBRARY_PATH=libraries
-    )
+    variables = {}
+    if config != "h100":
+        shape["fault_tolerance.process_group"] = "rccl"
+        variables = environment(tmp_path, rocm=True) | PRIMUS
+    summary, logs = _run(ROOT / f"configs/llama3_8b_{config}.toml", tmp_path, TINY | shape, **variables)
     assert summary["steps"] >= 3 and not summary["failures"]
     assert all(f"fake H100 {device}" in logs for device in range(8))
-    assert ("NCCL_NVLS_ENABLE=0" in logs) == (config != "h100")
+    assert ("RCCL 2.27.7" in logs) == ("GPU_MAX_HW_QUEUES is 2" in logs) == (config != "h100")
 
 
 @pytest.mark.parametrize("start", [pytest.param("zygote", marks=pytest.mark.long), "standby"])
@@ -91,7 +94,7 @@ def test_a_forked_rank_takes_the_inherited_gpu_of_the_group_that_it_replaces(
     )
     assert [failure["healed"] for failure in summary["failures"]] == [True]
     starts = re.findall(r'"start": "(\w+)"', (tmp_path / "run/events/launcher.jsonl").read_text())
-    second = (tmp_path / "run/logs/replica_1.0.log").read_text().rpartition("--- life 2")[2]
+    second = (tmp_path / "run/logs/replica_1.0.log").read_text().rpartition("--- incarnation 2")[2]
     assert starts == ["zygote", "zygote", start] and "fake H100 3" in second and "fake H100 6" not in second
 
 
@@ -119,8 +122,20 @@ def test_a_zygote_whose_imports_wake_the_driver_forks_nothing(tmp_path: Path) ->
     assert told[0][1] == "unusable" and "GPU driver" in told[0][2] and keeper.close()
 
 
-def test_gpu_check_passes() -> None:
+@pytest.mark.parametrize("rocm", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_gpu_check_passes(rocm: bool, tmp_path: Path) -> None:
+    variables = environment(tmp_path, rocm) | {
+        "CUDA_VISIBLE_DEVICES": "0,1,2,3",
+        "TORCH_NCCL_ENCRYPTION_KEY": "hidden",
+    }
     command = [sys.executable, ROOT / "scripts" / "gpu-check", "--size-mb", "16"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=500)
     assert ended.returncode == 0 and "VIOLATION" not in ended.stderr, ended.stdout + ended.stderr
-    assert "a dead peer" in ended.stdout
+    assert "not tried" not in ended.stdout and "hidden" not in ended.stdout + ended.stderr
+    rows = (
+        "init of 4 ranks",
+        "peer dies in a collective",
+        "peer dies 0% into an init",
+        "reduced during the backward",
+    )
+    assert all(row in ended.stdout for row in rows), ended.stdout

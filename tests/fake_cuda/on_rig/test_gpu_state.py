@@ -103,8 +103,9 @@ def test_the_record_is_bounded_in_the_bytes_that_are_really_pinned() -> None:
 
 def _drop_elsewhere(rank: Rank, ours: bool) -> int:
     _, model = _replica(1.0)
-    events = list(written(model) if ours else [torch.accelerator.current_stream().record_event()])
-    (thread := threading.Thread(target=events.clear)).start()
+    events = list(written(model))
+    # The control shows that the fake notices a thread that uses its default device.
+    (thread := threading.Thread(target=events.clear if ours else torch.cuda.synchronize)).start()
     thread.join()
     return Fake()["contexts"]
 

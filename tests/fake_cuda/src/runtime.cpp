@@ -195,7 +195,7 @@ cudaStream_t resolve(cudaStream_t stream) {
       device.streams.push_back(queue->hardware_queue = queue);
       least = pool.insert(pool.end(), queue);
     }
-    if ((*least)->users++) fake::add("streams_sharing_a_queue");
+    (*least)->users++;
     stream->hardware_queue = *least;
   }
   return stream->hardware_queue;

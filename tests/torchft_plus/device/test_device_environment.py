@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,7 +13,13 @@ import torch
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.communicators.backends import backend
-from torchft_plus.communicators.nccl.settings import max_ctas, prepare_environment
+from torchft_plus.communicators.nccl.variables import (
+    max_ctas,
+    prepare_environment,
+    queue_shortage,
+    stream_priority,
+    wanted_features,
+)
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_REVOKE
 from torchft_plus.device.interfaces import nearest_interface
@@ -88,6 +95,65 @@ def test_what_would_hang_a_survivor_is_refused(name: str, tmp_path: Path) -> Non
     for given in ({name: "1"}, {"NCCL_CONF_FILE": str(path)}):
         with pytest.raises(ValueError, match=f"{name} is .*unset it"):
             prepare_environment(frozenset(), given | {"WORLD_SIZE": "8"})
+
+
+@pytest.fixture
+def rocm(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.version, "hip", "7.2")
+
+
+@pytest.mark.usefixtures("rocm")
+def test_rccl_reads_its_own_configuration_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / ".nccl.conf").write_text("NCCL_COMM_ID=host:1\n")
+    (tmp_path / ".rccl.conf").write_text("NCCL_COMM_BLOCKING=1\n")
+    with pytest.raises(ValueError, match=r"NCCL_COMM_BLOCKING .* rccl\.conf"):
+        prepare_environment(frozenset(), {})
+    assert prepare_environment(frozenset(), {"NCCL_COMM_BLOCKING": "0"})
+
+
+@pytest.mark.parametrize(
+    ("hip", "given", "cause"),
+    [
+        ("7.2", {}, None),
+        ("7.2", {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}, None),
+        ("7.2", {"CUDA_DEVICE_MAX_CONNECTIONS": "1", "GPU_MAX_HW_QUEUES": "2"}, "GPU_MAX_HW_QUEUES"),
+        ("7.2", {"GPU_MAX_HW_QUEUES": "1", "WORLD_SIZE": "1"}, None),
+        ("7.2", {"TORCHFT_PLUS_NCCL_PRIORITY": "high"}, "TORCHFT_PLUS_NCCL_PRIORITY"),
+        ("7.2", {"DEBUG_HIP_IGNORE_STREAM_PRIORITY": "1"}, "DEBUG_HIP_IGNORE_STREAM_PRIORITY"),
+        (None, {"GPU_MAX_HW_QUEUES": "2"}, None),
+        (None, {"CUDA_DEVICE_MAX_CONNECTIONS": "2"}, "CUDA_DEVICE_MAX_CONNECTIONS"),
+    ],
+)
+def test_each_platform_has_its_own_queue_variable(
+    hip: str | None, given: dict[str, str], cause: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch.version, "hip", hip)
+    prepare_environment(frozenset({"revoke"}), environment := {"WORLD_SIZE": "8"} | given)
+    shortage = queue_shortage(environment)
+    assert (shortage and shortage.split()[0]) == cause
+    assert stream_priority({}) == ("low" if hip else "high")
+
+
+@pytest.mark.usefixtures("rocm")
+def test_rccl_warnings_and_defaults_follow_cumem_and_channels(caplog: pytest.LogCaptureFixture) -> None:
+    revoke = frozenset({"revoke"})
+    given = {"NCCL_CUMEM_ENABLE": "1", "NCCL_MIN_NCHANNELS": "8"}
+    assert prepare_environment(revoke, given)["NCCL_RUNTIME_CONNECT"] == "0" and not caplog.text
+    assert "NCCL_RUNTIME_CONNECT" not in prepare_environment(revoke, {"NCCL_MIN_NCHANNELS": "112"})
+    assert "without cuMem" in caplog.text and "NCCL_MIN_NCHANNELS is 112" in caplog.text
+
+
+def test_shrink_and_grow_are_opt_in() -> None:
+    nccl = SimpleNamespace(features=frozenset({"revoke", "shrink", "grow"}))
+    assert wanted_features(nccl, {}) == {"revoke"}
+    assert wanted_features(nccl, {"TORCHFT_PLUS_NCCL_WITHOUT": "revoke"}) == set()
+    both = {"TORCHFT_PLUS_NCCL_WITH": "shrink,grow", "TORCHFT_PLUS_NCCL_WITHOUT": "grow"}
+    assert wanted_features(nccl, both) == {"revoke", "shrink"}
+    with pytest.raises(ValueError, match="TORCHFT_PLUS_NCCL_WITH is 'shrunk'"):
+        wanted_features(nccl, {"TORCHFT_PLUS_NCCL_WITH": "shrunk"})
+    with pytest.raises(ValueError, match="low or high"):
+        stream_priority({"TORCHFT_PLUS_NCCL_PRIORITY": "1"})
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")

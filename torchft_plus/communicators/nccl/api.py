@@ -51,7 +51,7 @@ class Config(ctypes.Structure):
 
     @classmethod
     def non_blocking(cls, max_ctas: int) -> Config:
-        """Return the config of a non-blocking communicator whose kernels use at most ``max_ctas`` thread blocks."""
+        """Return the config of a non-blocking communicator that asks for at most ``max_ctas`` thread blocks per kernel."""
         return cls(ctypes.sizeof(cls), 0xCAFEBEEF, 21700, 0, UNDEFINED, UNDEFINED, max_ctas)
 
 
@@ -122,11 +122,11 @@ class Nccl:
         return cls(library)
 
     @property
-    def version(self) -> str:
-        """The version as text, such as "2.29.7"."""
+    def version(self) -> tuple[int, int, int]:
+        """The version, such as (2, 29, 7)."""
         code = c_int()
         self.call("GetVersion", byref(code))
-        return f"{code.value // 10000}.{code.value // 100 % 100}.{code.value % 100}"
+        return code.value // 10000, code.value // 100 % 100, code.value % 100
 
     def call(self, name: str, *arguments: object) -> None:
         """Call ``nccl<name>``. Raises NcclError, unless it has succeeded or is in progress."""

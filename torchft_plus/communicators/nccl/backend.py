@@ -9,25 +9,28 @@ import threading
 import time
 import weakref
 from dataclasses import replace
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec
-from torchft_plus.communicators.deadline import DeadlineExceeded, call_within
+from torchft_plus.communicators.deadline import Cancelled, DeadlineExceeded, call_within
 from torchft_plus.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.communicators.local import LocalCommunicator
 from torchft_plus.communicators.nccl.api import Nccl
 from torchft_plus.communicators.nccl.build import Build
 from torchft_plus.communicators.nccl.communicator import NcclCommunicator
 from torchft_plus.communicators.nccl.handle import free
-from torchft_plus.communicators.nccl.settings import (
-    NcclSettings,
+from torchft_plus.communicators.nccl.settings import NcclSettings
+from torchft_plus.communicators.nccl.variables import (
     max_ctas,
     prepare_environment,
+    queue_shortage,
+    stream_priority,
     wanted_features,
 )
-from torchft_plus.device.environment import TORCH_DEFAULTS
+from torchft_plus.device.environment import TORCH_DEFAULTS, watchdog_floor_s
 from torchft_plus.device.runtime import DeviceError, is_rocm, runtime
 from torchft_plus.device.threads import note_training_thread
 
@@ -35,6 +38,10 @@ logger = logging.getLogger(__name__)
 
 _BUILD_GRACE_MS = 500
 _EXIT_S = 0.5
+MAX_BLOCKED_BUILDS = 4
+"""A build that stays blocked in RCCL keeps its GPU buffers and spins on a core. With more of them, a group restarts."""
+_CONTRIBUTORS_FOR_RESTART = 4
+"""The restarting group, the peer that died, and two that keep the training state."""
 _all_communicators: weakref.WeakSet[NcclCommunicator] = weakref.WeakSet()
 
 
@@ -70,10 +77,13 @@ class NcclBackend:
         self._settings = settings
         self._lock = threading.Lock()
         self._communicators: list[NcclCommunicator] = []
+        self._blocked: list[Build] = []
+        self._watchdog_warned = False
 
     def create(self, spec: CommunicatorSpec) -> Communicator:
         """See ``Backend``. The caller must have retired the previous communicator."""
         if spec.world_size > 1:
+            self._check_watchdog(spec)
             return self._build(spec, self._claim_old())
         self.release()
         alone = replace(spec, store=dist.HashStore(), rendezvous=None)
@@ -96,12 +106,16 @@ class NcclBackend:
         subject = f"the {self.name} communicator of quorum {spec.quorum_id}"
         try:
             communicator = call_within(
-                build.timeout_ms + _BUILD_GRACE_MS, build.run, "nccl build", NcclCommunicator.retire
+                build.timeout_ms + _BUILD_GRACE_MS, build.run, "nccl build", self._discard, spec.cancelled
             )
         except RuntimeError as error:
             if isinstance(error, DeviceError):
                 spec.end_process(self._settings.describe(error))
             build.abandon()
+            if build.in_library:
+                self._note_blocked(build, spec)
+            if isinstance(error, Cancelled):
+                raise CommunicatorError(f"{subject} could not be built: the quorum was abandoned") from error
             kind = (
                 CommunicatorTimeout
                 if isinstance(error, CommunicatorTimeout | DeadlineExceeded)
@@ -116,20 +130,81 @@ class NcclBackend:
         )
         return communicator
 
+    def _discard(self, communicator: NcclCommunicator) -> None:
+        """Free a communicator whose build finished after it was abandoned."""
+        communicator.retire()
+        if communicator.claim():
+            free(self._settings, [communicator.handle], after_grace=True)
+
+    def _note_blocked(self, build: Build, spec: CommunicatorSpec) -> None:
+        """Count an abandoned build that is still in the library, and restart this process if too many have piled up.
+
+        All survivors collect them at the same time, so only the oldest member restarts, and only if others hold the state.
+        """
+        with self._lock:
+            self._blocked = [*(one for one in self._blocked if one.in_library), build]
+            count = len(self._blocked)
+        message = f"{count} abandoned {self.name} build(s) are blocked in the library, each holding GPU memory and a CPU core"
+        if count > MAX_BLOCKED_BUILDS and spec.rank == 0 and spec.contributors >= _CONTRIBUTORS_FOR_RESTART:
+            spec.end_process(f"{message}; restarting this process to free them")
+        else:
+            logger.warning("%s until the call returns or this process exits; training continues", message)
+
+    def _check_watchdog(self, spec: CommunicatorSpec) -> None:
+        """Warn once if torch's watchdog would end this process before our timeout can stop a kernel that blocks the device."""
+        if self._watchdog_warned or spec.rendezvous is None or not dist.is_initialized():
+            return
+        if dist.get_world_size() == 1 or "nccl" not in dist.get_backend_config():
+            return
+        world: Any = dist.group.WORLD
+        seconds = world._get_backend(self._settings.device).options._timeout.total_seconds()
+        if seconds < (floor_s := watchdog_floor_s(spec.timeout_ms)):
+            self._watchdog_warned = True
+            logger.warning(
+                "torch's process group times out after %g s, before a stalled collective between groups is aborted, so one"
+                " stall can end every group: pass a timeout of at least %d s to init_process_group",
+                seconds,
+                floor_s,
+            )
+
 
 def make(name: str) -> NcclBackend:
     """Create the backend for the current device, using the libraries that torch has loaded. Raises like ``prepare``."""
     nccl, device = prepare(name), torch.device("cuda", torch.cuda.current_device())
     note_training_thread()
-    settings = NcclSettings(nccl, runtime(), device, wanted_features(nccl, os.environ), max_ctas(os.environ))
-    logger.info(
-        "%s %s between replicas on %s, with at most %d CTAs; a quorum changes by %s",
-        "RCCL" if is_rocm() else "NCCL",
-        nccl.version,
+    shortage = queue_shortage(os.environ)
+    settings = NcclSettings(
+        nccl,
+        runtime(),
         device,
-        settings.max_ctas,
+        wanted_features(nccl, os.environ),
+        max_ctas(os.environ),
+        stream_priority(os.environ),
+        shares_queues=shortage is not None,
+    )
+    version = ".".join(map(str, nccl.version))
+    logger.info(
+        "using %s between replicas on %s, on a %s-priority stream with %s; quorum changes use %s",
+        f"{'RCCL' if is_rocm() else 'NCCL'} {version}",
+        device,
+        settings.priority,
+        "as many thread blocks as RCCL chooses"
+        if is_rocm()
+        else f"at most {settings.max_ctas} thread blocks",
         ", ".join([*sorted(settings.features), "abort and init"]),
     )
+    if shortage:
+        logger.warning(
+            "%s, so collectives within and between groups may share a hardware queue: gradients are reduced after the"
+            " backward pass instead of during it, unless reduce_after_backward is false",
+            shortage,
+        )
+    if is_rocm() and (2, 27, 0) <= nccl.version < (2, 30, 7):
+        logger.warning(
+            "RCCL %s cannot cancel an init, so a peer's death during one may leak a thread and its GPU buffers;"
+            " RCCL 2.30.7 fixes this",
+            version,
+        )
     return NcclBackend(settings, name)
 
 

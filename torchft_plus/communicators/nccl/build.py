@@ -29,6 +29,9 @@ _POLL_S = 0.001
 class Build:
     """One attempt to build a communicator.
 
+    RCCL's init and shrink block even for a non-blocking communicator, and an abort would free the memory that they are using. So
+    only the thread in ``run`` aborts the new handle and its parent, once it has returned from the library.
+
     Args:
         old: Failed communicators that the caller has claimed, oldest first. They are freed whether or not the build succeeds.
     """
@@ -45,6 +48,12 @@ class Build:
         self._config = Config.non_blocking(settings.max_ctas)
         self._new = Handle(settings)
         self._own_id: bytes | None = None
+        self._unused: list[Handle] = []
+        """The old handles that the plan does not build on."""
+        self._to_free = [one.handle for one in old]
+        """What a failed build frees, in order."""
+        self.in_library = False
+        """True during a call that builds. On RCCL, it may never return if a peer dies."""
 
     def run(self) -> NcclCommunicator:
         """Build the communicator. Use a fresh thread, because a failed init leaves NCCL's thread-local group open.
@@ -52,9 +61,28 @@ class Build:
         Raises:
             RuntimeError: A ``CommunicatorError`` for a missing peer, timeout or cancellation; others from NCCL or the store.
         """
+        try:
+            return self._run()
+        except BaseException:
+            free(self._settings, self._to_free, after_grace=True)
+            if self._own_id is not None:
+                release_id(self._own_id)
+            raise
+
+    def abandon(self) -> None:
+        """Make ``run`` fail as soon as it can, and free what it does not use in case it is blocked in the library."""
+        self._end_s = 0
+        if self.in_library:
+            free(self._settings, self._unused, after_grace=True)
+
+    def _run(self) -> NcclCommunicator:
         self._settings.enter_thread()
         plan = choose(self._exchange_offers())
         parent = self._old[-1].handle if self._spec.rank < plan.members_with_parent else None
+        self._unused = [one.handle for one in self._old if one.handle is not parent]
+        # A failed shrink leaves the parent pointing into the child, so the parent goes first. A grow uses the parent's sockets.
+        family = [parent, self._new] if plan.way == "shrink" else [self._new, parent]
+        self._to_free = [*filter(None, family), *self._unused]
         for communicator in self._old:
             if not communicator.quiet.is_set():
                 free(self._settings, [communicator.handle], after_grace=False)
@@ -66,16 +94,14 @@ class Build:
         free(self._settings, [communicator.handle for communicator in self._old], after_grace=False)
         return NcclCommunicator(self._spec, self._settings, self._new, plan)
 
-    def abandon(self) -> None:
-        """Free the new and old communicators in the background, even while ``run`` is blocked in the library."""
-        self._end_s = 0
-        free(
-            self._settings,
-            [self._new, *(communicator.handle for communicator in self._old)],
-            after_grace=True,
-        )
-        if self._own_id is not None:
-            release_id(self._own_id)
+    def _call(self, handle: Handle, name: str, *arguments: object) -> None:
+        """Make a call that builds. The flag is set first, so that either ``abandon`` sees it or the call is skipped."""
+        self.in_library = True
+        try:
+            self._check(f"nccl{name} was not reached")
+            handle.call(partial(self._settings.nccl.call, name, *arguments))
+        finally:
+            self.in_library = False
 
     def _exchange_offers(self) -> list[NcclOffer]:
         # A kernel that does not stop in time must not block the whole quorum.
@@ -114,7 +140,7 @@ class Build:
             byref(self._config),
             SHRINK_ABORT,
         )
-        parent.call(partial(self._settings.nccl.call, "CommShrink", *arguments))
+        self._call(parent, "CommShrink", *arguments)
         self._until(
             lambda: parent.poll() and bool(self._new.pointer), "the library did not shrink the communicator"
         )
@@ -129,18 +155,16 @@ class Build:
         unique_id = UniqueId.from_buffer_copy(self._receive("id", 0))
         pointer, config = byref(self._new.pointer), byref(self._config)
         if plan.way == "init":
-            self._new.call(partial(nccl.call, "CommInitRankConfig", pointer, size, unique_id, rank, config))
+            self._call(self._new, "CommInitRankConfig", pointer, size, unique_id, rank, config)
         elif parent is None:
-            self._new.call(
-                partial(nccl.call, "CommGrow", None, size, byref(unique_id), rank, pointer, config)
-            )
+            self._call(self._new, "CommGrow", None, size, byref(unique_id), rank, pointer, config)
         else:
             own_id = byref(unique_id) if rank == 0 else None
-            self._new.call(partial(nccl.call, "CommGrow", parent.pointer, size, own_id, -1, pointer, config))
+            self._call(self._new, "CommGrow", parent.pointer, size, own_id, -1, pointer, config)
 
     def _id_for_growth(self, parent: Handle) -> bytes:
         unique_id = UniqueId()
-        parent.call(partial(self._settings.nccl.call, "CommGetUniqueId", parent.pointer, byref(unique_id)))
+        self._call(parent, "CommGetUniqueId", parent.pointer, byref(unique_id))
         return bytes(unique_id)
 
     def _receive(self, topic: str, rank: int) -> bytes:
@@ -153,7 +177,11 @@ class Build:
             self._pause(failure)
 
     def _pause(self, failure: str, peer_rank: int | None = None) -> None:
-        if self._spec.cancelled.wait(_POLL_S):
+        self._spec.cancelled.wait(_POLL_S)
+        self._check(failure, peer_rank)
+
+    def _check(self, failure: str, peer_rank: int | None = None) -> None:
+        if self._spec.cancelled.is_set():
             raise CommunicatorError("the quorum was abandoned")
         if time.monotonic() > self._end_s:
             raise CommunicatorTimeout(f"{failure} within {self.timeout_ms} ms", peer_rank)

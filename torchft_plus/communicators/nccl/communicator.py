@@ -62,13 +62,14 @@ class NcclCommunicator(Communicator):
         super().__init__(spec)
         self.plan = plan
         self.handle = handle
+        self.shares_queues = settings.shares_queues
         self.stopped = threading.Event()
         """Set once the communicator has failed and none of its kernels can still read a peer's memory."""
         self.quiet = threading.Event()
         """Set once, in addition, no call is in progress that could launch a kernel."""
         self._settings = settings
         self._calls = Calls(settings.device, spec.rank, spec.world_size)
-        self._stream = settings.runtime.create_stream(urgent=True)
+        self._stream = settings.runtime.create_stream(settings.priority)
         self._changed = threading.Condition(self._lock)
         self._broken = threading.Event()
         self._claimed = threading.Event()

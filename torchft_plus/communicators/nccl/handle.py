@@ -96,12 +96,15 @@ class Handle:
         return False
 
     def abort(self) -> None:
-        """Stop all work and free the communicator. This may hang in the library. Only the first call has an effect."""
+        """Stop all work and free the communicator. This may hang in the library. Only the first call has an effect.
+
+        Never call it during a call that builds a communicator, or derives one from this handle: see ``Build``.
+        """
         if not self._abort_once.acquire(blocking=False):
             return
         self.aborting = True
         # No new call can start now. Only the abort itself can unblock a call that is stuck in the library.
-        if self._lock.acquire(timeout=self._settings.grace_ms / 1000 if self.pointer else -1):
+        if self._lock.acquire(timeout=self._settings.grace_ms / 1000):
             self._lock.release()
         else:
             logger.warning("an NCCL call has not returned; aborting its communicator to unblock it")
@@ -150,7 +153,7 @@ class Handle:
 
 
 def free(settings: NcclSettings, handles: Sequence[Handle], *, after_grace: bool) -> None:
-    """Abort communicators one at a time on a background thread.
+    """Abort communicators in the given order on a background thread.
 
     Args:
         after_grace: Wait ``grace_ms`` first, because no barrier has confirmed that the peers' kernels have stopped.
@@ -159,8 +162,7 @@ def free(settings: NcclSettings, handles: Sequence[Handle], *, after_grace: bool
     def abort() -> None:
         time.sleep(settings.grace_ms / 1000 if after_grace else 0)
         settings.enter_thread()
-        # A handle without a pointer is still being derived from its parent, and only the parent's abort stops that.
-        for handle in sorted(handles, key=lambda one: not one.pointer):
+        for handle in handles:
             handle.abort()
 
     if handles:
