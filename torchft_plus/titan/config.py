@@ -16,9 +16,11 @@ from typing import Any
 
 from lighthouse.common.addresses import IN_FILE
 from lighthouse.common.security import Security
+from torchft_plus.communicators.backends import BACKENDS
 from torchft_plus.config import FaultTolerance, RunFile, apply_overrides, check_lighthouse
 from torchft_plus.config.paths import Expander
 from torchft_plus.config.strict_table import ConfigError, load_table, parse_overrides
+from torchft_plus.device.environment import watchdog_floor_s
 from torchft_plus.titan.command_line import split
 from torchft_plus.titan.schema import Tables, check_tables, override
 
@@ -133,7 +135,33 @@ def for_group(config: TitanConfig) -> TitanConfig:
     _check_enabled(config)
     if config.group_size == 1:
         return config
-    return share_batch(replace(config, tables=own_folder(tables, config.replica_name)))
+    return share_batch(
+        _raise_watchdog_timeouts(replace(config, tables=own_folder(tables, config.replica_name)))
+    )
+
+
+_COMM_TIMEOUTS_S = {"init_timeout_seconds": 300, "train_timeout_seconds": 100}
+"""torchtitan's defaults for the timeouts of the collectives within a group."""
+
+
+def _raise_watchdog_timeouts(config: TitanConfig) -> TitanConfig:
+    """On GPUs, make torch's watchdog wait longer than the timeout of a collective between groups."""
+    table = config.fault_tolerance
+    if table.process_group not in BACKENDS or not BACKENDS[table.process_group].needs_gpu:
+        return config
+    floor_s, comm = watchdog_floor_s(2 * table.timeout_ms), config.tables.get("comm", {})
+    short = [key for key, default in _COMM_TIMEOUTS_S.items() if comm.get(key, default) < floor_s]
+    if not short:
+        return config
+    warnings = [
+        f"comm.{key} = {comm[key]} would let torch's watchdog end every group before a stalled collective between groups"
+        f" is aborted; using {floor_s}, which is twice fault_tolerance.timeout_ms plus a minute"
+        for key in short
+        if key in comm
+        and not (config.function and comm[key] == _COMM_TIMEOUTS_S[key])  # A function sets every key.
+    ]
+    tables = {**config.tables, "comm": {**comm, **dict.fromkeys(short, floor_s)}}
+    return replace(config, tables=tables, warnings=(*config.warnings, *warnings))
 
 
 def _check_finite(tables: Tables) -> None:

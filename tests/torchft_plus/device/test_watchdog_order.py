@@ -1,0 +1,41 @@
+"""On GPUs, our timeout for a collective between groups must fire before torch's watchdog ends the process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from torchft_plus.titan.config import read
+
+
+@pytest.mark.parametrize(
+    ("settings", "comm", "expected", "warned"),
+    [
+        (
+            'process_group = "rccl"',
+            "train_timeout_seconds = 100",
+            (None, 180),
+            ["comm.train_timeout_seconds"],
+        ),
+        ('process_group = "nccl"', "", (None, 180), []),
+        ('process_group = "nccl"', "train_timeout_seconds = 180", (None, 180), []),
+        (
+            'process_group = "nccl"\ntimeout_ms = 240000',
+            "init_timeout_seconds = 9",
+            (540, 540),
+            ["comm.init_timeout_seconds"],
+        ),
+        ('process_group = "gloo"', "train_timeout_seconds = 100", (None, 100), []),
+    ],
+)
+def test_a_short_torchtitan_timeout_is_raised_with_a_warning(
+    tmp_path: Path, settings: str, comm: str, expected: tuple[int | None, int], warned: list[str]
+) -> None:
+    (path := tmp_path / "run.toml").write_text(
+        f"[comm]\n{comm}\n[fault_tolerance]\nenable = true\ngroup_size = 2\n{settings}\n"
+    )
+    config = read(["--job.config_file", str(path)], {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1"})
+    table = config.tables["comm"]
+    assert (table.get("init_timeout_seconds"), table["train_timeout_seconds"]) == expected
+    assert [one.split()[0] for one in config.warnings] == warned
