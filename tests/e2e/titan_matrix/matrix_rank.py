@@ -1,11 +1,12 @@
-"""``torchft_plus.titan`` with small models, and with the plot of every row, in which events decide and no clock.
+"""``torchft_plus.titan`` with small models, and with the plot of every row, which is driven by events and not by time.
 
-replica_1 dies after a backward when both have contributed to three steps. Its next life gets the state only when it has recorded
-some steps, and its ranks get it at different steps. The run ends a few steps after that life's first contribution.
+replica_1 dies after a backward when both groups have contributed to three steps. Its next incarnation gets the state only after
+it has recorded some steps, and its ranks get it at different steps. The run ends a few steps after it contributes again.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import json
@@ -18,6 +19,7 @@ from typing import Any, NoReturn
 
 import torch
 from matrix_rows import REPLAYED_STEPS
+from torchft_plus.titan.training.session import Session
 
 from torchft_plus.manager.agent.system import SYSTEM
 from torchft_plus.reduce.local_tensors import local_part
@@ -26,21 +28,23 @@ from torchft_plus.state.joiner.catch_up import LEAST_STEPS, CatchUp
 from torchft_plus.titan import versions
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.adapters import load_adapter
-from torchft_plus.titan.training.mixin import FaultTolerantMixin
 
 VERSION = versions.check_installed()
 load_adapter(VERSION)
 Stock = importlib.import_module("torchtitan.train").Trainer
+v04: Any = importlib.import_module("matrix_v04") if VERSION >= (0, 4) else None
+COUNTS = ("required_bias_histogram", "_cumulative_expert_counts", "tokens_per_expert")
+"""Prefixes of the buffers that count routed tokens. The first that a model has is the one that balances it."""
 
 
 def die() -> NoReturn:
-    """With the workers of the data loader."""
+    """Kill this rank and the workers of its data loader."""
     os.killpg(0, signal.SIGKILL)
     raise AssertionError
 
 
 def shrink(model: str, layers: int) -> None:
-    module = importlib.import_module(f"torchtitan.models.{model}")
+    module = importlib.import_module(f"torchtitan.models.{model}{'.flavors' if v04 else ''}")
     small = {"n_layers": layers, "hidden_dim": 64, "moe_hidden_dim": 32, "num_experts": 8, "top_k": 2}
     small |= {"dense_hidden_dim": 64, "kv_lora_rank": 32, "qk_nope_head_dim": 8, "v_head_dim": 8}
     if VERSION == (0, 2):
@@ -55,13 +59,13 @@ def shrink(model: str, layers: int) -> None:
             setattr(module, name, functools.partial(build_small, build))
 
 
-def buffers(trainer: Any, prefix: str) -> list[torch.Tensor]:
-    named = (pair for part in trainer.model_parts for pair in part.named_buffers())
+def buffers(session: Any, prefix: str) -> list[torch.Tensor]:
+    named = (pair for part in session.port.model_parts for pair in part.named_buffers())
     return [local_part(buffer) for name, buffer in named if name.rpartition(".")[2].startswith(prefix)]
 
 
 class Plot:
-    """Of one life of one rank."""
+    """The plot of one incarnation of one rank."""
 
     def __init__(self) -> None:
         self.folder = Path(os.environ["MATRIX_FOLDER"])
@@ -74,65 +78,71 @@ class Plot:
         self.sent: list[tuple[torch.Tensor, torch.Tensor]] = []
 
     def backward(self, stock: Any, trainer: Any, **named: Any) -> torch.Tensor:
+        """``trainer`` is the engine in torchtitan 0.4."""
         loss = stock(trainer, **named)
         if self.victim and not self.returned and self.contributions >= 3:
             (self.folder / "died").touch()
             die()
-        if os.environ["MATRIX_NAN"] and trainer.step in ((1, 3) if self.victim else (1,)):
+        if os.environ["MATRIX_NAN"] and trainer.ft_session.step in ((1, 3) if self.victim else (1,)):
             next(trainer.model_parts[0].parameters()).grad.mul_(torch.nan)
             return loss * torch.nan
         return loss
 
-    def micro_batch(self, ours: Any, trainer: Any, **named: Any) -> torch.Tensor:
-        """Writes down each commit of gradients, with what the balancing of experts is about to read."""
-        loss = ours(trainer, **named)
-        outcome = trainer.manager.last_outcome
-        if outcome is not self.outcome and outcome.applied and not trainer.manager.windowed:
-            line = {
-                "contributors": outcome.contributors,
-                "shares": outcome.micro_batches or outcome.contributors,
-                "routed": sum(float(one.sum()) for one in buffers(trainer, "tokens_per_expert")),
-                "bias": sum(float(one.abs().sum()) for one in buffers(trainer, "expert_bias")),
-            }
-            with (self.folder / f"{self.replica}.{self.rank}.steps").open("a") as file:
-                print(json.dumps(line), file=file)
-        return loss
+    def vote(self, ours: Any, session: Any) -> None:
+        """Record each commit of gradients, with the counts that the balancing of experts reads."""
+        ours(session)
+        outcome = session.manager.last_outcome
+        if outcome is self.outcome or not outcome.applied or session.manager.windowed:
+            return
+        counts = next((found for prefix in COUNTS if (found := buffers(session, prefix))), [])
+        biases = buffers(session, "expert_bias")
+        line = {
+            "contributors": outcome.contributors,
+            "shares": outcome.micro_batches or outcome.contributors,
+            "computed": not outcome.catching_up,
+            "routed": sum(float(one.sum()) for one in counts),
+            "bias": sum(float(one.abs().sum()) for one in biases) if biases else None,
+        }
+        with (self.folder / f"{self.replica}.{self.rank}.steps").open("a") as file:
+            print(json.dumps(line), file=file)
 
-    def step(self, ours: Any, trainer: Any, batches: Any) -> None:
-        if trainer.manager.windowed or not self.returned:
+    def step(self, ours: Any, session: Any) -> None:
+        port, manager = session.port, session.manager
+        if manager.windowed or not self.returned:
             self.may_arrive.set()
         self.sent.clear()
         # Digests would not show that all groups clip, clear and audit FSDP's gathered copies instead of the shards.
         stepped = {
             id(one)
-            for optimizer in trainer.optimizers
+            for optimizer in port.optimizers
             for group in optimizer.param_groups
             for one in group["params"]
         }
         assert {
-            id(one) for part in trainer.model_parts for one in part.parameters() if one.requires_grad
+            id(one) for part in port.model_parts for one in part.parameters() if one.requires_grad
         } <= stepped
-        ours(trainer, batches)
-        if trainer.step > 5:  # A group that saved or validated just before the end would miss it.
-            trainer.checkpointer.interval = 1 << 30
-            if hasattr(trainer, "validator"):
-                trainer.validator.should_validate = lambda step: False
-        if (outcome := trainer.manager.last_outcome) is not self.outcome:
+        ours(session)
+        if session.step > 5:  # A group that saved or validated just before the end would miss the end.
+            if port._checkpointer is not None:
+                port._checkpointer.interval = 1 << 30
+            if hasattr(port._trainer, "validator"):
+                port._trainer.validator.should_validate = lambda step: False
+        if (outcome := manager.last_outcome) is not self.outcome:
             self.outcome = outcome
             self.contributions += outcome.applied and outcome.contributors == 2
             self.behind += outcome.applied and outcome.catching_up
         if self.behind >= REPLAYED_STEPS + self.rank:
             self.may_arrive.set()
-        end = self.folder / "end"
-        if self.returned and self.contributions and self.rank == 0 and not end.is_symlink():
-            # Nobody commits the next step without this rank, so all read it in time.
-            end.symlink_to(str(trainer.step + 2))
-        if end.is_symlink():
-            (trainer.job_config if VERSION == (0, 2) else trainer.config).training.steps = int(
-                os.readlink(end)
-            )
+        if self.returned and self.contributions and self.rank == 0:
+            self.end_at(session.step + 2)  # No step commits without this rank, so all read the end in time.
+        if (end := self.folder / "end").is_symlink():
+            port.total_steps = int(os.readlink(end))
         elif not self.victim and (self.folder / "died").exists():
             time.sleep(0.2)  # This leaves the cores to the group that starts; nothing depends on it.
+
+    def end_at(self, step: int) -> None:
+        with contextlib.suppress(FileExistsError):
+            (self.folder / "end").symlink_to(str(step))
 
     def pack(self, ours: Any, reducer: Any, bucket: Any) -> list[torch.Tensor | None]:
         gradients = ours(reducer, bucket)
@@ -148,7 +158,7 @@ class Plot:
         return posted
 
     def record(self, ours: Any, catch_up: Any, *arguments: Any, **named: Any) -> None:
-        """Notes if a rank leaves a long queue to the replay for which the other groups wait."""
+        """Note if a rank leaves a long queue to the replay for which the other groups wait."""
         ours(catch_up, *arguments, **named)
         if catch_up.recorded_steps > LEAST_STEPS and catch_up.nearly_in_sync:
             (self.folder / "lock_step").touch()
@@ -166,12 +176,21 @@ def train(arguments: list[str]) -> int:
 
     torch.seed()  # As in a new process.
     shrink(os.environ["MATRIX_MODEL"], int(os.environ["MATRIX_LAYERS"]))
+    if "MATRIX_FOLDER" not in os.environ:  # A run without a failure.
+        v04.print_losses(wrap)
+        return main(arguments) if "REPLICA_ID" in os.environ else v04.train_stock(arguments, wrap)
     plot = Plot()
-    wrap(Stock, "forward_backward_step", plot.backward)
-    wrap(FaultTolerantMixin, "forward_backward_step", plot.micro_batch)
-    wrap(FaultTolerantMixin, "train_step", plot.step)
+    wrap(Session, "backward_ended", plot.vote)
+    wrap(Session, "train_step", plot.step)
     wrap(GradientReducer, "_gradients", plot.pack)
     wrap(GradientReducer, "post", plot.post)
     wrap(CatchUp, "record", plot.record)
     wrap(SYSTEM, "fetch_state", plot.fetch)
-    return main(arguments)
+    if v04:
+        v04.watch(plot, wrap)
+    else:
+        wrap(Stock, "forward_backward_step", plot.backward)
+    try:
+        return main(arguments)
+    finally:
+        plot.end_at(1)  # If the end is not set, the row has failed, and the other group need not go on.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 REPLAYED_STEPS = 4
 """At least so many steps pass while the group that comes back waits for its state."""
-OLD, NEW = COLUMNS = ("0.2, torch 2.13", "0.3, torch 2.14")
+V02, V03, V04 = COLUMNS = ("0.2, torch 2.13", "0.3, torch 2.14", "0.4, torch 2.16")
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class Row:
     lock_step: bool = False
     """The optimizer's step may communicate, so it is not replayed in the background."""
     lacking: tuple[str, ...] = ()
-    """Columns that have no such feature, or cannot run it without a GPU."""
+    """Columns that lack the feature, or in which the row does not run."""
     short: tuple[str, ...] = ()
     """Columns in which it runs without --long, too."""
 
@@ -44,6 +44,10 @@ RECOMPUTE = "--activation_checkpoint.mode"
 CONSTANT = "--fault_tolerance.batch constant --fault_tolerance.audit_every 2 --training.global_batch_size 12"
 VALIDATE = "--validation.enable --validation.freq 5 --validation.steps 1 --validation.dataset c4_test"
 VALIDATE += " --validation.dataset_path {assets}/text --validation.local_batch_size 2 --validation.seq_len 16"
+DILOCO = 'semi_sync_method = "diloco"\nsync_steps = 2'
+LLAMA = "torchtitan_recipes.tests.models.llama3:llama3_debugmodel"
+EMA = "--optim.ema.decays 0.9 --optim.ema.half_life_fractions 0.3 --optim.ema.update_every_n_steps 2"
+BEFORE_0_4 = (V02, V03)
 
 ROWS = [
     Row(
@@ -58,15 +62,15 @@ ROWS = [
         "data-parallel within a group, deterministic",
         "--parallelism.data_parallel_replicate_degree 2 --debug.deterministic",
         ranks=2,
-        shows="dp_replicate=2.*Deterministic",
-        short=(OLD,),
+        shows="dp_replicate=2.*Deterministic|Deterministic.*dp_replicate=2",
+        short=(V02,),
     ),
     Row(
         "fsdp",
         "FSDP2, selective activation checkpointing",
         f"{RECOMPUTE} selective",
         ranks=2,
-        shows="dp_shard=2.*Applied selective",
+        shows="dp_shard=2.*Applied (selective|DefaultActivationRemat)",
     ),
     Row(
         "hsdp",
@@ -90,10 +94,11 @@ ROWS = [
         "compile (aot_eager), activation checkpointing by memory budget",
         f"--compile.enable --compile.backend aot_eager {RECOMPUTE} memory_budget",
         shows="Compiling",
+        lacking=(V04,),
     ),
     Row(
         "validation",
-        "validation, profiler, two loader workers",
+        "validation, profiler, two loader workers (before 0.4)",
         f"{VALIDATE} --profiling.enable_profiling --profiling.profile_freq 8 --training.dataloader.num_workers 2",
         shows="validate step.*Dumping profiler",
     ),
@@ -118,7 +123,7 @@ ROWS = [
         ranks=2,
         model="deepseek_v3",
         shows=" ep=2",
-        short=(NEW,),
+        short=(V03, V04),
     ),
     Row(
         "nan",
@@ -128,7 +133,7 @@ ROWS = [
         not_finite=True,
         shows="Applied full",
     ),
-    Row("llama4", "llama4", model="llama4", lacking=(NEW,), short=(OLD,)),
+    Row("llama4", "llama4", model="llama4", lacking=(V03, V04), short=(V02,)),
     Row(
         "qwen3",
         "qwen3-moe, expert and tensor parallelism",
@@ -136,7 +141,7 @@ ROWS = [
         ranks=2,
         model="qwen3",
         shows=" tp=2, ep=2",
-        lacking=(OLD,),
+        lacking=(V02,),
     ),
     Row(
         "gpt_oss",
@@ -144,13 +149,13 @@ ROWS = [
         "--module gpt_oss --config gpt_oss_debugmodel --training.mixed_precision_param bfloat16 activation-checkpoint:none",
         model="gpt_oss",
         function="overruled:function",
-        shows="Building gpt_oss",
-        lacking=(OLD,),
+        shows="Building gpt_oss|GptOssModel",
+        lacking=(V02,),
     ),
     Row(
         "diloco",
         "deepseek_v3 with DiLoCo",
-        own_keys='semi_sync_method = "diloco"\nsync_steps = 2',
+        own_keys=DILOCO,
         model="deepseek_v3",
     ),
     Row(
@@ -175,8 +180,8 @@ ROWS = [
         f"{CONSTANT} {PIPELINE} 1F1B",
         ranks=2,
         shows="top_up",
-        lacking=(OLD,),
-        short=(NEW,),
+        lacking=(V02,),
+        short=(V03, V04),
     ),
     Row(
         "constant_fsdp",
@@ -184,7 +189,7 @@ ROWS = [
         f"{CONSTANT} {VALIDATE} --parallelism.fsdp_reshard_after_forward never",
         ranks=2,
         shows="validate step.*top_up",
-        short=(OLD,),
+        short=(V02,),
     ),
     Row("lr_scale", "a learning rate that follows the batch", "--fault_tolerance.lr_scale sqrt"),
     Row(
@@ -195,7 +200,84 @@ ROWS = [
         function="matrix_user:averaging",
         shows="averaging at 0.25 FSDPCappedModel CooledLoss RescalingOptimizers",
         lock_step=True,
-        lacking=(OLD,),
-        short=(NEW,),
+        lacking=(V02, V04),
+        short=(V03,),
+    ),
+    Row(
+        "engine",
+        "a user's recipe, model, loss, trainer and engine; an override of the optimizers",
+        "--rate 0.25 --override matrix_engine.rescaling",
+        ranks=2,
+        function="matrix_engine:averaging",
+        shows="averaging at 0.25 FSDPCappedModel CooledLoss RescalingOptimizers HalvingEngine",
+        lock_step=True,
+        lacking=BEFORE_0_4,
+        short=(V04,),
+    ),
+    Row(
+        "ema",
+        "EMA, shuffled data, FSDP2",
+        f"{EMA} --dataloader.shuffle",
+        ranks=2,
+        function=LLAMA,
+        lacking=BEFORE_0_4,
+        short=(V04,),
+    ),
+    Row("ema_diloco", "EMA with DiLoCo", EMA, own_keys=DILOCO, function=LLAMA, lacking=BEFORE_0_4),
+    Row("stream", "a streamed dataset", function="matrix_v04:streamed", lacking=BEFORE_0_4),
+    Row(
+        "sdc",
+        "the SDC replayer",
+        "--sdc_replayer.num_steps 3 --debug.deterministic",
+        function=LLAMA,
+        shows="SDC replay",
+        lacking=BEFORE_0_4,
+    ),
+    Row(
+        "muon",
+        "DistMuon",
+        ranks=2,
+        function="matrix_v04:muon",
+        shows="Optimizer DistMuon",
+        lock_step=True,
+        lacking=BEFORE_0_4,
+    ),
+    Row(
+        "quantiles",
+        "experts balanced by quantiles",
+        ranks=2,
+        model="deepseek_v3",
+        function="matrix_v04:quantiles",
+        lock_step=True,
+        lacking=BEFORE_0_4,
+    ),
+    Row(
+        "aux_loss",
+        "gpt_oss, whose auxiliary loss keeps counts, with gradients that are not finite",
+        model="gpt_oss",
+        not_finite=True,
+        lacking=BEFORE_0_4,
+    ),
+    Row(
+        "bfloat16",
+        "bfloat16 with FSDP2",
+        "--training.mixed_precision_param bfloat16",
+        ranks=2,
+        lacking=BEFORE_0_4,
+    ),
+    Row(
+        "cp",
+        "context parallelism (Ulysses)",
+        "--parallelism.context_parallel_degree 2",
+        ranks=2,
+        shows=" cp=2",
+        lacking=BEFORE_0_4,
+    ),
+    Row(
+        "regions",
+        "compiled regions (aot_eager)",
+        "--compile.enable",
+        shows="compiling a region",
+        lacking=BEFORE_0_4,
     ),
 ]

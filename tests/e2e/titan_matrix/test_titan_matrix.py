@@ -5,6 +5,7 @@ With ``WRITE_TITAN_MATRIX=1`` each row that runs writes its result into docs/tor
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import json
 import os
@@ -17,13 +18,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy
 import pytest
 
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from matrix_rows import COLUMNS, REPLAYED_STEPS, ROWS, Row
+from matrix_rows import COLUMNS, REPLAYED_STEPS, ROWS, V04, Row
 
+from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.titan import assets, versions
 
 pytestmark = [
@@ -90,6 +93,10 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Path]
     """The address of ``matrix_forks``, and the folder of the assets."""
     address, folder = uuid.uuid4().hex, tmp_path_factory.mktemp("assets")
     assets.make(folder, count=400)
+    # The recipe of the documentation, and the assets where it expects them.
+    (folder / "my_recipes.py").write_text(re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0])
+    (folder / "outputs").mkdir()
+    (folder / "outputs" / "assets").symlink_to(folder)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind("\0" + address)
         listener.listen()
@@ -97,7 +104,8 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Path]
             [sys.executable, "-u", str(HERE / "matrix_forks.py"), str(listener.fileno())],
             stdin=subprocess.PIPE,
             pass_fds=[listener.fileno()],
-            env=ENVIRONMENT | {"HF_HOME": str(folder / "cache")},
+            env=ENVIRONMENT
+            | {"HF_HOME": str(folder / "cache"), "PYTHONPATH": f"{ENVIRONMENT['PYTHONPATH']}:{folder}"},
             cwd=folder,
         )
     with server:
@@ -150,9 +158,45 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
         assert "replay_rejected" not in {one["kind"] for one in victim}
         if row.model != "llama3":
             steps = [step for path in folder.glob(f"*.{rank}.steps") for step in lines(path)]
-            (routed,) = {step["routed"] / step["shares"] for step in steps}
-            assert routed > 0 and steps[-1]["bias"] > 0 and {step["contributors"] for step in steps} == {1, 2}
+            judge_routed_tokens(steps)
+    if COLUMN == V04:
+        judge_own_record(row, folder, summary["steps_per_commit"])
     return (folder / "logs" / "replica_0.0.log").read_text()
+
+
+def judge_routed_tokens(steps: list[dict[str, Any]]) -> None:
+    """A bias moves by the tokens of all contributors. An auxiliary loss sees only its own group's in this attempt."""
+    assert {step["contributors"] for step in steps} == {1, 2}
+    if steps[-1]["bias"] is None:
+        (routed,) = {step["routed"] for step in steps if step["computed"]}
+    else:
+        (routed,) = {step["routed"] / step["shares"] for step in steps}
+        assert steps[-1]["bias"] > 0
+    assert routed > 0
+
+
+def judge_own_record(row: Row, folder: Path, window: int) -> None:
+    """The hashes of ``matrix_v04`` are equal after the return, and each share was computed in order, each batch once."""
+    for rank in range(row.ranks):
+        both = [lines(folder / f"replica_{group}.{rank}.own") for group in (0, 1)]
+        ours, theirs = ({one["step"]: one for one in record if "step" in one} for record in both)
+        after = [
+            step for step, one in theirs.items() if one["returned"] and step in ours and step % window == 0
+        ]
+        assert after
+        for key in (
+            ("model", "optimizer", "ema", "rates", "tokens") if window == 1 else ("parameters", "rates")
+        ):
+            assert [ours[step][key] for step in after] == [theirs[step][key] for step in after], key
+        assert len({ours[step]["parameters"] for step in after}) == len(after)
+        assert (len({one["ema"] for one in ours.values()}) > 1) == ("optim.ema" in row.arguments)
+        if "batch constant" in row.arguments:  # Its shards move between the groups.
+            continue
+        assert not set(both[0][-1]["share"]) & set(both[1][-1]["share"])
+        for *record, last in both if window == 1 else ():
+            computed = [batch for one in record for batch in one["batches"]]
+            has_resumed = min(ours) > 2
+            assert computed and computed == last["share"][-len(computed) if has_resumed else 0 :]
 
 
 def page_with(results: dict[str, str]) -> str:
@@ -188,6 +232,59 @@ def test_a_group_dies_and_comes_back(row: Row, forks: tuple[str, Path], tmp_path
     finally:
         if os.environ.get("WRITE_TITAN_MATRIX"):
             PAGE.write_text(page_with({row.name: result}))
+
+
+LOSS_TOLERANCE = 1e-5
+"""Relative. Both trainers sum the same float32 terms, in a different order."""
+
+
+def losses_without_failures(
+    forks: tuple[str, Path], folder: Path, arguments: str, ranks: list[dict[str, str]]
+) -> list[list[float]]:
+    """Train the recipe of the documentation with one process per environment. Return step, loss and gradient norm."""
+    command = [sys.executable, "-S", str(HERE / "matrix_stub.py"), forks[0], "--output-dir", str(folder)]
+    command += ["--module", "my_recipes", "--config", "small_llama", *arguments.split()]
+    shared = ENVIRONMENT | {"MATRIX_MODEL": "llama3", "MATRIX_LAYERS": "2", "MASTER_ADDR": "127.0.0.1"}
+    folder.mkdir()
+    with contextlib.ExitStack() as stack:
+        logs, processes = [folder / f"{index}.log" for index in range(len(ranks))], []
+        for own, log in zip(ranks, logs, strict=True):
+            output = stack.enter_context(log.open("w"))
+            processes.append(stack.enter_context(subprocess.Popen(command, env=shared | own, stdout=output)))
+            stack.callback(processes[-1].kill)
+        for process, log in zip(processes, logs, strict=True):
+            assert process.wait(300) == 0, log.read_text()[-4000:]
+    return [json.loads(one) for one in re.findall(r"exact (\[.*?\])", logs[0].read_text())]
+
+
+def free_port() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return str(probe.getsockname()[1])
+
+
+if COLUMN == V04:
+
+    def test_without_failures_the_losses_are_those_of_the_stock_trainer(forks, tmp_path) -> None:
+        """Two groups of one rank against one job of two ranks, with two micro-batches per rank and step."""
+        job = {"WORLD_SIZE": "2", "MASTER_PORT": free_port()}
+        ranks = [job | {"RANK": rank, "LOCAL_RANK": rank} for rank in "01"]
+        stock = losses_without_failures(forks, tmp_path / "stock", "", ranks)
+        flags = "--debug.seed 1 --training.num_tokens_per_train_step 256 --comm.trace_buf_size 0"
+        flags += (
+            " --fault_tolerance.enable --fault_tolerance.group_size 2 --fault_tolerance.min_replica_size 2"
+        )
+        with LighthouseServer(bind="127.0.0.1:0", min_replicas=2, expected_replicas=2) as lighthouse:
+            group = {
+                "WORLD_SIZE": "1",
+                "RANK": "0",
+                "LOCAL_RANK": "0",
+                "TORCHFT_LIGHTHOUSE": lighthouse.address(),
+            }
+            groups = [group | {"REPLICA_ID": index, "MASTER_PORT": free_port()} for index in "01"]
+            ours = losses_without_failures(forks, tmp_path / "ours", flags, groups)
+        assert [step for step, _, _ in stock] == list(range(1, 21)) and stock[-1][1] < stock[0][1] - 1
+        print("largest relative differences:", abs(numpy.array(ours) / stock - 1).max(axis=0))
+        numpy.testing.assert_allclose(ours, stock, rtol=LOSS_TOLERANCE)
 
 
 def test_the_page_has_these_rows() -> None:

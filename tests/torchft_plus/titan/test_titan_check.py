@@ -84,15 +84,30 @@ def test_a_job_can_be_made_for_a_model_that_only_the_cluster_has() -> None:
     assert main(["kubernetes", DEMO, "--image", "image", "--model.name", "ours", "--no-check"]) == 0
 
 
-@pytest.mark.parametrize(("torch", "warned"), [("2.14.9+cu130", False), ("2.15.0.dev1", True)])
+@pytest.mark.parametrize("newer", [0, 1])
 def test_a_newer_torch_is_a_warning(
-    torch: str, warned: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    newer: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    tested = 16 if versions.check_installed() == (0, 4) else 14
+    torch = f"2.{tested + newer}.9.dev1+cu130"
     monkeypatch.setattr(
         versions, "installed", {"torch": torch, "torchtitan": versions.installed("torchtitan")}.get
     )
     assert main(["check", DEMO]) == 0
-    assert (f"torch {torch} is newer than 2.14" in capsys.readouterr().err) is warned
+    assert (f"torch {torch} is newer than 2.{tested}" in capsys.readouterr().err) == newer
+
+
+@pytest.mark.parametrize(
+    ("written", "given", "noted"),
+    [
+        ("node11:29510", "node11:2951", True),
+        ("my-node:1", "node:1", True),
+        ("node:1", "http://node:1/", False),
+    ],
+)
+def test_lighthouse_addresses_are_compared_whole(written: str, given: str, noted: bool) -> None:
+    Path("run.toml").write_text(f"[fault_tolerance]\nenable = true\nlighthouse = '{written}'")
+    assert len(read(["--job.config_file", "run.toml"], {"TORCHFT_LIGHTHOUSE": given}).notes) == noted
 
 
 def test_the_global_batch_is_shared_and_nothing_is_overruled_silently(tmp_path: Path) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan import versions
@@ -171,6 +173,26 @@ def test_a_tokenizer_library_that_torchtitan_cannot_use_is_refused() -> None:
 @pytest.mark.parametrize("torchtitan", ["0.2.2", "0.2.3", "0.3.0", "0.3.1.dev2026"])
 def test_supported_versions(torchtitan: str) -> None:
     assert versions.check(torchtitan, "2.13.0+cpu") in ((0, 2), (0, 3))
+
+
+@pytest.mark.parametrize("torchtitan", ["0.4.0", "0.4.1", "0.5.0.dev1", "1.0.0"])
+def test_newer_versions_get_the_newest_adapter(torchtitan: str) -> None:
+    assert versions.check(torchtitan, "2.15.0") == (0, 4)
+
+
+def test_the_extras_allow_only_versions_that_pass_the_check() -> None:
+    extras = tomllib.loads((CONFIGS[0].parents[1] / "pyproject.toml").read_text())["project"][
+        "optional-dependencies"
+    ]
+    candidates = {
+        "torchtitan": ["0.2.1", "0.2.2", "0.3.0", "0.4.0"],
+        "torch": ["2.12.0", "2.13.0", "2.14.1", "2.15.0", "2.16.0"],
+        "tokenizers": ["0.22.0", "1.0.1"],
+    }
+    for extra, adapter in (("titan", (0, 4)), ("titan03", (0, 3)), ("titan02", (0, 2))):
+        allowed = {one.name: one.specifier for one in map(Requirement, extras[extra])}
+        sets = itertools.product(*(allowed[name].filter(found) for name, found in candidates.items()))
+        assert {versions.check(*one) for one in sets} == {adapter}
 
 
 @pytest.mark.parametrize("problem", ["version", "file", "key", "environment"])

@@ -1,9 +1,8 @@
-"""Config functions of torchtitan 0.3. They are trained in tests/e2e/titan_matrix."""
+"""Config functions of torchtitan 0.3, and run files written for them on 0.4. They are trained in tests/e2e/titan_matrix."""
 
 from __future__ import annotations
 
 import importlib.util
-import re
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +11,6 @@ import pytest
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from titan_runs import ROOT
-
 from torchft_plus.cli import main
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan import versions
@@ -21,9 +18,24 @@ from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read
 
 pytestmark = pytest.mark.titan
-needs_0_3 = pytest.mark.skipif(versions.check_installed() < (0, 3), reason="they came with torchtitan 0.3")
+needs_0_3 = pytest.mark.torchtitan("0.3", "0.4")
+only_0_3 = pytest.mark.torchtitan("0.3")
+VERSION = versions.check_installed()
 LLAMA = "--module llama3 --config=llama3_debugmodel"
-EXAMPLE = re.findall(r"```toml\n(run = .*?)```", (ROOT / "docs/torchtitan.md").read_text(), re.S)[0]
+EXAMPLE = """
+run = "llama3:llama3_debugmodel"
+hf_assets_path = "outputs/assets/tokenizer"
+dataloader.dataset_path = "outputs/assets/text"
+optimizer.param_groups.0.optimizer_kwargs.lr = 3e-4
+[training]
+steps = 20
+seq_len = 64
+local_batch_size = 1
+[fault_tolerance]
+enable = true
+[launch]
+replicas = 2
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -36,30 +48,40 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def settings(line: str) -> Any:
-    config = complete(read(line.split(), {"TORCHFT_LIGHTHOUSE": "a:1", "REPLICA_ID": "1"}), (0, 3))
-    return load_adapter((0, 3)).settings(config)
+    config = complete(read(line.split(), {"TORCHFT_LIGHTHOUSE": "a:1", "REPLICA_ID": "1"}), VERSION)
+    return load_adapter(VERSION).settings(config)
 
 
 @needs_0_3
 def test_a_command_line_of_torchtitan_needs_no_file() -> None:
-    theirs = f"{LLAMA} --dump-folder /out --training.global-batch-size 32"
+    theirs = f"{LLAMA} --dump-folder /out --training.global-batch-size 32 --checkpoint.enable"
     made = settings(
         f"{theirs} --fault-tolerance.group-size 2 --fault_tolerance.enable activation-checkpoint:none"
     )
-    assert (made.dump_folder, made.checkpoint.folder) == ("/out/replica_1", "/out/checkpoint")
-    assert made.training.global_batch_size == 16 and made.training.disable_cuda_graphs
-    assert made.activation_checkpoint is None and hasattr(made._owner, "manager")
     stock = settings(theirs)
-    assert (stock.dump_folder, stock.training.global_batch_size) == ("/out", 32)
-    assert not hasattr(stock._owner, "manager")
+    assert (made.dump_folder, stock.dump_folder) == ("/out/replica_1", "/out")
+    assert made.training.disable_cuda_graphs
+    assert hasattr(made._owner, "manager") and not hasattr(stock._owner, "manager")
+    if VERSION == (0, 3):
+        assert (made.training.global_batch_size, stock.training.global_batch_size) == (16, 32)
+        assert (made.checkpoint.folder, made.activation_checkpoint) == ("/out/checkpoint", None)
+    else:
+        assert [one.training.num_tokens_per_train_step for one in (made, stock)] == [16 * 2048, 32 * 2048]
+        assert (made.checkpointer.folder, made.activation_remat) == ("/out/checkpoint", None)
 
 
 @needs_0_3
-def test_the_command_line_goes_before_the_file_and_that_before_the_function() -> None:
+def test_the_command_line_overrides_the_file_and_that_the_function() -> None:
     assert main(["check", "run.toml"]) == 0
     made = settings("--job.config_file run.toml --training.seq_len 32")
-    assert (made.training.seq_len, made.training.steps, made.lr_scheduler.warmup_steps) == (32, 20, 2)
-    assert made.optimizer.param_groups[0].optimizer_kwargs["lr"] == 3e-4
+    if VERSION == (0, 3):
+        assert (made.training.seq_len, made.training.steps, made.lr_scheduler.warmup_steps) == (32, 20, 2)
+        assert made.optimizer.param_groups[0].optimizer_kwargs["lr"] == 3e-4
+        return
+    assert made.training.num_tokens_per_microbatch_per_dp_rank == made.model.max_context_length == 32
+    assert (made.training.steps, made.optim.lr_scheduler.warmup_steps) == (20, 2)
+    assert made.optim.optimizer.optimizers[0].lr == 3e-4
+    assert made.dataloader.dataset.dataset.source.path == "outputs/assets/text"
 
 
 @needs_0_3
@@ -70,10 +92,11 @@ def test_the_command_line_goes_before_the_file_and_that_before_the_function() ->
         ("llama3_debugmodel", "none", "'none' not found"),
         ("llama3:", "lacks_a_package:", "No module named 'not_installed'"),
         ("llama3:llama3_debugmodel", "os:getcwd", "must return a Trainer.Config"),
-        ("seq_len", "seq_length", "such as training.seq_len."),
-        ("64", "'64'", "training.seq_len is '64', expected int."),
+        ("steps", "stepps", "such as training.steps."),
+        ("20", "'20'", "training.steps is '20', expected int."),
+        ("64", "'64'", "is '64', expected int."),
         ("seq_len = 64", "dtype = 'int8'", "training.dtype is 'int8', expected"),
-        ("seq_len", "seq_len.a", "cannot be a table"),
+        ("steps", "steps.a", "cannot be a table"),
         ("seq_len = 64", "global_batch_size = 3", "counts over all 2 groups"),
         ("seq_len = 64", "disable_cuda_graphs = false", "training.disable_cuda_graphs is false"),
         ("assets/text", "none", "dataloader.dataset_path is 'outputs/none'"),
@@ -86,7 +109,7 @@ def test_check_finds_a_mistake(old: str, new: str, sentence: str, capsys: pytest
     assert sentence in capsys.readouterr().err
 
 
-@needs_0_3
+@only_0_3
 def test_what_needs_a_newer_torch_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     load_adapter((0, 3))
     monkeypatch.setattr("torch.__version__", "2.13.0")

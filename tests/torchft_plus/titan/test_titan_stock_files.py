@@ -114,7 +114,12 @@ def test_spellings_give_torchtitan_the_same_config():
         f"activation_checkpoint.selective_ac_option = 2\ntraining = {{ steps = 1e3, dtype = 'BFloat16' }}\n{ENABLED}",
         *("--training.seq_len", "64.0", "--training.dataset_path=$DATA/t"),
     )
-    assert repr(other.training) == repr(plain.training) and other.optimizer == plain.optimizer
+    assert repr(other.training) == repr(plain.training)
+    if VERSION >= (0, 4):
+        assert (other.optim, other.model.dim, other.dump_folder) == (plain.optim, 4096, "/home/me/o")
+        assert other.dataloader.dataset == plain.dataloader.dataset
+        return
+    assert other.optimizer == plain.optimizer
     if VERSION < (0, 3):
         assert (other.model, other.job) == (plain.model, plain.job)
         return
