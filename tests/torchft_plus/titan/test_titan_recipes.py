@@ -101,7 +101,7 @@ def candidates(kind):
         one for part in (kind, *getattr(kind, "__args__", ())) for one in getattr(part, "__args__", ())
     ]
     if choices := [one for one in literals if isinstance(one, str)]:
-        return choices
+        return [*choices, "4"] if str in kind.__args__ else choices
     return {bool: ["true", "false"], float: ["0.25"], object: ['[["a"]]']}.get(kind, ["4", "/x"])
 
 

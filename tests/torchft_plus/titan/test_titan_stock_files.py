@@ -44,6 +44,7 @@ def folder(tmp_path, monkeypatch):
         "tests/assets/c4_test",
     ):
         Path(name).mkdir(parents=True)
+    Path("tests/assets/c4_test/data.json").touch()
 
 
 def configured(text, *overrides, version=VERSION):
