@@ -19,7 +19,6 @@ from typing import Any, NoReturn
 
 import torch
 from matrix_rows import REPLAYED_STEPS
-from torchft_plus.titan.training.session import Session
 
 from torchft_plus.manager.agent.system import SYSTEM
 from torchft_plus.reduce.local_tensors import local_part
@@ -28,6 +27,7 @@ from torchft_plus.state.joiner.catch_up import LEAST_STEPS, CatchUp
 from torchft_plus.titan import versions
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.adapters import load_adapter
+from torchft_plus.titan.training.session import Session
 
 VERSION = versions.check_installed()
 load_adapter(VERSION)
@@ -91,6 +91,8 @@ class Plot:
     def vote(self, ours: Any, session: Any) -> None:
         """Record each commit of gradients, with the counts that the balancing of experts reads."""
         ours(session)
+        if session.context.joined is None:  # A warm-up step.
+            return
         outcome = session.manager.last_outcome
         if outcome is self.outcome or not outcome.applied or session.manager.windowed:
             return

@@ -12,7 +12,6 @@ import torch
 import torchtitan.train
 import torchtitan.trainer
 from torch.distributed.tensor import DTensor
-from torchft_plus.titan.training.session import Session
 from torchtitan.components.data import (
     ConcatThenSplitPackingConfig,
     HuggingFaceStreamingSource,
@@ -31,6 +30,7 @@ from torchtitan.training_engine import TrainingEngine
 from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
+from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.config import fit_to_machine
 
 # Neither the two seconds for which rank 0 sleeps at the end nor inductor's C++ compiler is under test.
