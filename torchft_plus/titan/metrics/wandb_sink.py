@@ -45,25 +45,43 @@ class WandbSink:
         }
         self._id = ""
         self._run: Any = None
+        self._next_step: int | None = None
+        """The first step that the server accepts, or None while that is unknown."""
+        self._resumed_step: int | None = None
+        """The step that the run resumed from, if this group is its first writer since then."""
 
     def open(self, term: Term) -> int:
         """See ``Sink``."""
         first = not self._id and term.from_step == term.start_step
         self._id = self._run_id(term)
         run = self._run = self._init(self._branch if first else {}, ends_run=False)
+        self._resumed_step = term.start_step if first else None
         if run.offline or run.disabled:  # There is no server to ask which steps it has.
+            self._next_step = term.from_step
             return term.from_step
+        # Recent clients report step 0 for a resumed run until something has been logged.
         wanted: int = run.step
-        if first and wanted > term.start_step + 1:
-            logger.warning(
-                "Weights & Biases keeps the points that it has: new ones follow from step %d", wanted
-            )
+        self._next_step = wanted if wanted or not run.resumed else None
+        self._warn_if_points_are_kept(wanted)
         return wanted
 
     def write(self, rows: Sequence[Row]) -> None:
         """See ``Sink``."""
         for row in rows:
-            self._run.log(dict(row.values), step=row.step, commit=True)
+            if self._next_step is None or row.step >= self._next_step:
+                self._run.log(dict(row.values), step=row.step, commit=True)
+            if self._next_step is None:
+                wanted = self._next_step = int(self._run.step)
+                if (
+                    wanted > row.step + 1
+                ):  # The client has dropped the row, because the server has later ones.
+                    self._warn_if_points_are_kept(wanted)
+
+    def _warn_if_points_are_kept(self, wanted: int) -> None:
+        if self._resumed_step is not None and wanted > self._resumed_step + 1:
+            logger.warning(
+                "Weights & Biases cannot overwrite existing points: new ones follow from step %d", wanted
+            )
 
     def close(self, done: bool) -> None:
         """See ``Sink``."""
@@ -84,7 +102,7 @@ class WandbSink:
 
     def _init(self, branch: dict[str, str], ends_run: bool) -> Any:
         os.makedirs(self._folder, exist_ok=True)
-        wishes = {"x_update_finish_state": ends_run, "finish_timeout": CLOSE_TIMEOUT_S}
+        wanted = {"x_update_finish_state": ends_run, "finish_timeout": CLOSE_TIMEOUT_S}
         known = getattr(self._wandb.Settings, "model_fields", ())  # Older versions lack these settings.
         tags = os.environ.get("WANDB_RUN_TAGS")
         return self._wandb.init(
@@ -93,7 +111,7 @@ class WandbSink:
             tags=tags.split(",") if tags else None,
             dir=self._folder,
             config=self._config,
-            settings=self._wandb.Settings(**{key: value for key, value in wishes.items() if key in known}),
+            settings=self._wandb.Settings(**{key: value for key, value in wanted.items() if key in known}),
             **{key: os.environ.get(variable) for key, variable in _VARIABLES.items()},
             **(branch or {"resume": "allow"}),
         )
