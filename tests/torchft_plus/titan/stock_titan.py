@@ -1,6 +1,7 @@
 """TorchTitan's own fault-tolerant trainer, unmodified, under the alias.
 
-``experiments.torchft`` of 0.3.0 or ``experiments.ft`` of 0.2.2. The process is made ready for CPUs as ours is, and that is all.
+``experiments.torchft`` of 0.3.0 and 0.4.0, or ``experiments.ft`` of 0.2.2.
+Only our patches for CPUs are applied.
 ``STOCK_FOLDER``: assets; ``STOCK_REPLICA``, ``STOCK_STEPS``; ``STOCK_RESULT``: where the outcome goes.
 """
 
@@ -12,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from titan_process import digest
+from titan_process import digest, engine_of, optimizers_of
 
 from torchft_plus.compat.alias import install
 from torchft_plus.titan import cpu, versions
@@ -22,11 +23,12 @@ REPLICA, STEPS = int(os.environ["STOCK_REPLICA"]), int(os.environ["STOCK_STEPS"]
 
 
 def write_result(trainer: Any) -> None:
-    manager = trainer.ft_manager.manager
+    engine = engine_of(trainer)
+    manager = engine.ft_manager.manager
     result = {
-        "parameters": digest(trainer.model_parts),
+        "parameters": digest(engine.model_parts),
         "step": manager.current_step(),
-        "rates": [group["lr"] for one in trainer.optimizers for group in one.param_groups],
+        "rates": [group["lr"] for one in optimizers_of(engine) for group in one.param_groups],
     }
     Path(os.environ["STOCK_RESULT"]).write_text(json.dumps(result))
     manager.shutdown()
@@ -65,6 +67,29 @@ def config_v03() -> Any:
     config.fault_tolerance = FaultTolerance(
         enable=True, process_group="gloo", replica_id=REPLICA, group_size=2, min_replica_size=1
     )
+    return config
+
+
+def config_v04() -> Any:
+    from torchtitan.experiments.torchft.checkpoint import TorchFTCheckpointManager
+    from torchtitan_recipes.tests.torchft.llama3 import llama3_torchft_debugmodel
+
+    from torchft_plus.titan.v04.config import fit_to_machine
+
+    config = llama3_torchft_debugmodel(seq_len=32)
+    fit_to_machine(config)
+    config.hf_assets_path, config.dump_folder = str(FOLDER / "tokenizer"), str(FOLDER / f"dump{REPLICA}")
+    config.dataloader.dataset.dataset.source.load_dataset_kwargs["data_files"] = str(
+        FOLDER / "text/data.json"
+    )
+    config.training.steps, config.training.num_tokens_per_microbatch_per_dp_rank = STEPS, 32
+    config.training.mixed_precision_param, config.debug.seed = "float32", 42
+    config.profiler.enable_profiling, config.comm.trace_buf_size = False, 0
+    config.checkpointer = TorchFTCheckpointManager.Config(
+        interval=10_000, enable_ft_dataloader_checkpoints=False
+    )
+    table = config.fault_tolerance
+    table.process_group, table.replica_id, table.group_size, table.semi_sync_method = "gloo", REPLICA, 2, None
     return config
 
 
@@ -123,6 +148,15 @@ def run_v03() -> None:
     main()
 
 
+def run_v04() -> None:
+    from torchtitan import train
+    from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
+
+    watch(FaultTolerantTrainer)
+    train.ConfigLoader.load = lambda *_: config_v04()
+    train.main()
+
+
 def watch(trainer: Any) -> None:
     close = trainer.close
 
@@ -140,7 +174,4 @@ if __name__ == "__main__":
     file.write_text(TOML.format(folder=FOLDER, replica=REPLICA, steps=STEPS))
     sys.argv = ["train", "--job.config_file", str(file)]  # 0.2.2 reads it when it is imported
     cpu.prepare(version)
-    if version == (0, 2):
-        run_v02()
-    else:
-        run_v03()
+    {(0, 2): run_v02, (0, 3): run_v03, (0, 4): run_v04}[version]()

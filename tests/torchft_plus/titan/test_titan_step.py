@@ -33,6 +33,9 @@ def test_a_step_has_the_expected_order_and_changes_only_registered_tensors(tmp_p
     finally:
         runs.close()
     step = json.loads((tmp_path / "step.json").read_text())
+    assert [(one["steps_wanted"], one["steps_per_commit"]) for one in runs.events("replica_0", "plan")] == [
+        (2, 1)
+    ]
     ema = ["ema"] if versions.check_installed() >= (0, 4) else []
     update = ["clip", "optimizer", *ema, "schedule"]
     assert step["order"] == ["quorum", *["forward", "backward"] * 2, "vote", *update, "log", "checkpoint"]

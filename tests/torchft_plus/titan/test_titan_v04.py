@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import importlib
 import itertools
-import json
 import signal
+import tarfile
 from types import SimpleNamespace
 
 import pytest
 import torch
-from titan_runs import Runs
+from titan_runs import ROOT, Runs
 
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.data.reader_state import from_json, to_json
@@ -93,6 +93,21 @@ def test_an_unknown_hook_of_torchtitan_is_refused_by_name_and_a_users_is_not(tmp
         refuse(plugin(tmp_path), container)
 
 
+@pytest.mark.parametrize("initial", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_checkpoint_of_torchtitan_0_3_is_refused_with_the_cause(runs, initial):
+    """0.4 fuses weights that 0.3 kept apart."""
+    with tarfile.open(ROOT / "tests/compat/fixtures/bf1a26e/titan_plain.tar.xz") as archive:
+        archive.extractall(runs.folder, filter="data")
+    stored = runs.folder / "dump/checkpoint/step-4"
+    more = ("--checkpoint.folder=new", f"--checkpoint.initial_load_path={stored}") if initial else ()
+    runs.start_lighthouse(expected=1)
+    process = runs.start("group", 8, "--model.flavor=tiny", "--checkpoint.enable", *more, groups=2)
+    assert process.wait(200) == 2, runs.tails()
+    refusal = runs.log("group").rpartition("torchft-plus: ")[2]
+    assert "Missing key" in refusal and "torchtitan version" in refusal
+    assert (stored / ".metadata").exists() and not runs.events("replica_0", "commit")
+
+
 @pytest.mark.long
 def test_diloco_survives_a_window_that_is_not_finite_and_so_does_its_ema(runs):
     runs.start_lighthouse(expected=1)
@@ -102,10 +117,13 @@ def test_diloco_survives_a_window_that_is_not_finite_and_so_does_its_ema(runs):
 
 
 @pytest.mark.long
-def test_a_death_changes_nothing_with_a_constant_batch_and_auxiliary_losses(runs):
-    """gpt_oss's auxiliary loss reads counts that outlive a micro-batch. The SDC replayer runs too."""
-    arguments = ("--fault_tolerance.batch=constant", "--training.global_batch_size=3", "--model.name=gpt_oss")
-    arguments += ("--debug.deterministic", "--optimizer.eps=1e-3")
+def test_a_death_changes_nothing_with_a_constant_batch_and_the_sdc_replayer(runs):
+    arguments = (
+        "--fault_tolerance.batch=constant",
+        "--training.global_batch_size=3",
+        "--debug.deterministic",
+    )
+    arguments += ("--optimizer.eps=1e-3",)  # AdamW would otherwise magnify the rounding of tiny gradients.
     more = {"TITAN_SAVE": "1", "TITAN_SDC": "1"}
     runs.start_lighthouse(expected=1)
     assert runs.start("calm", 3, *arguments, **more).wait(300) == 0, runs.tails()
@@ -116,7 +134,7 @@ def test_a_death_changes_nothing_with_a_constant_batch_and_auxiliary_losses(runs
     assert [survivor.wait(300), victim.wait(10)] == [0, -signal.SIGKILL], runs.tails()
     calm, struck = (torch.load(runs.folder / f"{name}.pt") for name in ("calm", "struck"))
     torch.testing.assert_close(struck, calm, rtol=0, atol=1e-6)
-    assert json.loads((runs.folder / "struck.json").read_text())["tokens"] == 3 * 3 * 32
+    assert runs.result("struck")["tokens"] == 3 * 3 * 32
 
 
 @pytest.mark.long

@@ -57,6 +57,7 @@ class RefusingManager:
 
     def __init__(self, refuse: set[int]) -> None:
         self.state = State()
+        self.events = SimpleNamespace(emit=lambda kind, **fields: None)
         self.reader_states: dict[str, Any] = {}
         self.positions: dict[str, int] = {}
         self.parameters: list[torch.nn.Parameter] = []
@@ -204,6 +205,24 @@ def add_components(ema: bool, replayer: bool) -> None:
     stock_trainer().__init__ = build_with_components
 
 
+def add_tiny_flavor() -> None:
+    """Give torchtitan 0.4 the llama3 that wrote the checkpoints in tests/compat/fixtures."""
+    from torchtitan.models.llama3 import flavors
+
+    def tiny(attn_backend: str, seq_len: int, parallelism: Any) -> Any:
+        config = flavors._debugmodel(attn_backend, seq_len=seq_len, parallelism=parallelism)
+        rope = flavors.ComplexRoPE.Config(dim=2, max_context_length=seq_len)
+        config.layers = flavors._build_llama3_layers(
+            n_layers=1, dim=2, n_heads=1, hidden_dim=4, rope=rope, attn_backend=attn_backend, enable_sp=False
+        )
+        config.dim = config.tok_embeddings.embedding_dim = config.norm.normalized_shape = 2
+        config.lm_head.in_features = 2
+        config.vocab_size = config.tok_embeddings.num_embeddings = config.lm_head.out_features = 258
+        return config
+
+    flavors.MODEL_FLAVORS["tiny"] = (tiny, 64)
+
+
 def local_parameters(part: torch.nn.Module) -> dict[str, torch.Tensor]:
     """By name; of a DTensor the local shard."""
     return {
@@ -253,6 +272,7 @@ if __name__ == "__main__":
     cpu.prepare(VERSION)
     write_result_at_close(stock_trainer(), Path(os.environ["TITAN_RESULT"]))
     if VERSION >= (0, 4):
+        add_tiny_flavor()
         add_components("TITAN_EMA" in os.environ, "TITAN_SDC" in os.environ)
     if file := os.environ.get("TITAN_WATCH"):
         importlib.import_module("step_watcher").watch(stock_trainer(), Path(file))

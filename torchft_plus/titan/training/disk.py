@@ -52,7 +52,16 @@ class Disk:
             return False
         steps: list[int] = by_leader(lambda: port.complete_steps()[:_MAX_TRIES], self._context.port.device)
         if not steps:
-            return self._checkpoints.load(step)
+            try:
+                return self._checkpoints.load(step)
+            except CheckpointException as error:
+                if not _is_mismatch(error):
+                    raise
+                raise ConfigError(
+                    f"the initial checkpoint cannot be loaded ({_cause(error)}). It is from another model or torchtitan"
+                    " version: correct checkpoint.initial_load_path, or convert the weights through Hugging Face's"
+                    " format."
+                ) from error
         # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
         # damaged checkpoint.
         steps = ([one for one in steps if one] or steps) if step == -1 else [step]
@@ -69,11 +78,7 @@ class Disk:
             raise ConfigError(f"training cannot resume from {path}: {error}.") from error
         except CheckpointException as error:  # torch raises it on all ranks of the group.
             cause = _cause(error)
-            if (
-                "Missing key" in cause
-                or "Size mismatch" in cause
-                or os.path.exists(f"{path}/model.safetensors.index.json")
-            ):
+            if _is_mismatch(error) or os.path.exists(f"{path}/model.safetensors.index.json"):
                 raise ConfigError(
                     f"training cannot resume from {path} ({cause}). That checkpoint is from another model, optimizer or"
                     " torchtitan version, or holds only weights because of checkpoint.last_save_model_only: use the"
@@ -155,6 +160,11 @@ def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
     data = torch.tensor(list(text.ljust(_ANSWER_BYTES).encode()), dtype=torch.uint8, device=device)
     dist.broadcast(data, 0)
     return json.loads(bytes(data.tolist()))
+
+
+def _is_mismatch(error: CheckpointException) -> bool:
+    """Return whether the checkpoint is readable, but does not hold what the trainer asks for."""
+    return any(sign in _cause(error) for sign in ("Missing key", "Size mismatch"))
 
 
 def _cause(error: BaseException) -> str:

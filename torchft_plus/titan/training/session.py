@@ -157,6 +157,12 @@ class Session:
             manager = self.context.joined = self._connect()
             self._mode.join()
             self.port.register_state(manager)
+            # With a token budget the number of steps is not known in advance.
+            if dist.get_rank() == 0 and self.plugin.fault_tolerance.batching.budget != "tokens":
+                window = self._mode.steps_per_commit
+                manager.events.emit(
+                    "plan", steps_wanted=self.port.total_steps // window, steps_per_commit=window
+                )
             for text in self._disk.warnings:
                 self.context.warn(text)
             if self.relies_on_peers:

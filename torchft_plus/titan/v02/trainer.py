@@ -1,6 +1,6 @@
 """The fault-tolerant trainer for torchtitan 0.2.x."""
 
-# Only one torchtitan can be installed where types are checked, and that is 0.3:
+# Only one torchtitan can be installed where types are checked, and that is 0.4:
 # pyright: reportAttributeAccessIssue=false, reportUntypedBaseClass=false, reportCallIssue=false
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """The fault-tolerant trainer for torchtitan 0.3.x."""
 
+# Only one torchtitan can be installed where types are checked, and that is 0.4:
+# pyright: reportCallIssue=false
+
 from __future__ import annotations
 
 import dataclasses

@@ -27,18 +27,26 @@ CALLS = {
     "training_engine:TrainingEngine.forward_backward": (
         "microbatch_groups global_loss_token_counts global_routing_token_counts"
     ),
+    "training_engine:TrainingEngine.optim_step": "",
     "training_engine:TrainingEngine.load_checkpoint": "",
     "training_engine:TrainingEngine.save_checkpoint": "last_step",
     "training_engine:TrainingEngine.state_dict": "",
     "training_engine:TrainingEngine.load_state_dict": "state_dict",
     "components.optim:Optim.zero_grad": "",
     "components.optim:EMA.step": "current_step",
+    "components.optim:EMA._maybe_wait_pending": "",
     "components.optim.optim:GradientClipper.clip_grad_norm_": "",
     "components.data:GrainDataLoader": "dp_world_size dp_rank",
+    "components.data.loader:BaseDataLoader.close": "",
+    "components.data.sources:pickle": "",
+    "components.checkpointer:BaseCheckpointManager.load": "step",
+    "components.checkpointer:BaseCheckpointManager.save": "curr_step last_step",
+    "components.checkpointer:BaseCheckpointManager._is_valid_checkpoint": "",
     "components.checkpointer:BaseCheckpointManager._should_save": "curr_step last_step",
     "components.checkpointer:BaseCheckpointManager._create_checkpoint_id": "step",
     "components.validator:BaseValidator.should_validate": "step",
     "models.common.aux_loss:AuxLoss._reset_accumulators": "",
+    "observability.sdc_replayer:SDCReplayer.reset_schedule": "",
     "models.llama3:build_model_config": "seq_len parallelism",
     "observability.metrics:MetricsProcessor.log": "step global_avg_loss global_max_loss extra_metrics",
     "observability.metrics:TensorBoardLogger": "log_dir tag",
@@ -55,9 +63,13 @@ FIELDS = {
     ),
     "training_engine:TrainingEngine": (
         "device model_parts optim checkpointer parallelism_context num_completed_steps ntokens_seen loss"
+        " model_config pp_has_last_stage sdc_replayer"
     ),
     "components.optim:Optim": "optimizers lr_schedulers ema gradient_clipper",
-    "components.checkpointer:BaseCheckpointManager": "folder interval states save_future exclude_from_loading",
+    "components.checkpointer:BaseCheckpointManager": "folder interval states save_future exclude_from_loading purge_queue",
+    "components.data.types:TrainingMicrobatch": "loss_token_counts routing_token_counts",
+    "components.optim.lr_scheduler:_HostLRScheduler": "host_lrs",
+    "models.common.aux_loss:AuxLoss": "_group_counts",
     "observability.metrics:MetricsProcessor": "step_last_log data_loading_times ntokens_since_last_log",
 }
 """The instance attributes that the adapter uses. They are looked up in the class annotations."""

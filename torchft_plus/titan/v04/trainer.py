@@ -174,7 +174,7 @@ def settings(config: TitanConfig) -> Any:
         ConfigError: torchtitan rejected a value, or a feature cannot be used with fault tolerance.
     """
     with torchtitan_validation():
-        made = config.made or trainer_config(config)
+        made: Any = config.made or trainer_config(config)
         if not config.fault_tolerance.enable:
             return made
         if not made.training.disable_cuda_graphs:
