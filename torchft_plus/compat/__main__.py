@@ -3,6 +3,11 @@
 python -m torchft_plus.compat script.py [arguments]
 torchrun ... -m torchft_plus.compat script.py [arguments]
 python -m torchft_plus.compat -m package.module [arguments]
+
+Or make `import torchft` and the `torchft_lighthouse` command resolve to torchft_plus in this whole environment:
+
+python -m torchft_plus.compat --install
+python -m torchft_plus.compat --uninstall
 """
 
 from __future__ import annotations
@@ -16,11 +21,13 @@ from torchft_plus.compat.spawned import follow
 
 
 def main() -> int:
-    """Take the place of ``python``; returns the exit status for a wrong command line."""
+    """Run the script or module like ``python``. Return 2 if the command line is wrong."""
     arguments = sys.argv[1:]
     if not arguments or arguments[0] in ("-h", "--help"):
         print((__doc__ or "").strip())
         return 0 if arguments else 2
+    if arguments in (["--install"], ["--uninstall"]):
+        return _change_environment(arguments[0])
     install()
     if arguments[0] == "-m":
         if len(arguments) < 2:
@@ -38,6 +45,22 @@ def main() -> int:
     sys.path.insert(0, str(script.resolve().parent))
     follow(path=str(script.resolve()))
     runpy.run_path(str(script), run_name="__main__")
+    return 0
+
+
+def _change_environment(flag: str) -> int:
+    from torchft_plus.compat import (
+        environment,
+    )  # It imports the Lighthouse's server, which scripts do not need.
+
+    verb, change = (
+        ("wrote", environment.install) if flag == "--install" else ("removed", environment.uninstall)
+    )
+    try:
+        print("\n".join(f"{verb} {path}" for path in change()) or "the alias is not installed")
+    except OSError as error:
+        print(f"{flag} failed: {error}", file=sys.stderr)
+        return 1
     return 0
 
 
