@@ -79,3 +79,13 @@ def test_newer_formats_are_refused():
         next(stream(Numbers(), {name: [1, json.dumps(newer)] for name in STORED["positions"]})[1])
     with pytest.raises(FormatError, match=message):
         from_stored(json.dumps(newer))
+
+
+@pytest.mark.parametrize("check", ["{damaged", '{"format":2,"state":"text","tensors":[]}'])
+def test_a_damaged_check_entry_costs_only_the_comparison(check, caplog):
+    loader = StatefulDataLoader(Numbers(), batch_size=2)
+    reader = CheckedReader(loader, "0", print, saver=loader, epochs=1, note_every=10, state_every=10)
+    reader.adopt({"0 (check)": [16, check]})
+    reader.seek(24)
+    assert next(reader)[0].tolist() == [48, 49]
+    assert "is not compared" in caplog.text

@@ -1,4 +1,4 @@
-"""Import it first, and ``import torchft`` finds torchft_plus: ``import torchft_plus.compat.install``."""
+"""Importing this module makes ``import torchft`` resolve to torchft_plus. Import it before anything that uses torchft."""
 
 from torchft_plus.compat.alias import install
 

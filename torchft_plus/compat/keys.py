@@ -19,7 +19,7 @@ ADVICE = {
         "it has no effect, because launch.zygote, which is on by default, does the imports ahead of every restart"
     ),
 }
-"""What to tell the user about each deprecated key."""
+"""The advice in the warning for each deprecated key."""
 
 
 def _deprecated(least: int) -> Any:

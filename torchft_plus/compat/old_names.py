@@ -1,6 +1,6 @@
 """Import paths, members and arguments that ``torchft_plus`` had in earlier releases.
 
-The classes import this module, so it finds what it needs from them by name, at the time of the call.
+The classes import this module, so it imports them lazily, by name.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def _manager(cls: Any) -> None:
 def _adopt_optimizer(manager: Any, name: str, optimizer: Any) -> None:
     if name in manager.script_state.optimizers:
         error = _find("torchft_plus.manager.training.outcome", "ManagerError")
-        raise error(f"an optimizer named {name!r} is wrapped already: pass another name")
+        raise error(f"an optimizer named {name!r} is already wrapped: pass another name")
     manager.script_state.adopt_optimizer(name, optimizer)
 
 

@@ -1,7 +1,7 @@
-"""Main module of processes that an aliased script spawns: puts the alias in place, then is what the script would be.
+"""The main module of processes that an aliased script spawns. It installs the alias, and then imports the script.
 
-Python imports a spawned process's main module anew (``multiprocessing``, "spawn" and "forkserver"; torch's data loader and
-``torch.multiprocessing``), and would find no ``torchft``, or the installed one.
+Python imports a spawned process's main module again (``multiprocessing``, "spawn" and "forkserver"; torch's data loader and
+``torch.multiprocessing``), and without this it would find no ``torchft``, or the real one.
 """
 
 from __future__ import annotations
@@ -22,18 +22,17 @@ _CHILD = "__mp_main__"
 
 
 def follow(*, module: str = "", path: str = "") -> None:
-    """Let processes that this one spawns run the alias before their main module.
+    """Make spawned processes install the alias before they import their main module.
 
     Args:
-        module, path: what runs as the main program here; one of them.
+        module, path: the main program of this process. Pass one of the two.
     """
     os.environ[_MODULE], os.environ[_PATH] = module, path
     plain = _spawn.get_preparation_data
 
     def prepared(name: str) -> dict[str, Any]:
-        sys.modules[_CHILD] = sys.modules[
-            "__main__"
-        ]  # what the child sends of its main module is found in ours
+        # Objects that the child pickles name their classes by its main module.
+        sys.modules[_CHILD] = sys.modules["__main__"]
         data: dict[str, Any] = plain(name)
         data.pop("init_main_from_path", None)
         return {**data, "init_main_from_name": __name__}
@@ -42,7 +41,7 @@ def follow(*, module: str = "", path: str = "") -> None:
 
 
 def _main() -> dict[str, Any]:
-    """Names of the main program; none of a package's or folder's ``__main__``, which Python does not import either."""
+    """Return the main program's globals. Like Python, skip the ``__main__`` of a package or folder."""
     module, path = os.environ[_MODULE], os.environ[_PATH]
     if module:
         spec = importlib.util.find_spec(module)

@@ -103,7 +103,7 @@ class CheckedReader:
         return self
 
     def __next__(self) -> tuple[Any, int]:
-        assert self._batches is not None, "seek comes first"
+        assert self._batches is not None, "call seek() first"
         return next(self._batches)
 
     def close(self) -> None:
@@ -182,9 +182,14 @@ class CheckedReader:
                 self.load_state_dict({"position": position, "epoch": 0, "state": saved} if wrap else saved)
         except StateError as error:
             logger.warning("%s; %r is read from its beginning", error, self._name)
-        if self._name + _CHECK in states:
-            position, text = states[self._name + _CHECK]
-            self._add_check(position, from_json(text)[1])
+        try:
+            if self._name + _CHECK in states:
+                position, text = states[self._name + _CHECK]
+                if not isinstance(digest := from_json(text)[1], int):
+                    raise StateError("the stored fingerprint is not a number")
+                self._add_check(position, digest)
+        except StateError as error:
+            logger.warning("%s; %r is not compared with the batches that were trained on", error, self._name)
 
     def _add_check(self, position: int, digest: int) -> None:
         if self._checks.get(position, digest) != digest:
@@ -270,7 +275,10 @@ class CheckedReader:
         """
         if position > self.position:
             logger.info(
-                "reading on by %d batches, from %d to %d", position - self.position, self.position, position
+                "skipping %d batches, from position %d to %d",
+                position - self.position,
+                self.position,
+                position,
             )
         reference = self._reference
         firsts = {0: self._first, self._epoch_start.position: self._epoch_start.first}

@@ -106,7 +106,7 @@ class CommittedData:
         accumulate: int | None,
     ) -> None:
         if accumulate is not None and accumulate < 1:
-            raise ValueError(f"accumulate is {accumulate}: it must be at least 1, or None for bare batches")
+            raise ValueError(f"accumulate is {accumulate}: it must be at least 1, or None for single batches")
         self._manager = manager
         self._names = names
         self._family = family
@@ -120,7 +120,7 @@ class CommittedData:
         """The draw of the running step."""
         self._last: _Draw | None = None
         """The draw of the previous step."""
-        self._waiting_told = False
+        self._logged_waiting = False
         self._stand_in: _Draw | None = None
         """Filler for the steps that run while another thread seeks."""
         self._ahead: _Draw | None = None
@@ -151,12 +151,12 @@ class CommittedData:
         """
         if self._draw is not None:
             raise RuntimeError(
-                "a second batch was drawn in one step: the first one would be committed without having been trained. One"
-                " draw is one step (accumulate=N gives N batches at once), and whoever looks ahead (a prefetcher of one's"
-                " own, Accelerate's prepare) must do it inside the dataset or the loader's workers"
+                "a second batch was drawn in one step: the first would be committed without being trained on."
+                " Draw once per step (accumulate=N gives N batches at once), and prefetch only in the dataset or the"
+                " loader's workers"
             )
         positions = self._manager.positions
-        self._refuse_other_cuts(positions)
+        self._refuse_other_splits(positions)
         position = positions.get(self._names[self._group], 0)
         if (stand_in := self._stand_in) is not None:
             self._draw = stand_in
@@ -180,9 +180,11 @@ class CommittedData:
         if draw is None:
             return None
         if draw.filler:
-            return f"the share {self._names[self._group]!r} is over, or its reader is on its way"
+            return f"the data {self._names[self._group]!r} is finished, or its reader is still seeking"
         if draw.start != self.position:
-            return f"its batch was drawn at position {draw.start}, and {self.position} is the committed one"
+            return (
+                f"the batch was drawn at position {draw.start}, but the committed position is {self.position}"
+            )
         return None
 
     def positions(self) -> Mapping[str, int]:
@@ -234,7 +236,7 @@ class CommittedData:
                 break
         if not batches:
             raise RuntimeError(
-                f"the data of {self._names[self._group]!r} ended at position {position}: it has become shorter"
+                f"the data of {self._names[self._group]!r} ended at position {position}: the dataset has become shorter"
             )
         return _Draw(position, self._at, batches, _versions(batches))
 
@@ -248,11 +250,13 @@ class CommittedData:
         if not left:
             self.close()
             raise StopIteration
-        if not self._waiting_told:
-            self._waiting_told = True
+        if not self._logged_waiting:
+            self._logged_waiting = True
             places = ", ".join(f"{name!r} at {positions.get(name, 0)}" for name in left)
             logger.info(
-                "%r is over, and counts for nothing until these are: %s", self._names[self._group], places
+                "%r is finished, so this group contributes nothing until the remaining data is: %s",
+                self._names[self._group],
+                places,
             )
         last, self._last = self._last, None
         if last is None or not last.is_intact():
@@ -261,13 +265,13 @@ class CommittedData:
         last.filler = True
         return last
 
-    def _refuse_other_cuts(self, positions: Mapping[str, int]) -> None:
+    def _refuse_other_splits(self, positions: Mapping[str, int]) -> None:
         for name in positions:
             if name.startswith(self._family) and name not in self._names:
                 raise ValueError(
-                    f"there is a data position of {name!r}, but this group reads {self._names[self._group]!r}: samples would"
+                    f"the run has a data position for {name!r}, but this group reads {self._names[self._group]!r}: samples would"
                     " be lost or repeated. All groups must cut the data in the same way, also in the run that wrote the"
-                    " checkpoint; to begin with the data anew, restore the head without positions, or pass another name="
+                    " checkpoint. To start the data over, restore the checkpoint without its positions, or pass another name="
                 )
 
 

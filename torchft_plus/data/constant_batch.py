@@ -86,7 +86,7 @@ class ConstantBatch(Generic[B]):
             raise ValueError(f"shards is {shards}: it must be from 1 to {MAX_SHARDS}")
         if attach and manager.attached:
             raise ManagerError(
-                "ConstantBatch averages the gradients itself: leave DistributedDataParallel out"
+                "ConstantBatch averages the gradients itself: do not wrap the model in DistributedDataParallel"
             )
         self._manager, self._model, self._stride = manager, model, stride
         self._load, self._count, self._backward = load, count, backward

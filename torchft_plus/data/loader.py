@@ -12,7 +12,7 @@ from torchft_plus.data.committed import CommittedData, FollowedManager, Read
 from torchft_plus.data.place import group_in_run, rank_in_group
 from torchft_plus.data.shares import Share
 
-_DECIDED_HERE = ("batch_sampler", "drop_last", "in_order", "sampler")
+_FORBIDDEN_OPTIONS = ("batch_sampler", "drop_last", "in_order", "sampler")
 
 
 class NamedManager(FollowedManager, Protocol):
@@ -85,10 +85,10 @@ class CommittedDataLoader(CommittedData):
             raise ValueError(f"batch_size is {batch_size}: it must be at least 1")
         if epochs is not None and epochs < 1:
             raise ValueError(f"epochs is {epochs}: it must be at least 1, or None for no end")
-        for option in _DECIDED_HERE:
+        for option in _FORBIDDEN_OPTIONS:
             if option in options:
                 raise TypeError(
-                    f"{option} cannot be given: which samples a group reads, and when, is decided here"
+                    f"{option} cannot be given, because CommittedDataLoader chooses the samples and their order"
                 )
         group, groups = group_in_run(group, groups, manager.replica_id())
         rank, ranks = rank_in_group(rank, ranks)

@@ -26,7 +26,7 @@ def rank_in_group(rank: int | None, ranks: int | None) -> tuple[int, int]:
     if rank is None:
         rank = dist.get_rank() if made else int(os.environ.get("RANK", "0"))
     if not 0 <= rank < ranks:
-        raise ValueError(f"rank is {rank}, but a group has {ranks} ranks: they are numbered from 0")
+        raise ValueError(f"rank is {rank}, but a group has {ranks} ranks, numbered from 0")
     return rank, ranks
 
 
@@ -45,7 +45,7 @@ def group_in_run(group: int | None, groups: int | None, replica_id: str) -> tupl
         text = os.environ.get(GROUPS_ENV, "")
         if not text.isdecimal() or int(text) < 1:
             raise ValueError(
-                f"how many replica groups share the data is not known: pass groups=, or set {GROUPS_ENV} (it is {text!r};"
+                f"the number of replica groups that share the data is not known: pass groups=, or set {GROUPS_ENV} (it is {text!r};"
                 " torchft-plus run sets it)"
             )
         groups = int(text)
@@ -53,12 +53,10 @@ def group_in_run(group: int | None, groups: int | None, replica_id: str) -> tupl
         number = re.search(r"\d+$", replica_id)
         if number is None:
             raise ValueError(
-                f"which share of the data this group reads is not known: replica_id is {replica_id!r} and does not end in"
-                " a number; pass group="
+                f"the index of this group is not known, because replica_id {replica_id!r} does not end in"
+                " a number: set REPLICA_ID to a name such as replica_0, or pass group="
             )
         group = int(number.group())
     if not 0 <= group < groups:
-        raise ValueError(
-            f"this is group {group}, but the data is split for {groups}: they are numbered from 0"
-        )
+        raise ValueError(f"this is group {group}, but the data is split for {groups} groups, numbered from 0")
     return group, groups

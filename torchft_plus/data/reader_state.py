@@ -22,7 +22,7 @@ _NAME = "the state of the data loader"
 
 
 def to_json(state: object) -> str | None:
-    """Encode plain values and tensors (RNG states, say) as JSON. For anything else, warn once and return None."""
+    """Encode plain values and tensors (such as RNG states) as JSON. For anything else, warn once and return None."""
     tensors: list[Any] = []
 
     def keep(path: str, tensor: torch.Tensor) -> Json:
@@ -80,5 +80,5 @@ def from_stored(text: str) -> tuple[Any, dict[str, Any]]:
 @functools.lru_cache(maxsize=16)
 def _warn_once(reason: str) -> None:
     logger.warning(
-        "%s: a group that comes back will read its data from the beginning, while the others train", reason
+        "%s: a restarted group will read its data from the beginning, while the other groups train", reason
     )

@@ -83,7 +83,7 @@ class Share:
             if epoch_end - position < self.ranks:
                 raise ValueError(
                     f"{epoch_end - position} samples of the epoch are left at position {position} for {self.ranks} ranks:"
-                    " go on with as many ranks as before, or from the start of an epoch"
+                    " resume with as many ranks as before, or from the start of an epoch"
                 )
             end = min(position + whole, epoch_end)
             if epoch_end - end < self.ranks:

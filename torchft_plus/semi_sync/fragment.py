@@ -47,7 +47,7 @@ class Fragment:
         """The global copy."""
         self.outer_optimizer = outer_optimizer
         self._alpha = alpha
-        _turn_to(outer_optimizer, named, self.shared, elsewhere)
+        _redirect(outer_optimizer, named, self.shared, elsewhere)
 
     def named_shared(self) -> list[tuple[str, Parameter]]:
         """Names and tensors of the global copy."""
@@ -94,7 +94,7 @@ class Fragment:
             local_part(shared.detach()).copy_(local_part(local.detach()))
 
 
-def _turn_to(
+def _redirect(
     optimizer: torch.optim.Optimizer,
     named: Named,
     shared: Sequence[Parameter],
@@ -110,11 +110,11 @@ def _turn_to(
         parameters = [
             p for p in cast("list[torch.Tensor]", group["params"]) if p.requires_grad and id(p) not in theirs
         ]
-        strangers = sum(id(parameter) not in copies for parameter in parameters)
-        if strangers:
+        foreign = sum(id(parameter) not in copies for parameter in parameters)
+        if foreign:
             raise ValueError(
-                f"an outer optimizer holds {strangers} parameters that are not in its fragment: "
-                "make one per fragment, from the parameters of that fragment"
+                f"an outer optimizer holds {foreign} parameters that are not in its fragment: "
+                "create one outer optimizer per fragment, from the parameters of that fragment"
             )
         held.update(map(id, parameters))
         group["params"] = [copies[id(parameter)] for parameter in parameters]
@@ -122,7 +122,7 @@ def _turn_to(
     if missing:
         raise ValueError(
             f"parameter {missing[0]!r} and {len(missing) - 1} others of a fragment are not in its outer optimizer: "
-            "make it from the parameters of that fragment"
+            "create that optimizer from the parameters of that fragment"
         )
     state = dict(optimizer.state)
     optimizer.state.clear()

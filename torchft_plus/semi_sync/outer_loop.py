@@ -96,7 +96,7 @@ class OuterLoop:
     ) -> None:
         if schedule.fragments != len(fragments):
             raise ValueError(
-                f"the schedule is for {schedule.fragments} fragments, and there are {len(fragments)}"
+                f"the schedule is for {schedule.fragments} fragments, but there are {len(fragments)}"
             )
         self._manager = manager
         self._fragments = list(fragments)
@@ -111,7 +111,7 @@ class OuterLoop:
         self._started_s = 0.0
         self._launched = False
         self._launched_weight = 0.0
-        self._spoilt = False
+        self._not_finite = False
         self._joined = False
         """Whether this window began between two syncs of the other groups. It then ends when they reach their next sync."""
         self._origin = 0
@@ -155,7 +155,7 @@ class OuterLoop:
 
         The inner optimizer's state is then not finite either.
         """
-        return self._spoilt and self._inner_steps == 0
+        return self._not_finite and self._inner_steps == 0
 
     def open(self) -> bool:
         """Join the run. Blocks for the first quorum and, if other groups are ahead, for their state. Idempotent.
@@ -230,7 +230,7 @@ class OuterLoop:
         if not self._fragments[turn].save_pseudo_gradient():
             self._manager.report_error(
                 FloatingPointError(
-                    "the local parameters are not finite: they are replaced by the global ones"
+                    "the local parameters are not finite, so the global parameters replace them"
                 )
             )
         self._launched = True
@@ -249,15 +249,15 @@ class OuterLoop:
         self, scalars: Callable[[], Mapping[str, float]] | None, positions: Mapping[str, int] | None
     ) -> StepOutcome:
         turn = self._turn()
-        self._spoilt = False
+        self._not_finite = False
         outcome = self._manager.finish_step(None if scalars is None else scalars(), positions)
         if not outcome.refused:
             self._conclude(turn, outcome)
-            self._spoilt = not outcome.contributed and self._launched_weight > 0
+            self._not_finite = not outcome.contributed and self._launched_weight > 0
             if outcome.applied and outcome.contributed:
                 self._fragments[turn].merge()
                 self._forget(turn)
-            elif self._spoilt:
+            elif self._not_finite:
                 self.reset()  # non-finite values in one fragment would corrupt all others in the next forward
             else:
                 self._fragments[turn].reset()
@@ -298,7 +298,8 @@ class OuterLoop:
     def _take_over(self) -> None:
         """Resume from the global copy after catching up, and end this window when the other groups end theirs."""
         logger.info(
-            "in sync at sync %d: training goes on from the global parameters", self._manager.current_step()
+            "caught up at sync %d: training continues from the global parameters",
+            self._manager.current_step(),
         )
         self._joined = True
         self.reset()

@@ -27,7 +27,7 @@ def trainable_parameters(modules: Sequence[nn.Module]) -> list[list[tuple[str, P
                 own.append((f"{index}.{name}", parameter))
         if not own:
             raise ValueError(
-                f"fragment {index} of the model has no trainable parameter of its own: leave it out"
+                f"fragment {index} of the model has no trainable parameter of its own: remove it from model_fragments"
             )
         fragments.append(own)
     return fragments

@@ -249,7 +249,7 @@ class RateCheck:
             return ""
         return (
             f"after joining, this group trains at the inner learning rate {ours:.6g} and the others at {theirs:.6g}."
-            " Make all schedulers before the first inner step, or compute the rate from manager.current_step()"
+            " Create all schedulers before the first inner step, or compute the rate from manager.current_step()"
         )
 
     def _rate(self) -> float:

@@ -33,7 +33,7 @@ class TimedWindow:
         if not self.seconds > 0:
             raise ValueError(f"sync_seconds is {self.seconds}: it must be above 0")
         if self.least_groups < 1:
-            raise ValueError(f"sync_least_groups is {self.least_groups}: it must be at least 1")
+            raise ValueError(f"sync_min_groups is {self.least_groups}: it must be at least 1")
         if self.grace_seconds < 0:
             raise ValueError(f"sync_grace_seconds is {self.grace_seconds}: it must be at least 0")
 
@@ -49,7 +49,9 @@ def timed_window(
     if seconds is not None:
         return TimedWindow(seconds, least_groups, grace_seconds)
     if least_groups != 1 or grace_seconds != 0:
-        raise ValueError("sync_least_groups and sync_grace_seconds are about sync_seconds, which is not set")
+        raise ValueError(
+            "sync_min_groups and sync_grace_seconds apply only with sync_seconds, which is not set"
+        )
     return None
 
 

@@ -11,10 +11,10 @@ from typing import NoReturn
 
 def absent(name: str, instead: str) -> type:
     """Return a placeholder for torchft's class ``name``. Instantiating it raises RuntimeError with the advice ``instead``."""
-    sentence = f"torchft's {name} has no counterpart in torchft_plus: {instead} (docs/from-torchft.md)"
+    message = f"torchft's {name} has no counterpart in torchft_plus: {instead} (docs/from-torchft.md)"
 
     def refuse(cls: type, *arguments: object, **named: object) -> NoReturn:
         del cls, arguments, named
-        raise RuntimeError(sentence)
+        raise RuntimeError(message)
 
-    return type(name, (), {"__new__": refuse, "__doc__": sentence})
+    return type(name, (), {"__new__": refuse, "__doc__": message})

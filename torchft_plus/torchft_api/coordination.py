@@ -112,7 +112,7 @@ class LighthouseClient:
             grpc.channel_ready_future(self._channel).result(connect_timeout.total_seconds())
         except grpc.FutureTimeoutError as error:
             self._channel.close()
-            raise TimeoutError(f"no Lighthouse at {addr} within {connect_timeout}") from error
+            raise TimeoutError(f"no Lighthouse answered at {addr} within {connect_timeout}") from error
 
     def quorum(
         self,
@@ -176,9 +176,11 @@ class LighthouseClient:
             status: Any = error
             if status.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 raise TimeoutError(
-                    f"the Lighthouse at {self._addr} gave no answer within {timeout}"
+                    f"the Lighthouse at {self._addr} did not answer within {timeout}"
                 ) from error
-            raise RuntimeError(f"the Lighthouse at {self._addr}: {status.details()}") from error
+            raise RuntimeError(
+                f"the request to the Lighthouse at {self._addr} failed: {status.details()}"
+            ) from error
 
 
 def _member(member: Any) -> QuorumMember:
@@ -196,6 +198,6 @@ def _member(member: Any) -> QuorumMember:
 __all__ = ["LighthouseClient", "LighthouseServer", "Quorum", "QuorumMember", "Timestamp"]
 
 
-_OWN_SERVER = "each Manager has its server inside: pass lighthouse_addr and replica_id to Manager"
+_OWN_SERVER = "each Manager contains its own server: pass lighthouse_addr and replica_id to Manager"
 ManagerClient = absent("ManagerClient", _OWN_SERVER)
 ManagerServer = absent("ManagerServer", _OWN_SERVER)

@@ -207,7 +207,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             RuntimeError: always.
         """
         raise RuntimeError(
-            "join() is not offered: a group whose data has ended calls manager.shutdown(), and the others go on at once"
+            "join() is not offered: call manager.shutdown() when a group's data ends, and the other groups continue"
         )
 
     def register_comm_hook(self, *arguments: Any, **named: Any) -> NoReturn:
@@ -217,7 +217,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             RuntimeError: always.
         """
         raise RuntimeError(
-            "register_comm_hook() is not offered: a hook would bypass the vote; to send fewer bytes pass codec= to "
+            "register_comm_hook() is not supported, because a hook would bypass the vote. To compress gradients, pass codec= to "
             "DistributedDataParallel"
         )
 
@@ -280,9 +280,9 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             name, parameter = parameters[index]
             if parameter.grad is not None and version(parameter.grad) != before:
                 raise RuntimeError(
-                    f"the gradient of {name} was changed (clipped or scaled, say) before it was averaged: no backward has ended "
-                    "the step, since all ran within no_sync(), or since none went through the outputs of a forward that still "
-                    "waits for its own; run the last backward of a step outside no_sync(), and other forwards under no_grad()"
+                    f"the gradient of {name} was changed (clipped or scaled, say) before it was averaged. No backward has ended "
+                    "the step: all ran within no_sync(), or an earlier forward still has no backward. "
+                    "Run the last backward of a step outside no_sync(), and other forwards under no_grad()"
                 )
         for index, (name, parameter) in enumerate(parameters):
             gradient = parameter.grad
@@ -290,8 +290,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
                 continue
             if torch.count_nonzero(local_part(gradient)):
                 raise RuntimeError(
-                    f"the gradient of {name} was assigned by hand and changed (clipped or scaled, say) before it was averaged, "
-                    "which for such a gradient is in optimizer.step(): let loss.backward() compute it"
+                    f"the gradient of {name} was assigned by hand and changed (clipped or scaled, say) before it was averaged. "
+                    "Assigned gradients are averaged only in optimizer.step(): compute this one with loss.backward()"
                 )
 
     # --- around a forward, hidden from torch.compile -----------------------------------------------------------------

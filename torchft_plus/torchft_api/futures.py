@@ -43,7 +43,7 @@ def future_timeout(fut: Any, timeout: timedelta) -> Any:
         timer.cancel()
         try:
             value = done.wait()
-        except Exception as error:  # noqa: BLE001 - handed on
+        except Exception as error:  # noqa: BLE001 - the returned future raises it
             failure = error
             end(lambda: result.set_exception(failure))
         else:
@@ -88,11 +88,11 @@ def stream_timeout(callback: Callable[[], None], timeout: timedelta) -> None:
         return
     event = record_event(torch.accelerator.current_stream().device)
 
-    def look() -> None:
+    def check() -> None:
         become_helper("results")
         if not has_passed(event):
             callback()
 
-    timer = threading.Timer(timeout.total_seconds(), look)
+    timer = threading.Timer(timeout.total_seconds(), check)
     timer.daemon = True
     timer.start()

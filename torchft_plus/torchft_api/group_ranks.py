@@ -398,7 +398,7 @@ class GroupRanks:
             )
         if names and self._rank == 0:
             logger.warning(
-                "%r and %d other tensors start with different values on the ranks of this group: all take those of "
+                "%r and %d other tensors start with different values on the ranks of this group: all ranks take the values of "
                 "rank 0. If they differ on purpose, call manager.set_rank_local",
                 names[0],
                 len(names) - 1,
@@ -550,25 +550,25 @@ class GroupRanks:
         names = sorted({name for some in found.values() for name in some})
         plain_names = {one.name: one for one in self._plain}
         if not (member := plain_names.get(names[0])):
-            cure = "give all ranks the same initial values and random numbers, and let DDP or FSDP synchronise every step"
+            fix = "give all ranks the same initial values and random numbers, and let DDP or FSDP synchronise every step"
         elif not member.wrapped:
-            cure = (
+            fix = (
                 "manager.allreduce averages each rank only with the same rank of the other groups. Wrap the model with "
                 "DistributedDataParallel(manager, model), or pass it to manager.set_rank_local if the ranks differ on purpose"
             )
         elif member.summed and self._replicated:
-            cure = f"nothing sums their gradients. To fix it, {_PER_RANK}"
+            fix = f"nothing sums the ranks' gradients. To fix it, {_PER_RANK}"
         elif self._replicated:
-            cure = "its gradient is averaged, so the script changes it, or its optimizer's state, differently on each rank"
+            fix = "the gradient is averaged, so the script changes this parameter or its optimizer state differently per rank"
         else:
             why = (
                 f"start with different {self._first_difference!r}"
                 if self._first_difference
                 else "exchange activations"
             )
-            cure = f"it started equal, but is not averaged because the ranks {why}: {_DECLARE}"
+            fix = f"the parameter started equal, but is not averaged because the ranks {why}: {_DECLARE}"
         more = f" and {len(names) - 1} others" if len(names) > 1 else ""
-        reason = f"after step {step} the ranks of a group differ in {names[0]!r}{more}: {cure}"
+        reason = f"after step {step} the ranks of a group differ in {names[0]!r}{more}: {fix}"
         ends = self._runtime.settings.on_divergence != "warn" and any(map(is_strict, found))
         events = self._manager.events
         if self._rank == 0:

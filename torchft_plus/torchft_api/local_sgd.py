@@ -24,6 +24,7 @@ from torchft_plus.state.model.ownership import refers_to
 from torchft_plus.state.model.schedulers import schedulers_of
 from torchft_plus.torchft_api.manager import Manager
 from torchft_plus.torchft_api.optim import Optimizer as FaultTolerantOptimizer
+from torchft_plus.torchft_api.stock_titan import keep_loaded_step
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +67,8 @@ class DiLoCo:
         fragment_update_alpha: fraction of the local parameters that a sync keeps. With 0 they are replaced entirely.
         sync_seconds: also end a window after this many seconds, or when other groups are waiting at their sync.
             Pseudo-gradients are then weighted by tokens (``step_tokens``). Use it when groups differ in speed.
-        sync_least_groups: how many groups must be waiting before a slower group ends its window early.
+        sync_min_groups: how many groups must be waiting before a slower group ends its window early. Default: 1.
+        sync_least_groups: the earlier spelling of ``sync_min_groups``.
         sync_grace_seconds: how long those groups wait, in seconds, before the slower group ends its window early.
         codec: name of the codec that compresses pseudo-gradients ("bf16", "int8", "fp8").
         error_feedback: add the codec's rounding error to the fragment's next pseudo-gradient.
@@ -91,6 +93,7 @@ class DiLoCo:
         fragment_update_alpha: float = 0.0,
         *,
         sync_seconds: float | None = None,
+        sync_min_groups: int | None = None,
         sync_least_groups: int = 1,
         sync_grace_seconds: float = 0.0,
         codec: str | None = None,
@@ -117,6 +120,11 @@ class DiLoCo:
             )
             for own, outer in zip(named, outers, strict=True)
         ]
+        min_groups = sync_least_groups if sync_min_groups is None else sync_min_groups
+        if sync_least_groups not in (1, min_groups):
+            raise ValueError(
+                "sync_least_groups is the earlier spelling of sync_min_groups: pass only sync_min_groups"
+            )
         chosen = codec or ("int8" if should_quantize else None)
         self._manager = manager
         self._inner_schedule = RateSchedule("inner_schedule", [inner_optimizer], manager.state)
@@ -129,7 +137,7 @@ class DiLoCo:
             manager,
             self._fragments,
             schedule,
-            timed=timed_window(sync_seconds, sync_least_groups, sync_grace_seconds),
+            timed=timed_window(sync_seconds, min_groups, sync_grace_seconds),
             bucket_bytes=DEFAULT_BUCKET_BYTES if bucket_cap_mb is None else bucket_cap_mb * MEBIBYTE,
             codec=None if chosen is None else codec_of(chosen),
             error_feedback=error_feedback,
@@ -153,6 +161,7 @@ class DiLoCo:
         If the Manager has callables for user state, joining is deferred to the first inner step, because the callables
         may refer to the object that this method returns.
         """
+        keep_loaded_step(self._manager)
         if not self._loaded:
             for fragment in self._fragments:
                 fragment.copy_from_model()
@@ -172,6 +181,9 @@ class DiLoCo:
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
+        if kind is None and self._opened and not self._loop.inner_steps:
+            with self._outer_schedule.shared_options():
+                self._manager.digest_after_sync()
 
     def _open(self) -> bool:
         """Join the run, once. Return True if the model was replaced by that of the other groups."""
@@ -281,7 +293,7 @@ def _check_backup(backup: torch.device | None, device: torch.device) -> None:
     if backup is not None and torch.device(backup).type != device.type:
         raise ValueError(
             f"backup_device is {backup}, and the parameters are on {device}: the global copy stays where the parameters are, "
-            "leave backup_device out"
+            "omit backup_device"
         )
 
 

@@ -25,7 +25,6 @@ from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.training.outcome import Left, ManagerError, StepOutcome, StepPlan
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.process.heap import instances_of
 from torchft_plus.reduce.codec import Int8Codec
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
@@ -36,10 +35,11 @@ from torchft_plus.torchft_api.group_ranks import GroupRanks
 from torchft_plus.torchft_api.job_checkpoint import RankFiles
 from torchft_plus.torchft_api.loop_checks import OutsideReductions, SameData
 from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL
-from torchft_plus.torchft_api.script_state import LoadState, SaveState, ScriptState
+from torchft_plus.torchft_api.script_state import LoadState, SaveState, ScriptState, enabled_scalers
 from torchft_plus.torchft_api.step_iterator import iterate_steps
 from torchft_plus.torchft_api.step_notes import UnsupportedLoopError, split_notes, with_notes
 from torchft_plus.torchft_api.step_votes import OpenedBy
+from torchft_plus.torchft_api.stock_titan import require_checkpointer
 from torchft_plus.torchft_api.training_loop import TrainingLoop
 
 logger = logging.getLogger(__name__)
@@ -175,7 +175,7 @@ class Manager(NativeManager):
             raise SettingsError(str(error)) from error
         self._pg = pg
         self._managed_group = False
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
         self._error: Exception | None = None
         self._early_abstention: str | None = None
         """Why this group abstains from the step that ``zero_grad`` has requested, or None."""
@@ -271,7 +271,7 @@ class Manager(NativeManager):
             ManagerError: ``start_quorum`` was not called before.
         """
         if self._loop.core.quorum is None:
-            raise ManagerError("wait_quorum() before start_quorum()")
+            raise ManagerError("wait_quorum() was called before start_quorum(): call start_quorum() first")
 
     def allreduce(
         self,
@@ -337,6 +337,11 @@ class Manager(NativeManager):
         """
         return None if self.last_outcome is None else self.last_outcome.applied
 
+    @property
+    def _timeout(self) -> timedelta:
+        """torchft's private attribute, which torchtitan 0.4 reads."""
+        return timedelta(milliseconds=self.timeout_ms())
+
     def report_error(self, e: Exception) -> None:
         """Report a local failure, so that this group contributes nothing to the current step.
 
@@ -367,7 +372,7 @@ class Manager(NativeManager):
         def take(done: Any) -> Any:
             try:
                 return done.value()
-            except Exception as error:  # noqa: BLE001 - whatever it is, the step is refused at the vote
+            except Exception as error:  # noqa: BLE001 - any failure makes this group abstain from the step
                 self.report_error(error)
                 return default
 
@@ -462,7 +467,7 @@ class Manager(NativeManager):
                 files.check_layout(self.state, Head(step, quorum_id))
             return False
         quorum_id, step = max(complete)
-        self.script_state.register()
+        self.script_state.register(enabled_scalers())
         files.load(self.state, Head(step, quorum_id))
         self.restore_head(Head(step, quorum_id), self.positions, self.reader_states)
         logger.info("resuming from the checkpoint of step %d in %s", step, folder)
@@ -519,7 +524,9 @@ class Manager(NativeManager):
             ManagerError: the first step has already begun.
         """
         if self.started:
-            raise ManagerError("state is registered after the first step: do it before training starts")
+            raise ManagerError(
+                "state was registered after the first step: register it before training starts"
+            )
         self.script_state.callables[key] = (load_state_dict, state_dict)
 
     def set_rank_local(self, parts: Iterable[nn.Module | torch.Tensor]) -> None:
@@ -534,7 +541,9 @@ class Manager(NativeManager):
             TypeError: a part is neither a module nor a tensor.
         """
         if self.started:
-            raise ManagerError("set_rank_local() after the first step: call it before training starts")
+            raise ManagerError(
+                "set_rank_local() was called after the first step: call it before training starts"
+            )
         self.ranks.set_local(parts)
 
     def state_dict(self) -> dict[str, int]:
@@ -575,8 +584,8 @@ class Manager(NativeManager):
         self.restore_head(commit, positions, reader_states)
 
     def exit_if_requested(self) -> None:
-        """Between two inner steps of DiLoCo, raise ``GracefulExit`` if SIGTERM has arrived. Same as ``leave_if_told``."""
-        self.leave_if_told()
+        """Between two inner steps of DiLoCo, raise ``GracefulExit`` if SIGTERM has arrived. Same as ``leave_if_warned``."""
+        self.leave_if_warned()
 
     def decision_log(self) -> list[str]:
         """Return the recent decisions of this group's rank 0, for debugging. Same as ``story``."""
@@ -609,17 +618,26 @@ class Manager(NativeManager):
             or not self.in_step
         ):
             return
-        self._say_once(
-            "no hook has reduced a gradient in this step: they are averaged now, after any clipping"
+        self._warn_once(
+            "no hook has reduced a gradient in this step, so optimizer.step() averages the gradients, after any clipping"
         )
         for parameter in parameters:
             if parameter.grad is not None:
                 self.allreduce(parameter.grad)
 
-    def _say_once(self, sentence: str) -> None:
-        if sentence not in self._told:
-            self._told.add(sentence)
-            logger.warning("%s (said once)", sentence)
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            logger.warning("%s (logged once)", message)
+
+    def digest_after_sync(self) -> None:
+        """Log a digest of the shared state, for the run's summary. DiLoCo calls this when it stops right after a sync.
+
+        ``shutdown`` cannot do so, because the next window is already open by then.
+        """
+        core = self._loop.core
+        if self.started and not (self._shut or core.catching_up or core.unverified):
+            self._runtime.sentinel.whole(core.head)
 
     # --- overrides of the native Manager -----------------------------------------------------------------------------
 
@@ -700,10 +718,10 @@ class Manager(NativeManager):
         return plan
 
     def _first_start(self) -> None:
-        self.script_state.register()
-        if self.training_loop.models and any(
-            scaler.is_enabled() for scaler in instances_of(torch.amp.GradScaler)
-        ):
+        require_checkpointer(self)
+        scalers = [] if self.windowed else enabled_scalers()
+        self.script_state.register(scalers)
+        if scalers:
             for model in self.training_loop.models:
                 model.leave_overflows_to_scaler()
         for model in self.training_loop.models:
@@ -752,6 +770,6 @@ def _timeout_of(argument: timedelta | None) -> timedelta | None:
         raise SettingsError(f"{TIMEOUT_SEC_ENV} is {text!r}: it must be a number of seconds above 0")
     if argument not in (None, timedelta(seconds=seconds)):
         logger.warning(
-            "%s=%s in the environment goes before the timeout of %s", TIMEOUT_SEC_ENV, text, argument
+            "%s=%s in the environment overrides the timeout of %s", TIMEOUT_SEC_ENV, text, argument
         )
     return timedelta(seconds=seconds)

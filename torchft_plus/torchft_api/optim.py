@@ -55,7 +55,7 @@ class Optimizer(torch.optim.Optimizer):
         for part in self._parts:
             if isinstance(part, torch.optim.LBFGS):
                 raise ValueError(
-                    "LBFGS computes the loss several times in one step, and no quorum can vote in between: use another "
+                    "LBFGS computes the loss several times in one step, but gradients are averaged only once per step: use another "
                     "optimizer"
                 )
         for index, part in enumerate(self._parts):
@@ -96,8 +96,8 @@ class Optimizer(torch.optim.Optimizer):
         applied = self.manager.training_loop.follow_vote(self, self.manager.should_commit)
         if applied is None and any(parameter.grad is not None for parameter in parameters):
             raise ManagerError(
-                "step() is called a second time for the gradients of one step: they were averaged and voted on once; "
-                "compute new ones first"
+                "step() is called a second time for the gradients of one step: "
+                "run a new forward and backward before each optimizer.step()"
             )
         if applied:
             self.manager.training_loop.refuse_unreduced(self._parts)
@@ -194,7 +194,7 @@ class Optimizer(torch.optim.Optimizer):
 
 
 OptimizerWrapper = Optimizer
-_INSTEAD = "take .optim, or its state_dict()"
+_INSTEAD = "use the inner optimizer (.optim), or its state_dict()"
 
 
 class _Handles:

@@ -83,7 +83,7 @@ class ParameterServer(ABC):
 
     def _answer(self, request: BaseHTTPRequestHandler) -> None:
         if request.path != _SESSION_PATH:
-            request.send_error(404, f"ask for {_SESSION_PATH}")
+            request.send_error(404, f"unknown path: request {_SESSION_PATH}")
             return
         session_id = uuid.uuid4().hex
         store_addr = f"{self._host}:{self._store.port}/session/{session_id}"

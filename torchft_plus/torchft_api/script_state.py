@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
-from collections.abc import Callable, Container
+import logging
+import threading
+from collections.abc import Callable, Container, Sequence
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import nn
 
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.process.heap import instances_of
 from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.state.model.schedulers import register_schedulers
 
+logger = logging.getLogger(__name__)
+
 LoadState = Callable[[Any], None]
 SaveState = Callable[[], Any]
+_claimed_scalers: WeakSet[torch.amp.GradScaler] = WeakSet()
 
 
 class ScriptState:
@@ -59,14 +67,16 @@ class ScriptState:
             ManagerError: the first step has already begun.
         """
         if self._manager.started:
-            raise ManagerError("an optimizer is wrapped after the first step: do it before training starts")
+            raise ManagerError(
+                "an optimizer was wrapped after the first step: wrap it before training starts"
+            )
         self.optimizers[_first_free(name, {*self.optimizers, *self._names})] = optimizer
         self._wrappers += wrappers
 
-    def register(self) -> None:
-        """Register the collected state, the schedulers, and any optimizer parameters that are not registered yet.
+    def register(self, scalers: Sequence[torch.amp.GradScaler]) -> None:
+        """Register the collected state, the schedulers, the scaler, and any optimizer parameters that are not registered yet.
 
-        A second call registers only what has been added since.
+        A second call registers only what has been added since. ``scalers`` is the result of ``enabled_scalers``.
         """
         state = self._manager.state
         for name, optimizer in () if self._manager.windowed else self.optimizers.items():
@@ -89,6 +99,7 @@ class ScriptState:
         if self._manager.windowed:
             return
         self._register_models()
+        self._register_scaler(scalers)
         register_schedulers(state, [*state.optimizers(), *self._wrappers])
         parameters = [
             parameter
@@ -113,6 +124,25 @@ class ScriptState:
             if parameters and len(state.missing(parameters)) == len(parameters):
                 state.register_module(self.unused_name("model"), module, local_buffers)
 
+    def _register_scaler(self, scalers: Sequence[torch.amp.GradScaler]) -> None:
+        """Register the process's ``GradScaler``, unless it may belong to an earlier Manager or another thread's."""
+        state = self._manager.state
+        _claimed_scalers.update(one for one in scalers if state.holds(one))
+        if threading.current_thread() is not threading.main_thread():
+            return
+        scalers = [one for one in scalers if one not in _claimed_scalers]
+        _claimed_scalers.update(scalers)
+        if len(scalers) == 1:
+            state.register_values(
+                self.unused_name("GradScaler"), scalers[0].state_dict, scalers[0].load_state_dict
+            )
+        elif scalers:
+            logger.warning(
+                "%d GradScalers are not registered, and cannot be told apart, so a restarted group would use wrong loss "
+                "scales and exit: pass each scaler to torchft_plus.prepare(manager, ...)",
+                len(scalers),
+            )
+
     def _local_buffers(self) -> list[torch.Tensor]:
         """Return the buffers of models wrapped with ``buffers="local"``. A callable cannot declare them as local itself."""
         return [
@@ -121,6 +151,14 @@ class ScriptState:
             if not part.reduced_buffers()
             for one in part.kept_buffers()
         ]
+
+
+def enabled_scalers() -> list[torch.amp.GradScaler]:
+    """Return the enabled ``GradScaler`` objects that this process still uses."""
+    if not any(one.is_enabled() for one in instances_of(torch.amp.GradScaler)):
+        return []
+    gc.collect()
+    return [one for one in instances_of(torch.amp.GradScaler) if one.is_enabled()]
 
 
 def _first_free(name: str, taken: Container[str]) -> str:

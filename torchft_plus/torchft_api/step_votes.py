@@ -27,7 +27,7 @@ class StepVotes:
         self.wanted = False
         """Whether ``zero_grad`` has requested a step that has not begun. The next call that needs a step opens it."""
         self._votes = 0
-        self._stands = False
+        self._vote_is_valid = False
         """The last vote can still be followed."""
         self._followed: dict[int, int] = {}
 
@@ -36,12 +36,12 @@ class StepVotes:
         self.opened_by = opened_by
         self.wanted = False
         if opened_by is not OpenedBy.ZERO_GRAD:
-            self._stands = False
+            self._vote_is_valid = False
 
     def finished(self) -> None:
         """Record that a step has ended with a vote."""
         self._votes += 1
-        self._stands = True
+        self._vote_is_valid = True
 
     def forgo(self, follower: int) -> None:
         """Expire all votes so far for an optimizer that drops its gradients."""
@@ -49,7 +49,7 @@ class StepVotes:
 
     def may_follow(self, follower: int) -> bool:
         """Return whether the last vote is still valid, and this optimizer has neither followed nor forgone it."""
-        return self._stands and self._followed.get(follower, 0) < self._votes
+        return self._vote_is_valid and self._followed.get(follower, 0) < self._votes
 
     def follow(self, follower: int) -> bool:
         """Mark the last vote as followed, and return whether ``may_follow`` allowed it."""

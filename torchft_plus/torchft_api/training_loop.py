@@ -48,7 +48,7 @@ class WrappedModel(Protocol):
         ...
 
     def step_ends(self, by_backward: bool) -> None:
-        """End the step. Unless ``by_backward``, raise if the script has modified (clipped, say) unaveraged gradients."""
+        """End the step. Unless ``by_backward``, raise if the script has modified (for example clipped) unaveraged gradients."""
         ...
 
 
@@ -118,7 +118,7 @@ class TrainingLoop:
                 if reduction.has_posted():
                     reduction.inputs_changed()
         elif self._early is None or all(model.has_dropped_gradients() for model in self.models):
-            self._give_up_vote()
+            self._discard_vote()
             self._open_step(OpenedBy.FORWARD)
 
     def gradient_arrives(self) -> bool:
@@ -175,10 +175,10 @@ class TrainingLoop:
                 if reduction.has_inputs():
                     reduction.inputs_changed()
         elif self._manager.started and self.models:
-            self._give_up_vote()
+            self._discard_vote()
             self.votes.wanted = True
         else:
-            self._give_up_vote()
+            self._discard_vote()
             self._open_step(OpenedBy.ZERO_GRAD)
 
     def follow_vote(self, follower: object, vote: Callable[[], bool]) -> bool | None:
@@ -229,7 +229,7 @@ class TrainingLoop:
 
     # --- internals ---------------------------------------------------------------------------------------------------
 
-    def _give_up_vote(self) -> None:
+    def _discard_vote(self) -> None:
         """Discard an outcome that the script never asked for, because it is dropping the gradients."""
         if self._early is not None:
             self._take_early()
@@ -257,7 +257,7 @@ class TrainingLoop:
         if missing:
             parameter = parameters[int(missing[0])]
             raise ManagerError(
-                f"{self._name_of(parameter)} was added to an optimizer but is not registered, so a group that comes back would "
+                f"{self._name_of(parameter)} was added to an optimizer but is not registered, so a restarted group would "
                 "not receive it: register its module with manager.state.register_module(...) before the first step"
             )
 

@@ -25,7 +25,9 @@ class PlainManager:
         self.reductions: list[Reduction] = []
         self.models: list[WrappedModel] = []
         self.backward = BackwardWatch(self.backward_ended)
-        self.training_loop = self
+        self.training_loop = self.script_state = self
+
+    def adopt_model(self, module: nn.Module, local_buffers: list[str]) -> None: ...
 
     def attach(self, reduction: Reduction) -> None:
         self.reductions.append(reduction)

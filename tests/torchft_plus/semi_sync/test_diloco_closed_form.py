@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 
@@ -269,7 +270,9 @@ def test_tied_and_frozen_parameters(make_manager: MakeManager) -> None:
         ({"fragment_update_alpha": 1.5}, "fragment_update_alpha is 1.5"),
         ({"backup_device": torch.device("meta")}, "backup_device is meta"),
         ({"sync_seconds": 0}, "sync_seconds is 0"),
-        ({"sync_seconds": 1, "sync_least_groups": 0}, "sync_least_groups is 0"),
+        ({"sync_seconds": 1, "sync_least_groups": 0}, "sync_min_groups is 0"),
+        ({"sync_seconds": 1, "sync_min_groups": 0}, "sync_min_groups is 0"),
+        ({"sync_seconds": 1, "sync_min_groups": 2, "sync_least_groups": 3}, "pass only sync_min_groups"),
         ({"sync_seconds": 1, "sync_grace_seconds": -1}, "sync_grace_seconds is -1"),
         ({"sync_grace_seconds": 1}, "sync_seconds, which is not set"),
         ({"model_fragments": [nn.ReLU()]}, "no trainable parameter"),
@@ -298,3 +301,16 @@ def test_what_does_not_fit_is_refused(
         arguments[key] = named[value]() if isinstance(value, str) and value in named else value
     with pytest.raises(ValueError, match=sentence):
         DiLoCo(manager, **arguments)  # type: ignore[arg-type]
+
+
+def test_a_short_run_logs_a_digest_of_the_global_state_at_its_end(make_manager, tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
+    for start in (10.0, 10.0, 11.0):
+        model = Scalar(start)
+        manager, inner = make_manager(), sgd(model, 1.0)
+        with DiLoCo(manager, [model], inner, sgd(model, 0.5), sync_every=1):
+            descend(inner, model.weight)
+        manager.shutdown()
+    lines = [line for path in sorted(tmp_path.glob("replica_*")) for line in path.read_text().splitlines()]
+    first, same, other = [event["digest"] for event in map(json.loads, lines) if event["kind"] == "digest"]
+    assert first == same != other

@@ -36,6 +36,12 @@ def test_the_wrapper_is_unwrapped_like_torchs_and_registers_frozen_parameters_an
     assert manager.state.missing(model.state_dict().items()) == []
 
 
+def test_an_unregistered_scaler_is_found(manager):
+    scaler = torch.amp.GradScaler("cpu")
+    manager.ensure_step()
+    assert manager.state.holds(scaler)
+
+
 def draws(group, start):
     with new_job(group) as manager:
         model = net()

@@ -100,7 +100,7 @@ def test_a_backward_past_the_outputs_of_a_waiting_forward_does_not_end_the_step(
     waits = wrapped(torch.ones(2, 4))
     model(torch.ones(2, 4)).sum().backward()
     nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
-    with pytest.raises(RuntimeError, match=r"still waits.*no_grad"):
+    with pytest.raises(RuntimeError, match=r"still has no backward.*no_grad"):
         optimizer.step()
     del waits
 

@@ -78,11 +78,11 @@ class PGTransport(CheckpointTransport[T]):
 
         size = int(receive(torch.zeros(1, dtype=torch.int64, device=self._device)))
         if not 0 < size <= MAX_JSON_BYTES:
-            raise StateError(f"rank {src_rank} announced a header of {size} bytes")
+            raise StateError(f"rank {src_rank} announced a header of {size} bytes, which is out of range")
         lines = receive(torch.zeros(size, dtype=torch.uint8, device=self._device))
         header = json.loads(bytes(lines.cpu().numpy()))
         if header["step"] != step:
-            raise StateError(f"rank {src_rank} sent step {header['step']}, and step {step} is expected")
+            raise StateError(f"rank {src_rank} sent step {header['step']}, but step {step} was expected")
         own: dict[str, torch.Tensor] = {}
         if self._own is not None:
             _encode(self._own(), own)

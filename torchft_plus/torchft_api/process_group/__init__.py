@@ -23,10 +23,10 @@ ProcessGroupBabyGloo = ProcessGroupGloo
 ProcessGroupBabyNCCL = ProcessGroupNCCL
 
 ProcessGroupBaby = absent(
-    "ProcessGroupBaby", "take ProcessGroupGloo or ProcessGroupNCCL, which never wait for an abort"
+    "ProcessGroupBaby", "use ProcessGroupGloo or ProcessGroupNCCL, which never wait for an abort"
 )
 ProcessGroupXCCL = ProcessGroupBabyXCCL = absent(
-    "ProcessGroupXCCL", "there is no backend for XCCL: take ProcessGroupGloo"
+    "ProcessGroupXCCL", "there is no backend for XCCL, so use ProcessGroupGloo"
 )
 trigger_nccl_fr_trace_through_pipe = absent(
     "trigger_nccl_fr_trace_through_pipe", "use torch's own flight recorder"

@@ -73,7 +73,7 @@ class ManagedProcessGroup(Registrable):
         for tensor in tensors:
             try:
                 started.append(self._manager.allreduce(tensor, reduce_op=op))
-            except Exception as error:  # noqa: BLE001 - a raise in a gradient hook would cost the step (torchft 295)
+            except Exception as error:  # noqa: BLE001 - a raise in a gradient hook would cost the step
                 self._manager.report_error(error)
         return SwallowingWork(started, tensors, self._manager.report_error)
 
@@ -82,8 +82,8 @@ class ManagedProcessGroup(Registrable):
 
     def _refuse(self, name: str) -> Any:
         raise RuntimeError(
-            f"{self.getBackendName()} does not support {name}: what moves data between replicas without a reduction would "
-            "bypass the vote"
+            f"{self.getBackendName()} does not support {name}: only reductions can be retried after a failure, so other "
+            "collectives would bypass the vote. Use all_reduce"
         )
 
     def allgather(self, *_: Any) -> Any:

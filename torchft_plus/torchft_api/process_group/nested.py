@@ -139,7 +139,7 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
             return FinishedWork(tensors)
         try:
             return SwallowingWork([call()], tensors, self.report_error)
-        except Exception as error:  # noqa: BLE001 - to swallow it is what this class is for
+        except Exception as error:  # noqa: BLE001 - this class reports errors instead of raising them
             self.report_error(error)
             return FinishedWork(tensors)
 
