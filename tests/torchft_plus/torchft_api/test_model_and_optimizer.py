@@ -139,7 +139,7 @@ def test_the_wrapper_is_an_optimizer_to_whoever_holds_it(manager: Manager) -> No
     assert optimizer.marker == "of the inner optimizer"
     assert not hasattr(optimizer, "nobody has this")
     for copy_it in (copy.deepcopy, copy.copy, pickle.dumps):
-        with pytest.raises(TypeError, match=r"holds a Manager.*take \.optim"):
+        with pytest.raises(TypeError, match=r"holds a Manager.*inner optimizer"):
             copy_it(optimizer)
     with pytest.raises(ValueError, match="LBFGS"):
         Optimizer(manager, torch.optim.LBFGS(net().parameters()))
