@@ -42,8 +42,8 @@ def _several_backwards(loop: Loop) -> bool:
 
 
 def _parts_ways(loop: Loop) -> bool:
-    """The script itself makes groups differ: by a loss of each group's own, or by a state that it does not register."""
-    return (loop.scheduler == "plateau" and not loop.loss.metric) or loop.loss.scaler == "unregistered"
+    """The script itself makes groups differ: its schedule follows each group's own loss."""
+    return loop.scheduler == "plateau" and not loop.loss.metric
 
 
 TABLE: tuple[Known, ...] = (
@@ -70,7 +70,7 @@ TABLE: tuple[Known, ...] = (
     ),
     Known(
         "assigned gradient changed",
-        r"RuntimeError: the gradient of .* was assigned by hand and changed \(clipped or scaled, say\) before it was averaged",
+        r"RuntimeError: the gradient of .* was assigned by hand and changed \(e\.g\. clipped or scaled\) before it was averaged",
         "autograd.grad ends no step, so what it gave is averaged in the optimizer's step, after the clipping",
         "the call of autograd.grad: loss.backward()",
         lambda loop: loop.loss.grad_call and (loop.clip != "" or loop.model.tied),

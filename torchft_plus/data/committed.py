@@ -270,7 +270,7 @@ class CommittedData:
             if name.startswith(self._family) and name not in self._names:
                 raise ValueError(
                     f"the run has a data position for {name!r}, but this group reads {self._names[self._group]!r}: samples would"
-                    " be lost or repeated. All groups must cut the data in the same way, also in the run that wrote the"
+                    " be lost or repeated. All groups must split the data in the same way, also in the run that wrote the"
                     " checkpoint. To start the data over, restore the checkpoint without its positions, or pass another name="
                 )
 

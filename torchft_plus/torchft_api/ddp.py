@@ -152,6 +152,10 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         self.find_unused_parameters = self.static_graph = self.gradient_as_bucket_view = False
         self.require_forward_param_sync = True
         self.parameters_to_ignore = set[str]()
+        self._inner = [
+            one for one in module.modules() if isinstance(one, nn.parallel.DistributedDataParallel)
+        ]
+        """torch's wrappers within the model. They follow ``no_sync()``, which they read in their forward."""
         self._manager = manager
         self._watch = manager.training_loop.backward
         self._forwards = self.reducer.forwards = WeakSet[_Forward]()
@@ -178,10 +182,17 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         ):
             return self.module(*inputs, **named)  # else a reentrant checkpoint, whose backward runs it again
         self._forward_begins()
+        held = (
+            [] if self._last_synchronised else [one for one in self._inner if one.require_backward_grad_sync]
+        )
+        for inner in held:
+            inner.require_backward_grad_sync = False
         try:
             output = self.module(*inputs, **named)
         finally:
             self._depth -= 1
+            for inner in held:
+                inner.require_backward_grad_sync = True
         self._forward_ended(output)
         return output
 
@@ -207,7 +218,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             RuntimeError: always.
         """
         raise RuntimeError(
-            "join() is not offered: call manager.shutdown() when a group's data ends, and the other groups continue"
+            "join() is not supported: call manager.shutdown() when a group's data ends, and the other groups continue"
         )
 
     def register_comm_hook(self, *arguments: Any, **named: Any) -> NoReturn:
@@ -280,7 +291,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             name, parameter = parameters[index]
             if parameter.grad is not None and version(parameter.grad) != before:
                 raise RuntimeError(
-                    f"the gradient of {name} was changed (clipped or scaled, say) before it was averaged. No backward has ended "
+                    f"the gradient of {name} was changed (e.g. clipped or scaled) before it was averaged. No backward has ended "
                     "the step: all ran within no_sync(), or an earlier forward still has no backward. "
                     "Run the last backward of a step outside no_sync(), and other forwards under no_grad()"
                 )
@@ -290,7 +301,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
                 continue
             if torch.count_nonzero(local_part(gradient)):
                 raise RuntimeError(
-                    f"the gradient of {name} was assigned by hand and changed (clipped or scaled, say) before it was averaged. "
+                    f"the gradient of {name} was assigned by hand and changed (e.g. clipped or scaled) before it was averaged. "
                     "Assigned gradients are averaged only in optimizer.step(): compute this one with loss.backward()"
                 )
 

@@ -181,7 +181,7 @@ def test_positions_of_another_cut_are_refused(other: dict[str, Any]) -> None:
     changed = {"samples": 8, "groups": 2, **other}
     samples = changed.pop("samples")
     second = CommittedDataLoader(FakeManager(0, positions, True), Numbers(samples), **changed)
-    with pytest.raises(ValueError, match="cut the data in the same way"):
+    with pytest.raises(ValueError, match="split the data in the same way"):
         next(second)
     more = CommittedDataLoader(FakeManager(0, positions, True), Numbers(samples), name="others", **changed)
     next(more)
