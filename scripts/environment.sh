@@ -4,7 +4,8 @@ export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1 PIP_ROOT_USER_ACTION=ignor
 # Modules are compiled when they are first imported: pip would take minutes to compile all of torch.
 unset PYTHONDONTWRITEBYTECODE
 # The torch that each torchtitan is tested with. 0.3.0 needs 2.14 for pipeline parallelism.
-declare -A TORCH_FOR=([0.3.0]=torch==2.14.1 [0.2.2]=torch==2.13.0)
+TITAN=$(sed -n 's/^torchtitan==//p' tests/requirements.txt)
+declare -A TORCH_FOR=([$TITAN]=$(grep '^torch==' tests/requirements.txt) [0.3.0]=torch==2.14.1 [0.2.2]=torch==2.13.0)
 CONSTRAINTS=${CONSTRAINTS:-$PWD/tests/constraints.txt}
 
 find_python() {
