@@ -48,7 +48,9 @@ def parse(arguments: list[str]) -> Namespace:
         "--quick", action="store_true", help="only see that all run; writes into quick/ of --out"
     )
     part.add_argument("--docs", action="store_true", help="make docs/benchmarks.md in the end")
-    part = command("report", "make docs/benchmarks.md and its plots from what is in --out.", torchft=False)
+    part = command(
+        "report", "update docs/benchmarks.md, its plots and its stored results from --out.", torchft=False
+    )
     part.add_argument("--docs", type=Path, default=run_all.DOCS, help="folder of the page (default: docs)")
     options = parser.parse_args(arguments)
     if options.command == "all" and options.quick:

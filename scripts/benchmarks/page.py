@@ -1,12 +1,17 @@
-"""Makes ``benchmarks.md`` and its plots from the JSON files of the benches, whenever each was measured."""
+"""Updates the tables and plots of ``benchmarks.md`` from the benchmarks' JSON results.
+
+The page's prose is written by hand. Each benchmark has one generated block in it, between ``<!-- begin NAME -->`` and
+``<!-- end NAME -->``, and rows in the summary. A benchmark without results keeps what the page has.
+"""
 
 from __future__ import annotations
 
 import json
 import re
+import shlex
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
-from string import Template
 from typing import Any
 
 from benchmarks.benches import BENCHES
@@ -14,116 +19,141 @@ from benchmarks.harness import plots, report, summary
 from benchmarks.harness.bench import Bench, Result
 
 PAGE, PICTURES = "benchmarks.md", "benchmarks"
-TEMPLATE = Path(__file__).with_name("page_template.md")
+SUMMARY = "summary"
 _MISFIT = (KeyError, IndexError, TypeError, ValueError, AttributeError, ZeroDivisionError)
-"""What comes of figures that another version of a bench has written, or of none."""
+"""The errors that results in another version's format cause."""
 _PLACE = re.compile(r"(?<![\w.:/])/(?:[\w.+-]+/)+([\w.+-]*)")
 
 
 def write(folder: Path, docs: Path) -> list[str]:
-    """Make the page in ``docs`` of what is in ``folder``. Returns what went wrong, one sentence each."""
-    results, failed = _load(folder)
+    """Update or create the page in ``docs``, and return a message for each problem.
+
+    Results in ``folder`` replace those stored beside the page's plots.
+    """
+    stored = docs / PICTURES
+    results, failed = _load(stored)
+    new, unreadable = _load(folder)
+    results |= new
+    failed += unreadable
     if not results:
-        return [*failed, f"{folder} has no figures of any bench"]
-    pictures = docs / PICTURES
-    docs.mkdir(parents=True, exist_ok=True)
-    sections: list[str] = []
+        return [*failed, f"{folder} has no benchmark results: run scripts/bench NAME first"]
+    stored.mkdir(parents=True, exist_ok=True)
+    text = (docs / PAGE).read_text(encoding="utf-8") if (docs / PAGE).exists() else _empty_page()
     for name in BENCHES:
-        lines, misfit = _section(name, results.get(name), _failure(folder, name), pictures)
-        sections += lines
-        if misfit:
-            failed.append(misfit)
-            results.pop(name)
-    _, header, rows = summary.table(
-        {name: one.of_page("lines", results.get(name, {})) or [] for name, one in BENCHES.items()}
-    )
-    template = Template(TEMPLATE.read_text(encoding="utf-8"))
-    text = template.substitute(
-        summary="\n".join(report.markdown_table(header, rows)), sections="\n".join(sections).rstrip()
-    )
+        if name in results:
+            try:
+                text = _with_result(text, name, _own_rows(results[name]), stored)
+            except _MISFIT as error:
+                failed.append(f"{name}.json has the format of another version ({error!r}): measure it again")
+                continue
+            if name in new and folder.resolve() != stored.resolve():
+                shutil.copyfile(folder / f"{name}.json", stored / f"{name}.json")
+        if (path := report.failure_file(folder, name)).exists():
+            failure = json.loads(path.read_text(encoding="utf-8"))
+            failed.append(f"`{failure['command']}` gave no results at {failure['time']}: {failure['reason']}")
     (docs / PAGE).write_text(text, encoding="utf-8")
     print(docs / PAGE)
     return failed
 
 
-def _load(folder: Path) -> tuple[dict[str, dict[str, Any]], list[str]]:
-    """What each bench has written, by its name; and which files are none of theirs."""
-    results: dict[str, dict[str, Any]] = {}
+def _load(folder: Path) -> tuple[dict[str, Result], list[str]]:
+    """Return the results in ``folder`` by benchmark, and a message for each unreadable file."""
+    results: dict[str, Result] = {}
     failed: list[str] = []
     for name in BENCHES:
         path = folder / f"{name}.json"
         if not path.exists():
             continue
         try:
-            results[name] = {"about": {}, "notes": [], **json.loads(path.read_text(encoding="utf-8"))}
+            results[name] = {"about": {}, **json.loads(path.read_text(encoding="utf-8"))}
         except (ValueError, TypeError) as error:
             failed.append(f"{path.name} cannot be read: {error}")
     return results, failed
 
 
-def _failure(folder: Path, name: str) -> dict[str, str]:
-    path = report.failure_file(folder, name)
-    return json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
+def _own_rows(result: Result) -> Result:
+    """Drop the rows and the option of ``--before``, because the page describes one version."""
+    words = shlex.split(result["about"].get("command", ""))
+    if "--before" not in words or "rows" not in result:
+        return result
+    at = words.index("--before")
+    about = result["about"] | {"command": shlex.join(words[:at] + words[at + 2 :])}
+    return result | {
+        "about": about,
+        "rows": [row for row in result["rows"] if words[at + 1] not in row.values()],
+    }
 
 
-def _section(
-    name: str, result: Result | None, failure: Mapping[str, str], pictures: Path
-) -> tuple[list[str], str]:
-    """Lines of a bench's section, and why its figures could not be shown."""
+def _empty_page() -> str:
+    _, header, rows = summary.table({name: one.of_page("lines", {}) or [] for name, one in BENCHES.items()})
+    lines = ["# Benchmarks", "", "## Summary", "", _marked(SUMMARY, report.markdown_table(header, rows))]
+    return "\n".join([*lines, *map(_empty_section, BENCHES)]) + "\n"
+
+
+def _empty_section(name: str) -> str:
     listing = BENCHES[name]
+    lines = ["", f"## {name.capitalize()}", "", listing.purpose[0].upper() + listing.purpose[1:], ""]
+    lines += [_marked(name, [summary.NOT_MEASURED]), "", *(f"- {note}" for note in listing.bench.NOTES)]
+    return "\n".join(lines)
+
+
+def _marked(name: str, lines: list[str]) -> str:
+    return "\n".join([f"<!-- begin {name} -->", "", "\n".join(lines).strip(), "", f"<!-- end {name} -->"])
+
+
+def _split(text: str, name: str) -> tuple[str, list[str], str]:
+    """Return the text before a generated block, the block's lines, and the text after it."""
+    before, _, rest = text.partition(f"<!-- begin {name} -->")
+    block, _, after = rest.partition(f"<!-- end {name} -->")
+    return before, block.strip().splitlines(), after
+
+
+def _with_result(text: str, name: str, result: Result, pictures: Path) -> str:
+    """Return the page with this benchmark's block and summary rows replaced, and draw its plot."""
+    listing = BENCHES[name]
+    _, header, rows = summary.table({name: listing.of_page("lines", result) or []})
     picture = pictures / f"{name}.png"
-    picture.unlink(missing_ok=True)  # one of older figures would be believed
-    lines = [f"## {name}", "", listing.purpose[0].upper() + listing.purpose[1:], ""]
-    misfit = ""
-    if result is not None:
-        try:
-            listing.of_page("lines", result)  # The table at the top must be able to read it, too.
-            if plots.available() and (drawn := listing.of_page("draw", result)):
-                plots.save(drawn, picture)
-            lines += _measured(listing.bench, result, picture.name if picture.exists() else "")
-        except _MISFIT as error:
-            picture.unlink(missing_ok=True)
-            misfit = f"the figures of {name} are not what this version of it writes: {error!r}"
-            lines += [f"{summary.NOT_MEASURED}: {misfit}", ""]
-    elif not failure:
-        lines += [summary.NOT_MEASURED, ""]
-    if failure:
-        said = f"**A run of {failure['time']} gave no figures** (`{failure['command']}`): {without_places(failure['reason'])}"
-        lines += [said, ""]
-    return lines, misfit
+    drawn = plots.available() and listing.of_page("draw", result)
+    block = _measured(listing.bench, result, picture.name if drawn else "")
+    picture.unlink(missing_ok=True)  # A plot of older results must not stand beside the new tables.
+    if drawn:
+        plots.save(drawn, picture)
+    if f"<!-- begin {name} -->" not in text:
+        text += _empty_section(name) + "\n"
+    before, _, after = _split(text, name)
+    before, table, after = _split(before + _marked(name, block) + after, SUMMARY)
+    own = [at for at, line in enumerate(table) if line.endswith(f"(#{name}) |")]
+    table = [line for at, line in enumerate(table) if at not in own]
+    at = own[0] if own else len(table)
+    table[at:at] = report.markdown_table(header, rows)[2:]
+    return before + _marked(SUMMARY, table) + after
 
 
 def _measured(bench: Bench, result: Result, picture: str) -> list[str]:
     lines = _origin(result["about"])
     lines += [f"**Failed:** {without_places(failure)}\n" for failure in bench.failures(result)]
-    lines += [f"![{picture}]({PICTURES}/{picture})", ""] if picture else []
+    lines += [f"![Plot of the results]({PICTURES}/{picture})", ""] if picture else []
     for title, header, rows in bench.tables(result):
         shown = [[without_places(cell) for cell in row] for row in rows]
         lines += [f"**{title}**", "", *report.markdown_table(header, shown), ""]
-    return [*lines, *(f"- {note}" for note in result["notes"]), ""]
+    return lines
 
 
 def _origin(about: Mapping[str, Any]) -> list[str]:
-    """Command, time, machine and versions, as far as they are known."""
-    names = {
-        "time": "measured {}",
-        "seconds": "in {} s",
+    """Return the command, date, machine and versions, as far as they are known."""
+    forms = {
+        "time": "measured {:.10}",
         "cpu": "{}",
         "cores": "{} cores",
-        "memory_gib": "{} GiB",
-        "kernel": "Linux {}",
-        "python": "Python {}",
         "torch": "torch {}",
         "torchft": "torchft {}",
-        "commit": "commit {}",
-        "others_used_cores": "others used {} cores meanwhile",
-        "seed": "seed {}",
+        "others_used_cores": "{} cores used by other processes",
     }
-    said = ", ".join(form.format(about[key]) for key, form in names.items() if key in about)
-    command = [f"    {about['command']}", ""] if "command" in about else []
-    return [*command, f"*{said[:1].upper()}{said[1:]}.*" if said else "*Nobody knows when.*", ""]
+    known = ", ".join(form.format(about[key]) for key, form in forms.items() if key in about)
+    command = ["```bash", about["command"], "```", ""] if "command" in about else []
+    return [*command, *([f"{known[:1].upper()}{known[1:]}.", ""] if known else [])]
 
 
 def without_places(text: str) -> str:
-    """The text with paths of the machine cut down to their last names."""
+    """Return the text with each absolute path cut down to its last component."""
     return _PLACE.sub(r"\1", text)

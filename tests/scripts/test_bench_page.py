@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,8 @@ import pytest
 from benchmarks import page
 from benchmarks.__main__ import main
 from benchmarks.benches import BENCHES
-from benchmarks.harness import report, summary
+from benchmarks.harness import plots, report, summary
+from benchmarks.run_all import DOCS
 from benchmarks.state import steps as state_steps
 
 ABOUT = {
@@ -207,48 +209,73 @@ def _row(text: str, what: str) -> list[str]:
 def test_the_summary_is_computed_and_says_what_is_missing(tmp_path: Path) -> None:
     text, failed = _make(tmp_path, recovery=RECOVERY, windows=WINDOWS, lighthouse=LIGHTHOUSE, state=STATE)
     assert failed == []
-    gap = _row(text, "gap of the survivors after a kill, s")
+    gap = _row(text, "Survivors' stall after a kill, s")
     assert gap[:3] == ["0.200 [0.100..0.300]", "5.00", "no survivor"]
     assert gap[4] == "25.0 x [16.7..50.0]"
-    assert _row(text, "the same if no launcher reports the exit, s")[0] == "not measured"
-    assert _row(text, "kills that took survivors with them")[:3] == ["0 of 3", "1 of 2", "1 of 1"]
-    assert _row(text, "steps lost by survivors per kill")[:3] == ["0", "1", "no survivor"]
-    assert _row(text, "inner steps lost by a death in a DiLoCo sync")[:2] == ["0", "20"]
-    assert _row(text, "gap of the survivor then, s")[4] == "40.0 x"
+    assert _row(text, "The same if no launcher reports the exit, s")[0] == "not measured"
+    assert _row(text, "Kills that also crashed the survivors")[:3] == ["0 of 3", "1 of 2", "1 of 1"]
+    assert _row(text, "Steps that survivors lose per kill")[:3] == ["0", "1", "no survivor"]
+    assert _row(text, "Inner steps lost to a kill during a DiLoCo sync")[:2] == ["0", "20"]
+    assert _row(text, "The survivor's stall in that sync, s")[4] == "40.0 x"
     # where torchft is ahead the row looks the same
-    assert _row(text, "Lighthouse, a round of 128 groups, ms")[4] == "0.400 x [0.333..0.500]"
-    assert _row(text, "Lighthouse, a round of 1024 groups, ms")[:2] == ["99.0", "not measured"]
-    assert _row(text, "state of 64 MB to a joiner, GB/s")[4] == "0.750 x"
-    joining = "while a joiner fetches, a slow link, compute: device, of the normal"
-    assert _row(text, f"survivors' p95 step {joining} p95")[:2] == ["1.25", "not measured"]
-    assert _row(text, f"survivors' worst step {joining} median")[0] == "10.0"
-    assert _row(text, "step with nobody failing, of plain DDP's")[0] == "not measured"
+    assert _row(text, "Quorum round with 128 groups, ms")[4] == "0.400 x [0.333..0.500]"
+    assert _row(text, "Quorum round with 1024 groups, ms")[:2] == ["99.0", "not measured"]
+    assert _row(text, "Transfer of 64 MB of state, GB/s")[4] == "0.750 x"
+    joining = "during a join, a slow link, compute: device, relative to the normal"
+    assert _row(text, f"Survivors' p95 step {joining} p95")[:2] == ["1.25", "not measured"]
+    assert _row(text, f"Survivors' worst step {joining} median")[0] == "10.0"
+    assert _row(text, "Step time without failures, relative to DDP")[0] == "not measured"
 
 
 def test_the_page_has_every_bench_its_origin_and_its_failures(tmp_path: Path) -> None:
-    report.write_failure(
-        tmp_path, "overhead", "scripts/bench overhead", "no answer, see /scratch/bench-overhead/x.log"
-    )
-    text, _ = _make(tmp_path, recovery=RECOVERY, state=STATE)
+    report.write_failure(tmp_path, "overhead", "scripts/bench overhead", "no answer")
+    text, failed = _make(tmp_path, recovery=RECOVERY, state=STATE)
     for name in BENCHES:
-        assert f"\n## {name}\n" in text
-    section = text.split("## recovery")[1].split("\n## ")[0]
-    assert "    scripts/bench x\n" in section
-    assert "Measured 2026-01-02 03:04:05 UTC, a CPU, 2 cores, torch 2.13." in section
+        assert f"\n## {name.capitalize()}\n" in text
+    section = text.split("## Recovery")[1].split("\n## ")[0]
+    assert "\nscripts/bench x\n" in section
+    assert "Measured 2026-01-02, a CPU, 2 cores, torch 2.13." in section
     assert "**Failed:** torchft: it ended, see replica_0.log" in section
-    assert "- a note" in section
-    overhead = text.split("## overhead")[1].split("\n## ")[0]
-    assert "gave no figures** (`scripts/bench overhead`): no answer, see x.log" in overhead
-    assert "not measured" in text.split("## windows")[1]
+    (message,) = failed
+    assert "scripts/bench overhead" in message and "no answer" in message
+    assert "not measured" in text.split("## Windows")[1]
     assert "/scratch/" not in text
+
+
+def test_the_committed_results_rebuild_the_committed_page(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(plots, "save", lambda *_: None)
+    shutil.copytree(DOCS / page.PICTURES, tmp_path / page.PICTURES)
+    committed = (DOCS / page.PAGE).read_text()
+    emptied = committed
+    for stored in (DOCS / page.PICTURES).glob("*.json"):
+        emptied = re.sub(
+            rf"(?s)(?<=<!-- begin {stored.stem} -->).*(?=<!-- end {stored.stem} -->)", "", emptied
+        )
+    assert emptied != committed
+    (tmp_path / page.PAGE).write_text(emptied)
+    assert page.write(tmp_path / "no new results", tmp_path) == []
+    without_plots = re.compile(r"!\[.*\n\n")  # matplotlib is optional
+    assert without_plots.sub("", (tmp_path / page.PAGE).read_text()) == without_plots.sub("", committed)
+
+
+def test_a_new_result_changes_only_its_own_block_and_summary_rows(tmp_path: Path) -> None:
+    (tmp_path / "docs").mkdir()
+    before = (DOCS / page.PAGE).read_text()
+    (tmp_path / "docs" / page.PAGE).write_text(before)
+    after, failed = _make(tmp_path, windows=WINDOWS)
+    assert failed == []
+    assert _row(after, "The survivor's stall in that sync, s")[4] == "40.0 x"
+    own = re.compile(r"(?s:<!-- begin windows -->.*<!-- end windows -->)|.*\(#windows\) \|\n")
+    assert own.sub("", after) == own.sub("", before)
+    assert (tmp_path / "docs" / page.PICTURES / "windows.json").exists()
 
 
 def test_goodput_in_the_summary_takes_each_system_at_its_best(tmp_path: Path) -> None:
     text, failed = _make(tmp_path, goodput=GOODPUT)
     assert failed == []
-    tokens = _row(text, "goodput under kills, committed tokens/s")
+    tokens = _row(text, "Committed tokens/s with periodic kills")
     assert tokens[:5] == ["72.0", "failed, see below", "40.0", "50.0", "1.80 x"]
-    corrected = _row(text, "the same, corrected for absent groups")
+    corrected = _row(text, "The same, corrected for absent groups")
     assert corrected[:4] == ["0.900", "failed, see below", "0.500", "0.625"]
     (fault,) = [
         line for line in text.splitlines() if line.startswith("| Lighthouse killed, back after 10 s: ")
@@ -265,7 +292,7 @@ def test_odd_figures_are_shown_without_ratios(tmp_path: Path) -> None:
     }
     text, failed = _make(tmp_path, recovery=odd)
     assert failed == []
-    assert _row(text, "gap of the survivors after a kill, s")[:5] == [
+    assert _row(text, "Survivors' stall after a kill, s")[:5] == [
         "0",
         "not measured",
         "not measured",
@@ -279,31 +306,31 @@ def test_figures_of_another_version_are_told_and_leave_the_rest(tmp_path: Path) 
     text, failed = _make(tmp_path, windows={"systems": [{"system": "torchft"}]}, lighthouse=LIGHTHOUSE)
     assert len(failed) == 2
     assert "state.json cannot be read" in failed[0]
-    assert "the figures of windows are not what this version of it writes" in failed[1]
-    assert "not measured: the figures of windows" in text
-    assert _row(text, "gap of the survivor then, s")[0] == "not measured"
-    assert _row(text, "Lighthouse, a round of 128 groups, ms")[0] == "25.0 [20.0..30.0]"
+    assert "windows.json has the format of another version" in failed[1]
+    assert not (tmp_path / "docs" / page.PICTURES / "windows.json").exists()
+    assert _row(text, "The survivor's stall in that sync, s")[0] == "not measured"
+    assert _row(text, "Quorum round with 128 groups, ms")[0] == "25.0 [20.0..30.0]"
 
 
 def test_nothing_measured_makes_no_page(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", "--out", str(tmp_path), "--docs", str(tmp_path / "docs")]) == 1
-    assert "has no figures of any bench" in capsys.readouterr().err
+    assert "has no benchmark results" in capsys.readouterr().err
     assert not (tmp_path / "docs").exists()
 
 
 @pytest.mark.slow
-def test_pictures_are_small_and_of_these_figures_only(tmp_path: Path) -> None:
+def test_pictures_are_small_and_of_these_figures_only(tmp_path: Path, monkeypatch) -> None:
     pytest.importorskip("matplotlib")
     text, failed = _make(tmp_path, recovery=RECOVERY, lighthouse=LIGHTHOUSE, state=STATE, goodput=GOODPUT)
     assert failed == []
     pictures = tmp_path / "docs" / page.PICTURES
-    assert {path.name for path in pictures.iterdir()} == {
+    assert {path.name for path in pictures.glob("*.png")} == {
         *("recovery.png", "lighthouse.png", "state.png", "goodput.png")
     }
-    assert all(0 < path.stat().st_size < 80_000 for path in pictures.iterdir())
-    assert all(f"]({page.PICTURES}/{path.name})" in text for path in pictures.iterdir())
-    (tmp_path / "state.json").unlink()
-    text, _ = _make(tmp_path, recovery=RECOVERY)
+    assert all(0 < path.stat().st_size < 80_000 for path in pictures.glob("*.png"))
+    assert all(f"]({page.PICTURES}/{path.name})" in text for path in pictures.glob("*.png"))
+    monkeypatch.setattr(plots, "available", lambda: False)
+    text, _ = _make(tmp_path, state=STATE)
     assert not (pictures / "state.png").exists()
     assert "state.png" not in text
 

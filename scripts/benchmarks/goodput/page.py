@@ -35,9 +35,9 @@ def lines(result: Result) -> list[Line]:
         return {who: exact(row.get(key)) if key in row or not row else FAILED for who, row in found.items()}
 
     under_kills = [
-        Line("goodput under kills, committed tokens/s", **cells("tokens_per_s"), more_is_better=True),
-        Line("the same, of its undisturbed run", **cells("share_raw"), more_is_better=True),
-        Line("the same, corrected for absent groups", **cells("share_corrected"), more_is_better=True),
+        Line("Committed tokens/s with periodic kills", **cells("tokens_per_s"), more_is_better=True),
+        Line("The same, relative to no failures", **cells("share_raw"), more_is_better=True),
+        Line("The same, corrected for absent groups", **cells("share_corrected"), more_is_better=True),
     ]
     return under_kills + [_fault(name, result.get("scenarios", [])) for name in SCENARIOS]
 
@@ -56,7 +56,7 @@ def _fault(name: str, outcomes: Iterable[Mapping[str, Any]]) -> Line:
         )
 
     return Line(
-        f"{SCENARIOS[name].title}: the others' steps then, of undisturbed",
+        f"{SCENARIOS[name].title}: the other groups' steps, relative to no fault",
         *map(cell, ("torchft_plus", "torchft default", "torchft tuned")),
         more_is_better=True,
     )

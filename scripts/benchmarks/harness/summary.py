@@ -1,4 +1,4 @@
-"""The table at the top of the page: what one feels, in one line each, computed from the results of the benches.
+"""The table at the top of the page: the main figures, computed from the results of the benchmarks.
 
 A line has four cells: here, torchft with its defaults, torchft tuned, plain torch. What was not measured says so.
 """
@@ -55,7 +55,15 @@ class Line:
 
 def table(of_benches: Mapping[str, list[Line]]) -> Table:
     """The summary, from the lines of each bench."""
-    header = ["", "here", "torchft, defaults", "torchft, tuned", "plain torch", "better by", "bench"]
+    header = [
+        "Measurement",
+        "torchft_plus",
+        "torchft, defaults",
+        "torchft, tuned",
+        "Plain PyTorch",
+        "Advantage",
+        "Details",
+    ]
     rows = [
         [
             line.what,
@@ -66,7 +74,7 @@ def table(of_benches: Mapping[str, list[Line]]) -> Table:
         for bench, lines in of_benches.items()
         for line in lines
     ]
-    return "What you feel", header, rows
+    return "Summary", header, rows
 
 
 def ratio(line: Line) -> str:

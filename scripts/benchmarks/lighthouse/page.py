@@ -20,7 +20,7 @@ def lines(result: Result) -> list[Line]:
 
     return [
         Line(
-            f"Lighthouse, a round of {groups} groups, ms",
+            f"Quorum round with {groups} groups, ms",
             cell("torchft_plus", groups),
             cell("torchft", groups),
         )

@@ -36,7 +36,7 @@ TORCHFT_MODES = ("torchft async", "torchft sync")
 
 WORKLOADS = {
     "mlp": "MLP of 10.6 M parameters, batch 32: DDP and Optimizer",
-    "model16": "model of 16 parameters: DDP and Optimizer",
+    "model16": "Model of 16 parameters: DDP and Optimizer",
     "calls": "start_quorum, allreduce of 16 floats, should_commit (plain: allreduce)",
 }
 BLOCK_STEPS = {"mlp": 4, "model16": 60, "calls": 60}
@@ -139,11 +139,16 @@ def digest_speed(size_mb: int = 64) -> dict[str, float]:
 def tables(result: Result) -> list[Table]:
     out: list[Table] = []
     for workload, load in result["other_load_cores"].items():
-        title = f"{WORKLOADS[workload]}; {result['rounds']} rounds, others used {load:.2f} cores"
+        title = f"{WORKLOADS[workload]} ({result['rounds']} rounds, {load:.2f} cores used by other processes)"
         out.append(table_of(title, [_line(row) for row in result["rows"] if row["workload"] == workload]))
     if costs := result.get("sentinel"):
         speeds = ", ".join(f"{name} {speed:.1f} GB/s" for name, speed in result["digest_gb_s"].items())
-        out.append(table_of(f"The sentinel at its defaults; digest: {speeds}", list(map(_cost_line, costs))))
+        out.append(
+            table_of(
+                f"The sentinel with its default settings (digest speed: {speeds})",
+                list(map(_cost_line, costs)),
+            )
+        )
     return out
 
 
@@ -152,26 +157,29 @@ def _cost_line(cost: dict[str, Any]) -> dict[str, object]:
     return {
         "workload": cost["workload"],
         "step with / without": f"{ratio['median']:.4f}",
-        "95 % of median": f"{ratio['median_low']:.4f}..{ratio['median_high']:.4f}",
-        "own time in a step, us": f"{own_us['median']:.1f} [{own_us['p10']:.1f}..{own_us['p90']:.1f}]",
-        "1 + own time / step": f"{own['median']:.5f}",
+        "95 % interval": f"{ratio['median_low']:.4f}..{ratio['median_high']:.4f}",
+        "its CPU time per step, µs": f"{own_us['median']:.1f} [{own_us['p10']:.1f}..{own_us['p90']:.1f}]",
+        "1 + that time / step": f"{own['median']:.5f}",
     }
 
 
 def _line(row: dict[str, Any]) -> dict[str, object]:
     ratio, wall, cpu, cpu_ratio = row["ratio"], row["step_ms"], row["cpu_ms"], row["cpu_ratio"]
-    names: dict[str, str] = {BASE: f"plain DDP ({row['system']}'s)", "plain_again": "the same again (A/A)"}
+    names: dict[str, str] = {
+        BASE: f"plain DDP ({row['system']}'s environment)",
+        "plain_again": "plain DDP again (A/A)",
+    }
     if row["system"] != PLUS:
         names |= {mode: f"{mode} ({row['system']})" for mode in (PLUS, PLUS_WITHOUT)}
     return {
         "mode": names.get(row["mode"], str(row["mode"])),
-        "ratio to plain": f"{ratio['median']:.3f}",
+        "ratio to DDP": f"{ratio['median']:.3f}",
         "p10..p90": f"{ratio['p10']:.2f}..{ratio['p90']:.2f}",
-        "95 % of median": f"{ratio['median_low']:.3f}..{ratio['median_high']:.3f}",
+        "95 % interval": f"{ratio['median_low']:.3f}..{ratio['median_high']:.3f}",
         "ms/step": f"{wall['median']:.2f} [{wall['p10']:.2f}..{wall['p90']:.2f}]",
         "CPU ms/step": f"{cpu['median']:.2f}",
         "CPU ratio": f"{cpu_ratio['median']:.3f}",
-        "faults/step": f"{row['faults']['median']:.0f}",
+        "page faults/step": f"{row['faults']['median']:.0f}",
     }
 
 
@@ -183,7 +191,7 @@ def failures(result: Result) -> list[str]:
 NOTES = [
     "ratio: step time to plain DDP in the same two processes, paired by round; a block is the mean of its steps,"
     " its first step is not counted.",
-    "95 % of median: where the median lies by order statistics; the A/A row shows what noise alone does.",
+    "95 % interval: where the median lies by order statistics; the A/A row shows what noise alone does.",
     "all processes keep freed memory (MALLOC_TRIM_THRESHOLD_ and others): otherwise the heap's layout, which is chance,"
     " decides over up to 15 ms a step in any mode.",
     "CPU: all threads of a training process; heartbeats and agents included, Lighthouses not.",

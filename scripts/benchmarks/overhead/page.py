@@ -14,8 +14,11 @@ def lines(result: Result) -> list[Line]:
     modes = {"here": "torchft_plus", "torchft": "torchft async", "plain": "plain"}
     return [
         Line(
-            "step with nobody failing, of plain DDP's",
+            "Step time without failures, relative to DDP",
             **{who: cell("mlp", mode, "ratio") for who, mode in modes.items()},
         ),
-        Line("trivial step, ms", **{who: cell("calls", mode, "step_ms") for who, mode in modes.items()}),
+        Line(
+            "Step that reduces 16 floats, ms",
+            **{who: cell("calls", mode, "step_ms") for who, mode in modes.items()},
+        ),
     ]

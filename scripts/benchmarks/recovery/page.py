@@ -35,11 +35,11 @@ def lines(result: Result) -> list[Line]:
 
     ddp, single = ("torchft", "torchft-tuned"), ("torchft-allreduce", "torchft-tuned-allreduce")
     return [
-        Line("gap of the survivors after a kill, s", *cells(stall, "plus", *ddp)),
-        Line("the same if no launcher reports the exit, s", *cells(stall, "plus-unreported", *ddp)),
-        Line("kills that took survivors with them", *cells(deaths, "plus", *ddp)),
-        Line("steps lost by survivors per kill", *cells(lost, "plus", *ddp)),
-        Line("the same, torchft without its DDP", *cells(lost, "plus", *single)),
+        Line("Survivors' stall after a kill, s", *cells(stall, "plus", *ddp)),
+        Line("The same if no launcher reports the exit, s", *cells(stall, "plus-unreported", *ddp)),
+        Line("Kills that also crashed the survivors", *cells(deaths, "plus", *ddp)),
+        Line("Steps that survivors lose per kill", *cells(lost, "plus", *ddp)),
+        Line("The same, torchft without its DDP", *cells(lost, "plus", *single)),
     ]
 
 
@@ -69,6 +69,6 @@ def draw(result: Result) -> Any:
     logarithmic(axes.xaxis)
     axes.set_yticks(range(len(variants)), [variant["title"] for variant in variants], fontsize=8)
     axes.invert_yaxis()
-    axes.set_xlabel("gap of the survivors after a kill, s")
+    axes.set_xlabel("Survivors' stall after a kill, s")
     axes.grid(alpha=0.3, axis="x")
     return drawn

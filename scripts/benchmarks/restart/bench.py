@@ -202,7 +202,7 @@ def _cells(row: Result) -> dict[str, object]:
 
 
 def tables(result: Result) -> list[Table]:
-    return [table_of("seconds after SIGKILL: median (worst)", [_cells(row) for row in result["rows"]])]
+    return [table_of("Seconds after SIGKILL: median (worst)", [_cells(row) for row in result["rows"]])]
 
 
 def failures(result: Result) -> list[str]:

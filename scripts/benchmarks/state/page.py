@@ -34,12 +34,12 @@ def lines(result: Result) -> list[Line]:
     size = f" of {size_mb} MB" if size_mb else ""
     return [
         Line(
-            f"state{size} to a joiner, GB/s",
+            f"Transfer{size} of state, GB/s",
             **{who: speed(one) for who, one in found.items()},
             more_is_better=True,
         ),
         Line(
-            "memory that it takes on both sides, of the state's size",
+            "Extra memory on both sides, relative to the state",
             **{who: memory(one) for who, one in found.items()},
         ),
         *_steps(result.get("steps", [])),
@@ -57,7 +57,7 @@ def _steps(entries: Sequence[Mapping[str, Any]]) -> list[Line]:
     kinds = (("p95 step", 1, 1, "p95"), ("worst step", 2, 0, "median"))
     return [
         Line(
-            f"survivors' {what} while a joiner fetches, {link}, compute: {compute}, of the normal {of}",
+            f"Survivors' {what} during a join, {link}, compute: {compute}, relative to the normal {of}",
             *(cell(system, compute, throttled, place, base) for system in ("torchft_plus", "torchft")),
         )
         for (throttled, link), (what, place, base, of), compute in product(links, kinds, computes)

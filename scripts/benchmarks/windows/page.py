@@ -21,6 +21,6 @@ def lines(result: Result) -> list[Line]:
         return make(left) if left else "no survivor"
 
     return [
-        Line("inner steps lost by a death in a DiLoCo sync", *cells("lost", mean_count)),
-        Line("gap of the survivor then, s", *cells("stall_s", series)),
+        Line("Inner steps lost to a kill during a DiLoCo sync", *cells("lost", mean_count)),
+        Line("The survivor's stall in that sync, s", *cells("stall_s", series)),
     ]
