@@ -109,6 +109,20 @@ def _where(a: list[float], b: list[float]) -> str:
     return f"({len(places)} of {len(a)}, by up to {most:.2g})"
 
 
+def _lost_to_a_refusal(events: dict[int, list[Line]], commits: list[tuple[int, Line]]) -> bool:
+    """Whether a step was repeated after an announced rollback, because the script was refused where it ran first."""
+    first = min((line["quorum_id"] for _, line in commits), default=0)
+    return any(line["quorum_id"] != first for _, line in commits) and all(
+        any(
+            one["kind"] == "fatal"
+            if line["quorum_id"] == first
+            else one["kind"] == "quorum" and one["reload"] and first < one["quorum_id"] <= line["quorum_id"]
+            for one in events[group]
+        )
+        for group, line in commits
+    )
+
+
 def committed_steps(
     loop: Loop, events: dict[int, list[Line]], records: dict[int, list[Line]]
 ) -> tuple[dict[int, Step], list[str]]:
@@ -133,6 +147,8 @@ def committed_steps(
     for number in range(1, max(commits, default=0) + 1):
         lines = commits.get(number, [])
         if len({line["quorum_id"] for _, line in lines}) != 1:
+            if _lost_to_a_refusal(events, lines):
+                break
             trouble.append(
                 f"step {number} was committed by {len({line['quorum_id'] for _, line in lines})} quorums"
             )

@@ -109,3 +109,13 @@ def test_a_known_sentence_excuses_only_who_deserves_it() -> None:
     known = explanation(said, accumulates)
     assert known is not None and known.name == "second backward"
     assert explanation(said, LOOP) is None
+
+
+def test_a_step_may_be_repeated_only_after_a_refusal_and_an_announced_rollback() -> None:
+    def trouble(first: list[dict[str, Any]], second: list[dict[str, Any]]) -> list[str]:
+        events = {0: [commit(1, 1), *first], 1: [*second, commit(1, 1, quorum_id=6)]}
+        return committed_steps(LOOP, events, {})[1]
+
+    refusal, rollback = [{"kind": "fatal"}], [{"kind": "quorum", "quorum_id": 6, "reload": True}]
+    assert trouble(refusal, rollback) == []
+    assert trouble(refusal, []) == trouble([], rollback) == ["step 1 was committed by 2 quorums"]

@@ -28,7 +28,10 @@ def gaps(folder: str, kills: str) -> object:
     for number, (name, (backend, without)) in enumerate([*BACKENDS.items()] * int(kills)):
         for make in clusters(Path(folder) / str(number), GpuCluster):
             cluster = started(
-                make, list("abc"), backend=backend, variables={"TORCHFT_PLUS_NCCL_WITHOUT": without}
+                make,
+                list("abc"),
+                backend=backend,
+                variables={"TORCHFT_PLUS_NCCL_WITH": "shrink,grow", "TORCHFT_PLUS_NCCL_WITHOUT": without},
             )
             cluster.until_step("a", 15)
             time.sleep(random.random() * 0.06)
@@ -50,7 +53,7 @@ def steps(checkout: str) -> object:
     from torchft_plus.reduce.reducer import GradientReducer
 
     communicator = SimpleNamespace(
-        spec=SimpleNamespace(world_size=3), error=None, allreduce=lambda *_: ended()
+        spec=SimpleNamespace(world_size=3), error=None, shares_queues=False, allreduce=lambda *_: ended()
     )
     fake, rows = Fake(), []
     model = torch.nn.ParameterList(torch.ones(64) for _ in range(800)).cuda()
