@@ -3,6 +3,7 @@
 Environment: what Manager reads, and TRAINER_SYNCS, TRAINER_SYNC_EVERY, TRAINER_FRAGMENTS (1 or 2), TRAINER_DELAY,
 TRAINER_ALPHA_PERCENT, TRAINER_CODEC (with error feedback), TRAINER_STEP_MS (of an inner step), TRAINER_TIMEOUT_MS,
 TRAINER_SYNC_MS (0: by steps), TRAINER_DIE_IN ("launch", "finish" or "apply") with TRAINER_DIE_AT (sync): SIGKILL itself there.
+TRAINER_WIDTH is the size of the hidden layer.
 Each inner step is an event "inner" {sync, inner_steps, total} in {replica}.{rank}.inner.jsonl.
 """
 
@@ -55,7 +56,8 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s.%(msecs)03d %(message)s", datefmt="%H:%M:%S")
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 1))
+    width = setting("WIDTH", 32)
+    model = nn.Sequential(nn.Linear(16, width), nn.Tanh(), nn.Linear(width, 1))
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         from torch.distributed.device_mesh import init_device_mesh
         from torch.distributed.fsdp import fully_shard

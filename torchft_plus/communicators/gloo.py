@@ -8,6 +8,7 @@ This module adds what gloo (torch 2.13) lacks:
   its first failure, and when one of its connections breaks.
 - Non-blocking waits. ``Work.wait`` cannot be interrupted, so results arrive through the future's callback.
 - Cancellable builds. gloo's constructor cannot be interrupted, so the members wait for each other before they call it.
+- A deadline that moving data restarts. The kernel counts the bytes of each connection.
 - Averages. We sum and divide (pytorch issue 162338).
 """
 
@@ -45,6 +46,10 @@ _BUILD_GRACE_MS = 500
 _BROKEN_GRACE_S = 0.05
 """How long a closed connection is tolerated: a peer that has its results may exit while this rank still reads its own."""
 _MAX_POLL_S = 0.01
+_NEVER = timedelta(days=365)
+_MAX_CHECK_MS = 5_000
+_DEADLINE_CHECKS = 16
+"""How often the watcher looks for progress within one timeout."""
 _EXIT_S = 2.0
 """How long an exiting process waits for its groups to be destroyed. Destroying one takes about 10 ms."""
 
@@ -132,26 +137,31 @@ class GlooCommunicator(Communicator):
         super().__init__(group.spec)
         self._group = group
         self._pending: set[PostedOperation] = set()
+        self._completed = 0
+        self._moved = (0, time.monotonic())
+        """The last sample of ``progress``, and when it last changed or no operation was pending."""
+        self._keeps_deadline = group.spec.rendezvous is not None and len(group.sockets) > 0
+        """Under a Manager the watcher times operations out, because gloo's own timeout cannot be renewed."""
         self._retire_once = weakref.finalize(self, group.retire)
         self._retire_once.atexit = False
         if len(group.sockets):
             name = f"watch gloo communicator {group.spec.quorum_id}"
             group.watcher = threading.Thread(
-                target=_watch, args=(weakref.ref(self), group), name=name, daemon=True
+                target=_watch, args=(weakref.ref(self), group, self._keeps_deadline), name=name, daemon=True
             )
             group.watcher.start()
 
     def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> PostedOperation:
         check_arguments(tensor, op, "gloo", "cpu")
-        options = AllreduceOptions()
-        options.reduceOp = op  # pyright: ignore[reportAttributeAccessIssue]  # torch's stub is wrong
+        options = self._timed(AllreduceOptions())
+        options.reduceOp = op
         return self._order.post(
             lambda: self._start(lambda group: group.allreduce([tensor], options), (tensor,))
         )
 
     def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
         check_exchange(output, input, 1, self.spec.world_size, "cpu")
-        options = AllToAllOptions()
+        options = self._timed(AllToAllOptions())
         return self._order.post(
             lambda: self._start(
                 lambda group: group.alltoall_base(output, input, [], [], options), (output, input)
@@ -162,12 +172,30 @@ class GlooCommunicator(Communicator):
         self, output: torch.Tensor, input: torch.Tensor, place: Place | None = None
     ) -> PostedOperation:
         check_exchange(output, input, self.spec.world_size, self.spec.world_size, "cpu")
-        options = AllgatherOptions()
+        options = self._timed(AllgatherOptions())
 
         def start() -> PostedOperation:
             return self._start(lambda group: group._allgather_base(output, input, options), (output, input))
 
         return self._order.post(start, place)
+
+    def progress(self) -> int:
+        return self._completed + self._group.sockets.transferred_bytes()
+
+    def _timed(self, options: Any) -> Any:
+        if self._keeps_deadline:
+            options.timeout = _NEVER
+        return options
+
+    def _check_deadline(self) -> None:
+        """Fail the communicator if operations are pending and nothing has moved for ``timeout_ms``. Watcher thread."""
+        progress, now_s = self.progress(), time.monotonic()
+        if progress != self._moved[0] or not self._pending:
+            self._moved = (progress, now_s)
+        elif 1000 * (now_s - max(self._moved[1], self.renewed_s)) >= self.spec.timeout_ms:
+            self._break(
+                CommunicatorTimeout(f"gloo: an operation moved no data for {self.spec.timeout_ms} ms")
+            )
 
     def _start(self, call: Callable[[Any], Any], tensors: tuple[torch.Tensor, ...]) -> PostedOperation:
         """Start the collective that ``call`` issues on the gloo group. Only ``PostingOrder`` may call this."""
@@ -216,6 +244,7 @@ class GlooCommunicator(Communicator):
     def _end(self, operation: PostedOperation, failure: CommunicatorError | None) -> None:
         with self._lock:
             self._pending.discard(operation)
+            self._completed += failure is None
             first = self.error
         if failure is not None and first is None:
             failure = CommunicatorError(str(failure), self._group.sockets.broken_peer())
@@ -223,9 +252,17 @@ class GlooCommunicator(Communicator):
         operation.finish(failure if failure is None else self.error or failure)
 
 
-def _watch(communicator_reference: weakref.ref[GlooCommunicator], group: _GlooResources) -> None:
-    """Fail the communicator when one of its connections breaks. Aborting it closes them, which also ends this thread."""
-    group.sockets.wait_broken()
+def _watch(
+    communicator_reference: weakref.ref[GlooCommunicator], group: _GlooResources, keeps_deadline: bool
+) -> None:
+    """Fail the communicator when a connection breaks or an operation stalls. An abort closes them, which ends this thread."""
+    check_ms = (
+        min(_MAX_CHECK_MS, max(1, group.spec.timeout_ms // _DEADLINE_CHECKS)) if keeps_deadline else None
+    )
+    while not group.sockets.wait_broken(check_ms):
+        if (communicator := communicator_reference()) is not None:
+            communicator._check_deadline()  # pyright: ignore[reportPrivateUsage]
+        del communicator  # It must remain collectable while this thread waits.
     group.disconnected.wait(_BROKEN_GRACE_S)
     communicator = communicator_reference()
     if communicator is not None and not group.disconnected.is_set():

@@ -19,6 +19,8 @@ from dataclasses import dataclass
 
 _LENGTH = struct.Struct("<Q")
 _MAX_HOST_NAME_BYTES = 1024
+_BYTE_COUNTERS = struct.Struct("=120xQQ")
+"""``tcpi_bytes_acked`` and ``tcpi_bytes_received`` in Linux's ``struct tcp_info``."""
 Endpoint = tuple[str, int]
 """Numeric address and port."""
 
@@ -84,12 +86,21 @@ class GroupSockets:
             except OSError:
                 continue  # The peer or this process has already closed it.
 
-    def wait_broken(self) -> None:
-        """Block until one of the connections is broken, by its other end or by ``shut_down``."""
+    def transferred_bytes(self) -> int:
+        """Return the bytes that were sent and acknowledged, or received. 0 if the kernel does not count them."""
+        total = 0
+        for connection in self._connections:
+            with contextlib.suppress(OSError, AttributeError, struct.error):
+                info = connection.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTE_COUNTERS.size)
+                total += sum(_BYTE_COUNTERS.unpack(info))
+        return total
+
+    def wait_broken(self, timeout_ms: int | None = None) -> bool:
+        """Wait until a connection is broken, by its other end or by ``shut_down``. Return False on timeout."""
         poller = select.poll()
         for connection in self._connections:
             poller.register(connection.socket, select.POLLRDHUP)
-        poller.poll()
+        return bool(poller.poll(timeout_ms))
 
     def broken_peer(self) -> int | None:
         """Return the peer's rank if exactly one connection is broken and its rank is known, else None.

@@ -32,7 +32,18 @@ class Options(OldOptions):
     """Network interfaces for state transfers, by local rank. Empty: the one nearest to the rank's GPU."""
     state_transport: Literal["http", "nixl"] = "http"
     busy_timeout_ms: int = number(DEFAULT_BUSY_TIMEOUT_MS, 1)
-    """A group that keeps the others waiting this long, by saving, validating or hanging, exits and is restarted."""
+    """A group that keeps the others waiting this long, by saving, validating or hanging, exits and is restarted.
+
+    It also bounds the wait for a reduction or a download that is slow but still moving.
+    """
+    build_timeout_ms: int | None = number(None, 1)
+    """Time for building a quorum's communicators, if they need more than a quarter of ``timeout_ms``."""
+    bucket_cap_mb: float = number(25.0, 0, above=True)
+    """Size in MiB of the buckets in which gradients are sent."""
+    gradient_codec: Literal["none", "bf16", "int8", "fp8"] = "none"
+    """The format of gradients on the wire. "none" sends them in their own dtype."""
+    reduce_after_backward: Literal["auto", "always", "never"] = "auto"
+    """Whether to send gradients only after the backward pass. "auto": if the communicator would share GPU queues."""
     max_nonfinite_steps: int = number(DEFAULT_NONFINITE_STEPS, 1)
     """A group exits after this many consecutive steps with infinite or NaN gradients. If all groups do, the run ends."""
 

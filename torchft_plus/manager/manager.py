@@ -30,8 +30,13 @@ from torchft_plus.manager.training.pace import Pace
 from torchft_plus.manager.training.readers import Reader
 from torchft_plus.manager.training.shard_step import ShardStep
 from torchft_plus.manager.training.step_data import DataOfSteps, StepData
+from torchft_plus.manager.training.warm_up import without_trace
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.process import standby
+from torchft_plus.reduce.codec import Codec
+from torchft_plus.reduce.codec import codec as codec_named
+from torchft_plus.reduce.layout import MEBIBYTE
+from torchft_plus.reduce.reducer import GradientReducer, WireOptions
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.errors import UnsupportedStateError
 from torchft_plus.state.joiner.fetch import FetchReport
@@ -60,6 +65,8 @@ class Manager:
         self.started = self.in_step = self.windowed = self._shut = False
         self.last_outcome: StepOutcome | None = None
         self.attached: list[AttachedReduction] = []
+        self.warming_up = False
+        """True within ``warm_up``."""
         self._refusals = 0
         self._weight = self._step_weight = 1.0
         self._warned_of_late_weight = False
@@ -108,6 +115,56 @@ class Manager:
         self._runtime.recorded.follow(reduction)
         self.attached.append(reduction)
         self._loop.reductions.append(reduction)
+
+    def wire_options(self, bucket_cap_mb: float | None = None, codec: Codec | None = None) -> WireOptions:
+        """Return the ``GradientReducer`` arguments that the settings ask for. Arguments that are given override them."""
+        settings = self._runtime.settings
+        size_mb = bucket_cap_mb or settings.bucket_cap_mb
+        if codec is None and settings.gradient_codec != "none":
+            codec = codec_named(settings.gradient_codec)
+        return WireOptions(
+            bucket_bytes=max(1, round(size_mb * MEBIBYTE)),
+            codec=codec,
+            after_backward=settings.reduce_after_backward,
+        )
+
+    @contextmanager
+    def warm_up(self, *models: torch.nn.Module) -> Generator[None]:
+        """Run a forward and backward pass before this group joins, so that no other group waits for it to compile.
+
+        Nothing in the block is sent to other groups. Afterwards the gradients and buffers of ``models``, and torch's
+        random generators, are restored. Call it on all ranks of the group, and do not use the optimizer in the block.
+
+        Args:
+            models: the modules that the block runs, wrapped or not.
+
+        Raises:
+            ManagerError: the first step has already begun, or the block starts a step.
+
+        Example::
+
+            with manager.warm_up(model):
+                loss_fn(model(example_inputs), example_labels).backward()
+        """
+        if self.started or self.warming_up:
+            raise ManagerError(
+                "warm_up() was called after the first step, or inside itself: call it before training starts"
+            )
+        if not models:
+            raise TypeError(
+                "warm_up() needs the model whose gradients and buffers it restores: call warm_up(model)"
+            )
+        reducers = [one for one in self.attached if isinstance(one, GradientReducer)]
+        self.warming_up = True
+        for reducer in reducers:
+            reducer.paused = True
+        try:
+            with without_trace(models):
+                yield
+        finally:
+            self.warming_up = False
+            for reducer in reducers:
+                reducer.paused = False
 
     def follow(self, data: DataOfSteps) -> None:
         """Commit the positions of ``data`` with every step.
@@ -232,6 +289,11 @@ class Manager:
 
     def _start_step(self, in_backward: bool = False, first_quorum_timeout_s: float | None = None) -> StepPlan:
         """Start a step. Within a backward, fetched state is not loaded, because the autograd graph holds the old state."""
+        if self.warming_up:
+            raise ManagerError(
+                "a step was started inside warm_up(): run only the forward and backward pass there, without the "
+                "optimizer, the Manager's data loader or allreduce"
+            )
         self._runtime.touch("start")
         if not self.state.holds_state and not self._loop.core.catching_up and self.started:
             raise ManagerError(

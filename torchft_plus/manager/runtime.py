@@ -26,6 +26,7 @@ from torchft_plus.manager.agent.event_relay import UnsentEvents
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.agent.mailbox import Mailbox
 from torchft_plus.manager.agent.system import SYSTEM, System
+from torchft_plus.manager.agent.transfer_watch import TransferWatch
 from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.manager.state_settings import StateSettings
 from torchft_plus.manager.training.fetcher import Fetcher
@@ -97,6 +98,7 @@ class Runtime:
             self.mailbox.wake,
             lambda message: self.agent.group_lost(message),
             system,
+            settings.build_timeout_ms,
         )
         self.fetcher = Fetcher(
             state,
@@ -133,6 +135,10 @@ class Runtime:
         )
         self.agent.start(2 * settings.timeouts.timeout_ms)
         self.agent.relay_events(self.unsent_events)
+        transfers = TransferWatch(
+            lambda: self.loop.core.head.step, self.communicators.current, lambda: self.fetcher.received_bytes
+        )
+        self.agent.watch_transfers(transfers.sample)
 
     def touch(self, phase: str | None = None) -> None:
         """Record progress of the training thread, and its new ``phase`` if given. Heartbeats report both."""

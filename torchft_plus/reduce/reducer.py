@@ -8,7 +8,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Literal
+from typing import Any, Literal, TypedDict
 
 import torch
 from torch import nn
@@ -44,6 +44,14 @@ from torchft_plus.reduce.streams import streams_for
 logger = logging.getLogger(__name__)
 
 
+class WireOptions(TypedDict):
+    """The arguments of ``GradientReducer`` that a run file can set (``Manager.wire_options``)."""
+
+    bucket_bytes: int
+    codec: Codec | None
+    after_backward: Literal["auto", "always", "never"]
+
+
 @with_old_names
 class GradientReducer:
     """The ``Reduction`` of a model's gradients.
@@ -75,6 +83,8 @@ class GradientReducer:
             memory for one float32 copy of the gradients, and for two while a step is reduced.
         late_changes: detect code that changes a gradient after its hook, and from then on post only at the end of the
             backward. Always on with ``module``. Without either, the caller must call ``hold`` if such code may exist.
+        after_backward: with "always", hooks only count, and buckets are posted at the end of the backward. "auto" does so
+            on a communicator that shares GPU queues with the trainer, where overlapping collectives could deadlock.
 
     Raises:
         ValueError: there is nothing to reduce, a tensor's dtype cannot be reduced, or ``error_feedback`` is set without
@@ -95,6 +105,7 @@ class GradientReducer:
         error_feedback: bool = False,
         before_gradient: Callable[[int, torch.Tensor], None] | None = None,
         late_changes: bool = False,
+        after_backward: Literal["auto", "always", "never"] = "auto",
     ) -> None:
         if error_feedback and codec is None:
             raise ValueError(
@@ -117,6 +128,9 @@ class GradientReducer:
         self._codec = codec
         self._error_feedback = error_feedback
         self.check_finite = check_finite
+        self._after_backward = after_backward
+        self.paused = False
+        """While True, gradients are ignored: the backward belongs to no step."""
         self._lock = threading.Lock()
         device = local_part(self._parameters[0][1].detach()).device
         self._streams = streams_for(device)
@@ -368,7 +382,7 @@ class GradientReducer:
 
     def _fired(self, index: int, parameter: torch.Tensor) -> None:
         """Count an accumulated gradient, on any thread. Posting must not raise here, or the backward would lose gradients."""
-        if self._streams.capturing():
+        if self.paused or self._streams.capturing():
             return
         if self._before_gradient is not None:
             self._before_gradient(index, parameter)
@@ -383,8 +397,15 @@ class GradientReducer:
                 self._stale = True
                 return
             self._streams.produced()
-            if not self._held and not (self._late is not None and self._late.found):
+            if self._overlaps():
                 self._guarded_launch(self._order.first_unready(self._readiness.is_full))
+
+    def _overlaps(self) -> bool:
+        """Return whether a hook may post a bucket while the backward is still running."""
+        if self._held or self._after_backward == "always" or (self._late is not None and self._late.found):
+            return False
+        shares_queues = self._communicator is not None and self._communicator.shares_queues
+        return self._after_backward == "never" or not shares_queues
 
     def _check_late_changes(self) -> None:
         """At the end of a backward, mark what the hooks have posted as stale if a gradient has changed since its hook."""

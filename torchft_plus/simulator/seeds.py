@@ -62,6 +62,11 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         tree=pick((DEFAULT_SHAPE, DEFAULT_SHAPE, TreeShape(2, 1), TreeShape(2, 2))),
         wrong_replay_chance=pick((0.0, 0.0, 0.3)),
     )
+    slow = Random(f"slow data {seed}")
+    settings = settings.but(
+        slow_reduction_chance=0.05 if slow.random() < 0.15 else 0.0,
+        max_recorded_steps=3 if slow.random() < 0.15 else None,
+    )
     if profile is not None:
         changes["profile"] = profile
     return _fit(settings.but(**changes))
@@ -121,7 +126,7 @@ def _fit(settings: Settings) -> Settings:
 
 
 def _with_slow_joiners(settings: Settings) -> Settings:
-    """Only deaths, but several groups fetch their state for so long that a holder times out on them (F49)."""
+    """Only deaths, but the downloads of several groups stall for so long that a holder times out on them (F49)."""
     groups = 3 + settings.seed % 2
     slow = settings.but(
         equal_start=False, transfer_ms=(300, 1_500), bad_transfer_chance=0.2, compute_ms=(100, 400)

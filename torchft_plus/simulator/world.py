@@ -83,6 +83,10 @@ class Settings:
     """A transfer ends with a broken connection, or with bytes that do not match their checksum."""
     wrong_replay_chance: float = 0.0
     """The replay of a recorded step on one rank gives a wrong state, or hangs."""
+    slow_reduction_chance: float = 0.0
+    """An operation takes up to three times ``timeout_ms``, while its data keeps moving (rule M18)."""
+    max_recorded_steps: int | None = None
+    """A joiner's record overflows beyond this many steps."""
     slices: int = 0
     """Into how many slices every group wants the state to be cut for its digests; 0: no sentinel."""
     profile: str = "all"

@@ -19,6 +19,7 @@ from torchft_plus.communicators import gloo
 from torchft_plus.communicators.base import CommunicatorSpec
 from torchft_plus.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.communicators.gloo import GlooBackend
+from torchft_plus.communicators.rendezvous import MeshRendezvous
 
 
 def _sums(rank: Rank) -> list[float]:
@@ -144,6 +145,7 @@ _EXIT_SCRIPT = """
 import threading, torch
 from torch._C._distributed_c10d import HashStore
 from torchft_plus.communicators.gloo import GlooBackend
+from torchft_plus.communicators.rendezvous import MeshRendezvous
 from torchft_plus.communicators.base import CommunicatorSpec
 communicators = {}
 def build(store, pair, rank):
@@ -352,3 +354,27 @@ def test_a_tensor_that_gloo_cannot_reduce_is_the_caller_s_mistake_and_breaks_not
     assert float(tensors[1]) == 2.0
     for communicator in communicators:
         communicator.retire()
+
+
+def _renewed_deadline(rank: Rank) -> tuple[bool, bool, str] | None:
+    """Rank 1 comes three timeouts late to the first operation, and never to the second."""
+    communicator = rank.communicator(
+        timeout_ms=1_000, build_timeout_ms=20_000, rendezvous=MeshRendezvous(lambda *_: None)
+    )
+    communicator.renewed_s = time.monotonic() + 3_600  # As if it were renewed all the time.
+    before = communicator.progress()
+    time.sleep(3 * rank.rank)
+    first = communicator.allreduce(torch.ones(100_000))
+    wait_ended([first])
+    if rank.rank == 1:
+        return None
+    moved = communicator.progress() - before >= 400_000
+    communicator.renew_deadline()
+    second = communicator.allreduce(torch.ones(1))
+    wait_ended([second])
+    return first.error is None, moved, str(second.error)
+
+
+@pytest.mark.e2e
+def test_under_a_manager_only_time_without_progress_or_renewal_counts() -> None:
+    assert run_ranks(_renewed_deadline, 2)[0] == (True, True, "gloo: an operation moved no data for 1000 ms")

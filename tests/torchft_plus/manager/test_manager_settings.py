@@ -112,6 +112,10 @@ CHOSEN = Options(
     state_transport="nixl",
     busy_timeout_ms=9_000,
     max_nonfinite_steps=3,
+    build_timeout_ms=6_000,
+    bucket_cap_mb=0.5,
+    gradient_codec="bf16",
+    reduce_after_backward="always",
 )
 
 

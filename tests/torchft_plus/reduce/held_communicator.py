@@ -17,6 +17,8 @@ from torchft_plus.communicators.operation import PostedOperation, ended
 class HeldCommunicator:
     """A communicator of ``world_size``; ``others`` says what the other members add to each tensor."""
 
+    shares_queues = False
+
     def __init__(
         self, world_size: int = 2, others: Callable[[torch.Tensor, Any], None] | None = None
     ) -> None:

@@ -286,9 +286,11 @@ def test_a_death_in_mid_allreduce_costs_no_gradient() -> None:
         assert max(noticed_0, noticed_1) - killed < 10, "the timeout is 20 s"
 
 
-def _small() -> tuple[nn.Module, GradientReducer]:
+def _small(**options) -> tuple[nn.Module, GradientReducer]:
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
-    return model, GradientReducer(list(model.named_parameters()), bucket_bytes=1, first_bucket_bytes=1)
+    return model, GradientReducer(
+        list(model.named_parameters()), bucket_bytes=1, first_bucket_bytes=1, **options
+    )
 
 
 def _backward(model: nn.Module) -> None:
@@ -456,6 +458,23 @@ def test_held_hooks_only_count_and_flush_posts_the_rest() -> None:
         posted = reducer.post(communicator)
         assert not posted.stale and len(communicator.started) == 4
         communicator.end()
+
+
+@pytest.mark.parametrize(
+    ("mode", "shares_queues", "overlaps"),
+    [("auto", False, True), ("auto", True, False), ("always", False, False), ("never", True, True)],
+)
+def test_hooks_post_only_if_overlap_is_safe_or_forced(mode: str, shares_queues: bool, overlaps: bool) -> None:
+    model, reducer = _small(after_backward=mode)
+    for _ in range(3):
+        communicator = HeldCommunicator()
+        communicator.shares_queues = shares_queues
+        reducer.begin(communicator, 1.0)
+        _backward(model)
+        by_hooks = len(communicator.started)
+        assert not reducer.post(communicator).stale and len(communicator.started) == 4
+        communicator.end()
+    assert bool(by_hooks) == overlaps
 
 
 def test_the_digest_names_the_layout_and_the_memory_is_said(caplog: pytest.LogCaptureFixture) -> None:

@@ -26,6 +26,7 @@ from torchft_plus.manager.agent.event_relay import FLUSH_S, UnsentEvents
 from torchft_plus.manager.agent.group_link import RankLink
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.agent.transport import PeerRefused
+from torchft_plus.manager.core.attempt import sample_interval_ms
 from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -91,6 +92,20 @@ class Agent(ABC):
         unsent.on_first = partial(self._call, self._loop.call_later, FLUSH_S, self._flush_events)
         if unsent:
             unsent.on_first()
+
+    def watch_transfers(self, sample: Callable[[], pb.RankMoving | None]) -> None:
+        """Call ``sample`` periodically on the agent thread, and send its reports to the leader. Call after ``start``."""
+        self._call(self._sample_transfers, sample)
+
+    def _sample_transfers(self, sample: Callable[[], pb.RankMoving | None]) -> None:
+        assert self._loop is not None and self._stop is not None
+        if self._stop.is_set():
+            return
+        if (moving := sample()) is not None:
+            self._report(pb.RankFrame(moving=moving))
+        self._loop.call_later(
+            sample_interval_ms(self._timeouts.current) / 1000, self._sample_transfers, sample
+        )
 
     def flush_events(self) -> None:
         """Forward the pending events immediately (any thread)."""

@@ -56,6 +56,7 @@ class CommunicatorBuilder:
         report: Sends the leader each build's outcome, and rendezvous values for peers (any thread).
         wake: Called when a communicator is ready (any thread).
         end_process: See ``CommunicatorSpec``.
+        build_timeout_ms: Gives a build more time than ``Timeouts.configure_ms``.
     """
 
     def __init__(
@@ -68,8 +69,10 @@ class CommunicatorBuilder:
         wake: Callable[[], None],
         end_process: Callable[[str], object],
         system: System = SYSTEM,
+        build_timeout_ms: int | None = None,
     ) -> None:
         self._system = system
+        self._build_timeout_ms = build_timeout_ms
         self._backend = backend
         self._job_id = job_id
         self._group_rank = group_rank
@@ -225,7 +228,8 @@ class CommunicatorBuilder:
             rank=command.replica_rank,
             world_size=command.replica_world_size,
             quorum_id=command.quorum_id,
-            build_timeout_ms=self._timeouts.current.configure_ms,
+            contributors=command.contributors,
+            build_timeout_ms=max(self._build_timeout_ms or 0, self._timeouts.current.configure_ms),
             # The core's deadline comes first, and names the culprit.
             timeout_ms=2 * self._timeouts.current.timeout_ms,
             name=f"quorum {quorum_number(command.quorum_id)}",

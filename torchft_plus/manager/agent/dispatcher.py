@@ -37,6 +37,9 @@ class Dispatcher:
             self._mailbox.wake()
         elif body == "rendezvous":
             self._communicators.received(command.rendezvous)
+        elif body == "renew":
+            if (communicator := self._communicators.current()) is not None:
+                communicator.renew_deadline()
         elif body == "save":
             self._mailbox.save_is_wanted = True
         elif body == "timeout":

@@ -260,6 +260,7 @@ class LeaderAgent(Agent):
             settings.min_replica_size,
             windowed=any(ready.windowed for ready in readies),
             busy_timeout_ms=settings.busy_timeout_ms,
+            build_timeout_ms=settings.build_timeout_ms,
             max_nonfinite_steps=settings.max_nonfinite_steps,
             has_state=self.has_state,
             tree=self.tree,
@@ -545,6 +546,8 @@ def _give_report(core: StepCore, rank: int, frame: pb.RankFrame, now_ms: int) ->
             return core.rank_boundary(rank, frame.boundary)
         case "recovery":
             return core.rank_recovery(rank, frame.recovery)
+        case "moving":
+            return core.rank_moving(frame.moving, now_ms)
         case "busy":
             return core.rank_busy(rank, frame.busy, now_ms)
         case "poll":

@@ -10,6 +10,11 @@ from torchft_plus.manager.core.topology import Topology
 from torchft_plus.pb import peer_pb2 as pb
 
 
+def sample_interval_ms(timeouts: Timeouts) -> int:
+    """Return how often ranks check whether their data is moving: four times within the shortest deadline (rule M18)."""
+    return timeouts.vote_ms // 4
+
+
 @dataclass(slots=True)
 class Round:
     """The messages of one (step, round). They may arrive before this member has reached that round."""
@@ -64,6 +69,8 @@ class Attempt:
     phase: Phase = Phase.COMPUTING
     since_ms: int | None = None
     """When this group began to wait for the others in this phase; None if it is not waiting."""
+    moved_ms: int | None = None
+    """When data that this attempt needs was last reported to be moving, at any member."""
     awaited_ms: int | None = None
     """When a group with a gradient began to wait for this group while it is busy."""
     posted: dict[int, pb.RankPosted] = field(default_factory=dict[int, pb.RankPosted])
@@ -87,11 +94,18 @@ class Attempt:
         if self.phase is Phase.COMPUTING:
             self.since_ms = now_ms if self.scripts else None
 
-    def deadline_ms(self, timeouts: Timeouts) -> int | None:
-        """Return when the wait for the other groups times out, or None if this group is not waiting."""
+    def deadline_ms(self, timeouts: Timeouts, longest_ms: int) -> int | None:
+        """Return when the wait for the other groups times out, or None if this group is not waiting.
+
+        Moving data restarts the deadline, but extends the wait to ``longest_ms`` at most (rule M18).
+        """
         if self.since_ms is None:
             return None
-        return self.since_ms + (timeouts.vote_ms if self.phase is Phase.VOTED else timeouts.timeout_ms)
+        limit_ms = timeouts.vote_ms if self.phase is Phase.VOTED else timeouts.timeout_ms
+        extended_ms = (
+            0 if self.moved_ms is None else min(self.moved_ms + limit_ms, self.since_ms + longest_ms)
+        )
+        return max(self.since_ms + limit_ms, extended_ms)
 
     def late(self, topology: Topology) -> int | None:
         """Return the replica rank of the nearest member that is blocking this group, or None."""

@@ -63,6 +63,11 @@ class Attendance:
         """The activity of the first busy rank; empty if no rank is busy."""
         return next(iter(self.activities.values()), "")
 
+    @property
+    def waits_at_boundary(self) -> bool:
+        """True if a rank of this joiner is waiting between two steps."""
+        return pb.RankRecovery.WAITING in self._recovering.values()
+
     def progress_from(self, training: Progress) -> Progress:
         """Return the progress to report to the Lighthouse.
 

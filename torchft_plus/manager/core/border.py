@@ -16,8 +16,8 @@ MAX_WEIGHT = 1e300
 """Keeps the sum of weights finite even in the largest quorum."""
 MAX_REPOSTS = 1_000_000_000
 
-_IN_MESH = frozenset({"block", "vote", "fenced", "waiting", "rendezvous"})
-_IN_TREE = frozenset({"tally", "progress", "hellos", "fenced", "waiting", "rendezvous"})
+_IN_MESH = frozenset({"block", "vote", "fenced", "waiting", "rendezvous", "moving"})
+_IN_TREE = frozenset({"tally", "progress", "hellos", "fenced", "waiting", "rendezvous", "moving"})
 _IN_TOTAL = frozenset({"weight", "heaviest", "ranks", "scalars"})
 _IN_OWN = frozenset({"positions", "reader_states", "work"})
 
@@ -78,8 +78,9 @@ class Border:
                 raise WireError("its tally does not count each member that it represents exactly once")
         elif body == "hellos":
             self._admit_hellos(neighbour, frame.hellos)
-        elif body in ("waiting", "rendezvous"):
-            _check_group_rank(getattr(frame, body).group_rank, self._group_ranks)
+        elif body in ("waiting", "rendezvous", "moving"):
+            if body != "moving":
+                _check_group_rank(getattr(frame, body).group_rank, self._group_ranks)
             if self._topology.is_tree and frame.origin not in self._beyond[neighbour]:
                 raise WireError(f"it sent a frame on behalf of replica rank {frame.origin}")
 

@@ -25,6 +25,8 @@ class GroupInfo:
     """A step is a window of many inner steps. While nothing is posted, changes need not wait for a step boundary."""
     busy_timeout_ms: int = DEFAULT_BUSY_TIMEOUT_MS
     """How long the group may go without a step while other groups wait for it."""
+    build_timeout_ms: int | None = None
+    """The limit for building a quorum's communicators. None: ``Timeouts.configure_ms``."""
     max_nonfinite_steps: int = DEFAULT_NONFINITE_STEPS
     """The limit on consecutive steps with infinite or NaN gradients."""
     has_state: bool = True

@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M17 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+It follows rules M1-M18 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state has four parts, each of which uses only those listed below it:
 
     Voting        the attempt in flight, and its ``Phase``
@@ -8,7 +8,7 @@ It follows rules M1-M17 of docs/protocol.md. Its methods are events, and each re
     Replica       head and vote, and whether the group is in ``Sync``
     Attendance    busy ranks, and the ``Intent`` to leave
 
-This module dispatches events to them, and holds the rules that span several: deadlines, M8 to M10, and M16.
+This module dispatches events to them, and holds the rules that span several: deadlines, M8 to M10, M16 and M18.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from lighthouse.common.messages import (
 )
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.ids import quorum_number
-from torchft_plus.manager.core.attempt import Phase
+from torchft_plus.manager.core.attempt import Phase, sample_interval_ms
 from torchft_plus.manager.core.attendance import (
     LEAVE_PATIENCE_MS,
     LOOK_MS,
@@ -207,7 +207,7 @@ class StepCore:
                 self._pins.keep(quorum.base, joiners)
             self._pins.expect(None)
             if member.standing is Standing.CONFIGURING:
-                member.configure_deadline_ms = now_ms + self.timeouts.configure_ms
+                member.configure_deadline_ms = now_ms + self._build_ms()
                 self._out.add(ConnectMesh(quorum, member.topology))
         return self._out.take()
 
@@ -276,6 +276,9 @@ class StepCore:
             self._voting.hear_verdict(frame.fenced)
             if member.in_force():
                 self._voting.peer_gone(rank, None)
+        elif member.in_force() and body == "moving":
+            if frame.moving.step == self._voting.attempt.step:
+                self._renew(now_ms)
         elif member.in_force():
             self._voting.receive(rank, body, frame, now_ms)
             self._answer_boundary()
@@ -370,6 +373,29 @@ class StepCore:
         self._attendance.set_recovery(rank, report)
         return []
 
+    def rank_moving(self, report: pb.RankMoving, now_ms: int) -> list[Effect]:
+        """Handle a report that a rank's data is moving, and pass it on to the other leaders (rule M18).
+
+        A download counts only while the joiner waits for it. One in the background holds up no other group.
+        """
+        member = self._member
+        awaited = report.fetching and self._attendance.waits_at_boundary and member.in_force()
+        if (awaited or member.acts_under(report.quorum_id)) and member.hellos and self._renew(now_ms):
+            member.send(pb.PeerFrame(moving=pb.PeerMoving(step=self._voting.attempt.step)))
+        return self._out.take()
+
+    def _renew(self, now_ms: int) -> bool:
+        """Restart the deadlines of the attempt and of the ranks' operations. Return False if that was just done."""
+        attempt = self._voting.attempt
+        if (
+            attempt.moved_ms is not None
+            and now_ms - attempt.moved_ms < sample_interval_ms(self.timeouts) // 2
+        ):
+            return False
+        attempt.moved_ms = now_ms
+        self._out.tell(pb.Command(renew=pb.RenewCommand()))
+        return True
+
     def rank_poll(self, rank: int, report: pb.RankPoll, now_ms: int) -> list[Effect]:
         """A rank asks between two inner steps whether the window ends here; all ranks get one answer."""
         self._polls[rank] = report
@@ -426,7 +452,7 @@ class StepCore:
             self._look_ms,
             self._grace_ends_ms(),
             self._member.configure_deadline_ms,
-            self._voting.attempt.deadline_ms(self.timeouts),
+            self._voting.attempt.deadline_ms(self.timeouts, self.group.busy_timeout_ms),
         )
         return min([time for time in times if time is not None], default=None)
 
@@ -436,13 +462,16 @@ class StepCore:
         member, attempt = self._member, self._voting.attempt
         if member.in_force() and _is_due(member.configure_deadline_ms, now_ms):
             missing = sorted(member.unconfigured)
-            member.fail(
-                f"ranks {missing} did not build their communicators within {self.timeouts.configure_ms} ms"
-            )
-        if member.in_force() and _is_due(attempt.deadline_ms(self.timeouts), now_ms):
+            member.fail(f"ranks {missing} did not build their communicators within {self._build_ms()} ms")
+        if member.in_force() and _is_due(
+            attempt.deadline_ms(self.timeouts, self.group.busy_timeout_ms), now_ms
+        ):
             late = attempt.late(member.topology)
             culprit = "the reduction" if late is None else member.names[late]
-            member.fail(f"timed out in step {attempt.step} waiting for {culprit}", late)
+            reason = f"timed out in step {attempt.step} waiting for {culprit}"
+            if attempt.moved_ms is not None and now_ms - attempt.moved_ms < self.timeouts.vote_ms:
+                reason += ", although data was still moving: raise busy_timeout_ms to allow a longer transfer"
+            member.fail(reason, late)
         if self.ended is None and _is_due(self._look_ms, now_ms):
             self._look_ms = now_ms + LOOK_MS
             patience_ms = self.timeouts.shutdown_ms if self._is_donor() else LEAVE_PATIENCE_MS
@@ -497,6 +526,9 @@ class StepCore:
         if self._member.in_force():
             self._voting.advance(now_ms, may_decide=not self._in_outage(now_ms))
         return self._out.take()
+
+    def _build_ms(self) -> int:
+        return max(self.group.build_timeout_ms or 0, self.timeouts.configure_ms)
 
     def _in_outage(self, now_ms: int) -> bool:
         """Return True if the Lighthouse may consider this process certainly gone (rule M8)."""

@@ -68,6 +68,10 @@ class Fetcher:
         """The finished fetch of the wanted head."""
         self.failed = False
         """The last fetch has failed, and this was reported."""
+        self.received_bytes = 0
+        """Grows while a download makes progress. Concurrent connections may make it undercount."""
+        self.share = 0.0
+        """The share of the state that the last fetch has received."""
         self.only_differing = False
         """The tensors hold a rejected replay, so some of them (frozen ones) are right and need not be fetched."""
 
@@ -127,12 +131,17 @@ class Fetcher:
                 if cancel.is_set():
                     return
 
+    def _count_bytes(self, count: int) -> None:
+        self.received_bytes += count
+
     def _fetch(self, head: Head, donors: list[str], cancel: threading.Event) -> None:
         self._events.emit("fetch_started", step=head.step, donors=donors)
         began_s = logged_s = self._system.now_s()
+        self.share = 0.0
 
         def log_progress(done_bytes: int, size_bytes: int) -> None:
             nonlocal logged_s
+            self.share = done_bytes / max(1, size_bytes)
             if (now_s := self._system.now_s()) - logged_s >= PROGRESS_EVERY_S:
                 logged_s, seconds = now_s, now_s - began_s
                 self._events.emit(
@@ -146,6 +155,7 @@ class Fetcher:
             transfer_stall_ms=self._timeouts.current.transfer_stall_ms,
             cancel=cancel,
             on_progress=log_progress,
+            on_bytes=self._count_bytes,
             security=self._security,
             transport=self._transport,
             only_differing=self.only_differing,

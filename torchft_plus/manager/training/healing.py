@@ -70,7 +70,8 @@ class Healing:
         self._timeouts = timeouts
         self._windowed = False
         self._recording = False
-        self._overflows = 0
+        self._overflowed = False
+        """The recorded steps have exceeded their memory in this recovery, so it continues without a replay."""
         self._obstacles: tuple[str, ...] = ()
         self._failures: Counter[str] = Counter()
         """The number of failed recoveries for each reason. Numbers in the reasons are masked."""
@@ -84,9 +85,7 @@ class Healing:
             windowed: Whether a step is a window of inner steps.
         """
         self._windowed = windowed
-        self._obstacles = self._state.obstacles_to_catch_up()
-        if self._state.gradient_bytes() > self._catch_up.max_bytes:
-            self._obstacles += ("the gradients of one step take more than catch_up_max_mb",)
+        self._find_obstacles()
         for obstacle in self._obstacles:
             logger.info(
                 "all groups will wait while a restarted group downloads the state, because %s", obstacle
@@ -100,11 +99,18 @@ class Healing:
         """
         if not moves:
             return
-        self._obstacles = self._state.obstacles_to_catch_up()
+        self._find_obstacles()
         for message in describe_moves(moves):
             logger.warning(
                 "all groups will wait while a restarted group downloads the state, because %s", message
             )
+
+    def _find_obstacles(self) -> None:
+        self._obstacles = self._state.obstacles_to_catch_up()
+        if self._state.gradient_bytes() > self._catch_up.max_bytes:
+            self._obstacles += ("the gradients of one step take more than catch_up_max_mb",)
+        if self._overflowed:
+            self._obstacles += ("the recorded steps took more than catch_up_max_mb",)
 
     # --- a boundary --------------------------------------------------------------------------------------------------
 
@@ -136,7 +142,9 @@ class Healing:
         self._fetcher.only_differing = False
         self._catch_up.reset()
         self._failures.clear()
-        self._overflows = 0
+        if self._overflowed:
+            self._overflowed = False
+            self._find_obstacles()
 
     def _has_data(self) -> bool:
         """Return True if the readers are at the base's positions. They start seeking once its plain values arrive."""
@@ -227,24 +235,28 @@ class Healing:
     def record(
         self, optimizers: Sequence[Optimizer], container: Optimizer | None = None, *, averaged: bool = False
     ) -> None:
-        """Queue the step that was just committed, if recording. Start over the first time the queue overflows.
+        """Queue the step that was just committed, if recording.
+
+        If the queue overflows, the group fetches the state again while the others wait, which needs no queue.
 
         Args:
             optimizers: As for ``CatchUp.record``; empty for a skipped step.
             container, averaged: As for ``CatchUp.record``.
-
-        Raises:
-            ManagerError: If the queue overflows a second time, which means that it is too short.
         """
         if not self._recording:
             return
         try:
             self._catch_up.record(optimizers, self._loop.core.head, container, averaged=averaged)
         except StateError as error:
-            self._overflows += 1
-            if self._overflows > 1:
-                raise ManagerError(str(error)) from error
-            self._start_over(str(error))
+            self._overflowed = True
+            self._find_obstacles()
+            share = self._fetcher.share
+            needed = (
+                f" ({share:.0%} of the state had arrived, so by a factor of {1 / share:.1f})"
+                if 0 < share < 1
+                else ""
+            )
+            self._start_over(f"{error}{needed}. This time, all groups will wait for the download")
 
     def _take_values(self) -> bool:
         """Wait for the base's plain values and load them. Return False if the fetch fails or the wait times out."""

@@ -37,6 +37,9 @@ class Seat:
         self.collective, self.life, self.spec = collective, life, spec
         self.error: CommunicatorError | None = None
         self.operations: list[Operation] = []
+        self.slow: list[Operation] = []
+        """Operations whose data takes long to arrive here."""
+        self._progress = 0
         self.built = Event(life)
         """Set when the build has ended, well or not."""
 
@@ -52,6 +55,15 @@ class Seat:
 
     def allreduce(self, tensor: torch.Tensor, op: object = None) -> Operation:
         return self.post(None, f"part {tensor.numel()}", tensor)
+
+    def progress(self) -> int:
+        """Grows with every call while the data of a slow operation is arriving."""
+        self.slow = [operation for operation in self.slow if not operation.poll()]
+        self._progress += bool(self.slow) and not self.collective.is_hindered(self)
+        return self._progress
+
+    def renew_deadline(self) -> None:
+        """A seat has no deadline of its own."""
 
     def abort(self, reason: str) -> None:
         self.collective.fail(self, CommunicatorError(reason))
@@ -80,7 +92,9 @@ class Collective:
         """Somebody has posted this operation: when all have, it can end well, for each at its own time."""
         if all(len(seat.operations) > index for seat in self.seats.values()):
             for seat in self.seats.values():
-                seat.life.after(self._delay_ms(seat), self._finish, seat, index)
+                seat.life.after(
+                    self._delay_ms(seat) + self._slowness_ms(seat, index), self._finish, seat, index
+                )
 
     def fail(self, culprit: Seat, error: CommunicatorError, silently: bool = False) -> None:
         """A seat breaks: what the others run fails now, later, or not before a deadline."""
@@ -100,7 +114,7 @@ class Collective:
                 seat.life.after(world.between((0, 40)), self.fail, seat, news)
 
     def _build(self, seat: Seat) -> None:
-        if seat.error is None and self._hindered(seat):
+        if seat.error is None and self.is_hindered(seat):
             seat.life.after(RETRY_MS, self._build, seat)
         else:
             seat.built.set()
@@ -109,7 +123,7 @@ class Collective:
         operation = seat.operations[index]
         if operation.poll():
             return
-        if self._hindered(seat) and self._world.chance(0.8):
+        if self.is_hindered(seat) and self._world.chance(0.8):
             seat.life.after(RETRY_MS, self._finish, seat, index)
             return
         inputs = [other.operations[index] for other in self.seats.values()]
@@ -122,6 +136,14 @@ class Collective:
         operation.result = tuple(sorted(one.gradient for one in inputs if one.gradient is not None))
         operation.finish()
 
+    def _slowness_ms(self, seat: Seat, index: int) -> int:
+        world, chance = self._world, self._world.settings.slow_reduction_chance
+        if not chance or world.calm or len(self.seats) == 1 or not world.chance(chance):
+            return 0
+        world.hit("a reduction is slow")
+        seat.slow.append(seat.operations[index])
+        return world.between((0, 3 * world.settings.timeouts.timeout_ms))
+
     def _delay_ms(self, seat: Seat) -> int:
         """How long data takes to ``seat``: as long as the slowest link to it."""
         if self._network.is_whole:
@@ -130,7 +152,7 @@ class Collective:
         delays = [self._network.delay_ms(source, seat.life.host) for source in sources]
         return max(delays, default=0)
 
-    def _hindered(self, seat: Seat) -> bool:
+    def is_hindered(self, seat: Seat) -> bool:
         """True if an operation of ``seat`` waits for somebody who is frozen, gone or behind a partition."""
         for other in self.seats.values():
             if other is seat:

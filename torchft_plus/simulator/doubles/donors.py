@@ -15,6 +15,7 @@ from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner import donor_choice
 
 POLL_MS = 20
+CHUNK_MS = 100
 
 
 class Server:
@@ -104,6 +105,7 @@ class Directory:
         donors: list[str],
         *,
         cancel: Event,
+        on_bytes: Callable[[int], None],
         **_options: object,
     ) -> Fetched:
         """Stands in for the function of that name: any donor will do. Raises StateError when all have refused or stalled."""
@@ -119,13 +121,10 @@ class Directory:
             life, updates = self._servers[donor][0], replica.updates
             replica.first_byte(head, state)
             self._on_transfer(life)
-            if cancel.wait(
-                (
-                    self._network.delay_ms(life.host, reader.host)
-                    + world.between(world.settings.pace.transfer_ms)
-                )
-                / 1000
-            ):
+            transfer_ms = self._network.delay_ms(life.host, reader.host) + world.between(
+                world.settings.pace.transfer_ms
+            )
+            if not self._download(reader, donor, transfer_ms, cancel, on_bytes):
                 break
             bad = not world.calm and world.chance(world.settings.bad_transfer_chance)
             if not bad and self._version(reader, donor, head):
@@ -134,6 +133,18 @@ class Directory:
             world.hit("a transfer is bad" if bad else "a donor is lost in mid-transfer")
         world.hit("a fetch fails")
         raise StateError("no donor serves it")
+
+    def _download(
+        self, reader: Life, donor: str, total_ms: int, cancel: Event, on_bytes: Callable[[int], None]
+    ) -> bool:
+        """Wait for ``total_ms``, and report each chunk that arrives. Return False if the fetch is cancelled."""
+        stalls = self._world.settings.profile == "slow_joiners" and not self._world.calm
+        for done_ms in range(0, total_ms, CHUNK_MS):
+            if cancel.wait(min(CHUNK_MS, total_ms - done_ms) / 1000):
+                return False
+            if not stalls and self._reach(reader, donor):
+                on_bytes(1)
+        return True
 
     def _acquire(self, reader: Life, donor: str, head: Head, cancel: Event) -> State | None:
         stall_ms, since_ms = self._world.settings.timeouts.transfer_stall_ms, reader.now_ms

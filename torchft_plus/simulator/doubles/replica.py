@@ -96,6 +96,11 @@ class CatchUp:
     ) -> None:
         if not self.values_taken:
             raise StateError("a step cannot be recorded before take_values")
+        limit = self._life.world.settings.max_recorded_steps
+        if limit is not None and len(self._steps) + len(optimizers) > limit:
+            self._life.world.hit("a record overflows")
+            self.abandon()
+            raise StateError("the record is full")
         self._steps += optimizers
         self.applied_steps += len(optimizers)
 

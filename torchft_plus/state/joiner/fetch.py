@@ -62,6 +62,7 @@ def fetch_state(
     security: Security | None = None,
     transport: PieceTransport | None = None,
     only_differing: bool = False,
+    on_bytes: Callable[[int], None] = lambda count: None,
 ) -> FetchReport:
     """Receive version ``head`` into the memory of the registered tensors. Blocks, so call it on a background thread.
 
@@ -92,6 +93,7 @@ def fetch_state(
         security: The credentials to present to donors.
         transport: The transport for pieces from donors that support it. None uses HTTP.
         only_differing: Digest the registered tensors first, and skip those that equal the donors'.
+        on_bytes: Called on the fetch's threads with the size of each chunk as it arrives, before it is verified.
 
     Raises:
         StateError: The donors could not provide the whole version, it does not match the registered state, or the
@@ -110,6 +112,7 @@ def fetch_state(
         security=security,
         transport=transport,
         only_differing=only_differing,
+        on_bytes=on_bytes,
     )
     return fetch.run(cancel or threading.Event())
 
@@ -139,11 +142,13 @@ class _Fetch:
         security: Security | None,
         transport: PieceTransport | None,
         only_differing: bool,
+        on_bytes: Callable[[int], None],
     ) -> None:
         self._only_differing = only_differing
         self.stall_s = stall_ms / 1000
         self.width = connections * len(donors)
         self.stopped = False
+        self.on_bytes = on_bytes
         self._registry, self._head, self._donors = registry, head, donors
         self._stall_ms, self._wait_ms, self._connections = stall_ms, wait_ms, connections
         self._on_progress, self._security, self._transport = on_progress, security, transport

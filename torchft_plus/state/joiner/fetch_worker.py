@@ -6,6 +6,7 @@ import contextlib
 import ssl
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Protocol
 
 from lighthouse.common.security import describe_tls_error
@@ -36,6 +37,8 @@ class FetchHost(Protocol):
     """How many connections share the work."""
     stopped: bool
     stall_s: float
+    on_bytes: Callable[[int], None]
+    """Called with the size of each chunk as it arrives."""
 
     def connect(self, address: str) -> DonorConnection:
         """Open a connection. Raises OSError."""
@@ -185,6 +188,7 @@ class FetchWorker:
 
     def _received(self, count: int) -> None:
         self._received_bytes += count
+        self._host.on_bytes(count)
 
     def _receive(self) -> None:
         assert self._connection is not None
