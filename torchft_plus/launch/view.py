@@ -111,7 +111,7 @@ def _notes(history: RunHistory) -> list[str]:
     progress, left_s = history.progress, history.eta_s(time.time())
     notes = [f"{progress.skips} skipped"] if progress.skips else []
     notes += [f"{name} is slow ({percent(share)} of a step)" for name, share in history.charts.slow().items()]
-    return notes + ([] if left_s is None else [f"{duration(left_s)} left"])
+    return notes + ([] if not left_s else [f"{duration(left_s)} left"])
 
 
 class _IgnoresErrors(io.FileIO):

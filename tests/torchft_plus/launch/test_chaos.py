@@ -1,5 +1,11 @@
 from __future__ import annotations
 
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,6 +16,7 @@ from lighthouse.history.record import RunRecord
 from torchft_plus.config.chaos import Chaos
 from torchft_plus.launch.chaos import ChaosSchedule, Injection
 
+ROOT = Path(__file__).parents[3]
 ALL = ["replica_0", "replica_1", "replica_2"]
 
 
@@ -121,3 +128,29 @@ def test_each_kind_gets_from_its_key_into_the_summary(name: str) -> None:
     (told,) = [failure.what for failure in record.absences.failures] or record.incidents
     assert told.startswith(f"replica_1 {FAULTS[name].participle}")
     assert one.ends_target == (name in ("kill", "terminate", "kill_host", "out_of_memory"))
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(300)
+def test_a_failed_gloo_communicator_costs_a_quorum_but_no_restart_and_no_step(tmp_path: Path) -> None:
+    command = [
+        sys.executable,
+        "-m",
+        "torchft_plus",
+        "chaos",
+        "configs/experiment.toml",
+        "--launch.replicas=2",
+    ]
+    command += [
+        "--kinds=fail_communicator",
+        "--rounds=3",
+        "--every-s=0.2",
+        f"--launch.folder={tmp_path / 'run'}",
+    ]
+    command += ["--fault_tolerance.timeout_ms=240000", f"--json={tmp_path / 'trials.json'}"]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert [one["wrong"] for one in json.loads((tmp_path / "trials.json").read_text())["trials"]] == [[]] * 3
+    summary = json.loads((tmp_path / "run" / "summary.json").read_text())
+    assert not summary["failures"] and not summary["lost_steps"] and summary["digests"]["compared"]

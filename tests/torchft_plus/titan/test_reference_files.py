@@ -1,0 +1,75 @@
+"""The two reference experiments, as shipped and with the command in each file's header."""
+
+import importlib.util
+import re
+import shlex
+import subprocess
+
+import pytest
+import yaml
+
+if importlib.util.find_spec("torchtitan") is None:
+    pytest.skip("needs torchtitan", allow_module_level=True)
+
+from titan_runs import ROOT
+
+from torchft_plus.cli import main
+from torchft_plus.config import RunFile
+from torchft_plus.launch.chaos import ChaosSchedule
+
+pytestmark = pytest.mark.titan
+SLURM, KUBERNETES = "configs/reference_mi300_slurm.toml", "configs/reference_mi355_kubernetes.toml"
+
+
+@pytest.fixture(autouse=True)
+def checkout(tmp_path, monkeypatch):
+    (tmp_path / "configs").symlink_to(ROOT / "configs")
+    monkeypatch.chdir(tmp_path)
+
+
+def render(file, capsys):
+    text = (ROOT / file).read_text().replace("\\\n#", "")
+    words = shlex.split(re.search(r"^# +torchft-plus (.*) \|", text, re.MULTILINE)[1])
+    page = (ROOT / "docs/fault-injection.md").read_text().replace("\\\n", "")
+    assert " ".join(words) in " ".join(page.split())
+    assert main([word.lower() if word.isupper() else word for word in words]) == 0, capsys.readouterr().err
+    return capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("file", "nodes"), [(SLURM, 16), (KUBERNETES, 32)])
+def test_the_file_is_the_experiment(file, nodes):
+    run = RunFile.load(ROOT / file)
+    table = run.fault_tolerance
+    assert (run.launch.host_count, run.gpus_per_host, table.process_group) == (nodes, 8, "rccl")
+    assert (table.windows.semi_sync_method, table.steps_per_commit, run.warnings) == ("diloco", 20, ())
+    schedule = ChaosSchedule(run.chaos, 0.0)
+    faults = {now_s: one for now_s in range(1_801) for one in schedule.tick(now_s, run.replica_ids)}
+    assert list(faults) == list(range(180, 1_801, 180))
+    assert {one.action for one in faults.values()} == {"fail_communicator"}
+    assert len({one.replica_id for one in faults.values()}) > 1
+
+
+@pytest.mark.parametrize("file", [SLURM, KUBERNETES])
+def test_check_only_warns_about_the_tokenizer_unless_files_are_required(file, capsys):
+    assert main(["check", file]) == 0
+    (warning,) = (line for line in capsys.readouterr().err.splitlines() if "is newer than" not in line)
+    assert "warning" in warning and "Llama-3.1-8B" in warning
+    assert main(["check", file, "--require-files"]) == 2
+    assert main(["check", file, "--require-files", "--model.hf_assets_path", "."]) == 0
+
+
+def test_the_slurm_file_renders(capsys):
+    script = render(SLURM, capsys)
+    subprocess.run(["bash", "-n"], input=script, text=True, check=True, timeout=60)
+    assert "--nodes=16 " in script and "--gpus-per-node=8" in script
+
+
+def test_the_kubernetes_file_renders(capsys):
+    job_sets = [one for one in yaml.safe_load_all(render(KUBERNETES, capsys)) if one["kind"] == "JobSet"]
+    gpus = 0
+    for jobs in (jobs for one in job_sets for jobs in one["spec"]["replicatedJobs"]):
+        job = jobs["template"]["spec"]
+        for container in job["template"]["spec"]["containers"]:
+            limits = container.get("resources", {}).get("limits", {})
+            gpus += jobs.get("replicas", 1) * job.get("parallelism", 1) * int(limits.get("amd.com/gpu", 0))
+    assert gpus == 256
