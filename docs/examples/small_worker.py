@@ -1,4 +1,4 @@
-"""A worker so small that sixteen fit on two cores: the experiment of docs/fault-injection.md, and a target for ``chaos``.
+"""A worker so small that sixteen fit on two cores, as a target for ``chaos``.
 
     torchft-plus chaos configs/experiment.toml --launch.replicas 3
 
@@ -41,7 +41,7 @@ def main() -> None:
     else:
         outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.5, nesterov=True)
         trained, optimizer, windows = model, inner, DiLoCo(manager, [model], inner, outer, SYNC_EVERY)
-    torch.seed()  # Each life of each group draws batches of its own.
+    torch.seed()  # Each incarnation of each group draws its own batches.
     with windows:
         while (step := manager.current_step()) < STEPS // SYNC_EVERY:
             optimizer.zero_grad()

@@ -59,7 +59,13 @@ _LISTINGS = (
     Listing("batch", 10, "--steps 5", by_default=False, torchft=False),
     Listing("rig", 20, "--kills 1", by_default=False, torchft=False),
     Listing("compression", 10, "--rounds 2 --sizes 2 --width 64 --layers 1", torchft=False),
-    Listing("experiment", 60, "--workers 3 --steps 200 --every-s 3", by_default=False, torchft=False),
+    Listing(
+        "experiment",
+        30,
+        "--groups 2 --steps 24 --sync-every 4 --steps-per-fault 6",
+        by_default=False,
+        torchft=False,
+    ),
     Listing("convergence", 60, "--quick", by_default=False, torchft=False),
 )
 BENCHES = {listing.name: listing for listing in _LISTINGS}
