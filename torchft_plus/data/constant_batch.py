@@ -103,7 +103,11 @@ class ConstantBatch(Generic[B]):
         self._tokens = self._loss_sum = 0.0
         if attach:
             parameters, buffers = list(model.named_parameters()), persistent_buffers(model)
-            manager.attach(GradientReducer(parameters, check_finite=True, buffers=buffers, module=model))
+            manager.attach(
+                GradientReducer(
+                    parameters, check_finite=True, buffers=buffers, module=model, **manager.wire_options()
+                )
+            )
         for reducer in manager.attached:
             if isinstance(reducer, GradientReducer):
                 reducer.ranks_are_summed = not per_rank

@@ -119,7 +119,9 @@ class Manager:
     def wire_options(self, bucket_cap_mb: float | None = None, codec: Codec | None = None) -> WireOptions:
         """Return the ``GradientReducer`` arguments that the settings ask for. Arguments that are given override them."""
         settings = self._runtime.settings
-        size_mb = bucket_cap_mb or settings.bucket_cap_mb
+        size_mb = settings.bucket_cap_mb if bucket_cap_mb is None else bucket_cap_mb
+        if size_mb <= 0:
+            raise ValueError(f"bucket_cap_mb is {size_mb}: it must be above 0")
         if codec is None and settings.gradient_codec != "none":
             codec = codec_named(settings.gradient_codec)
         return WireOptions(

@@ -16,7 +16,7 @@ from torch import nn
 from torchft_plus.reduce.backward import current_task, untraced
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.fingerprints import version
-from torchft_plus.reduce.layout import DEFAULT_BUCKET_BYTES, FIRST_BUCKET_BYTES, MEBIBYTE
+from torchft_plus.reduce.layout import FIRST_BUCKET_BYTES
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.model_buffers import persistent_buffers
 from torchft_plus.reduce.outputs import graph_tensors
@@ -94,13 +94,13 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         manager: this rank's Manager.
         module: a model that has not run a backward yet. It may have DTensor parameters (FSDP2) or be wrapped in torch's
             DDP.
-        bucket_cap_mb: bucket size in MiB.
+        bucket_cap_mb: bucket size in MiB. Default: the Manager's setting of that name (25).
         buffers: with "reduce", persistent buffers (BatchNorm statistics) are averaged in each step. With "local", each
             replica keeps its own, and they are only rolled back if a step is refused.
         check_finite: exclude a group with infinite or NaN gradients from that step. True checks all values, at the cost
             of one pass over them. "sample" checks a few thousand values per bucket, and none in a process with a
             ``GradScaler``, which must see its overflows. False averages non-finite values, as torch does.
-        codec, error_feedback: compress the gradients. See ``GradientReducer``.
+        codec, error_feedback: compress the gradients. See ``GradientReducer``. Default: the Manager's ``gradient_codec``.
         ignored: options of torch's class that have no effect here (``find_unused_parameters``, ``static_graph``, ...),
             accepted for torchft compatibility.
 
@@ -114,7 +114,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         manager: Manager,
         module: nn.Module,
         *,
-        bucket_cap_mb: float = DEFAULT_BUCKET_BYTES / MEBIBYTE,
+        bucket_cap_mb: float | None = None,
         buffers: Literal["reduce", "local"] = "reduce",
         check_finite: bool | Literal["sample"] = "sample",
         codec: Codec | None = None,
@@ -127,22 +127,19 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             raise TypeError(f"DistributedDataParallel has no argument {unknown[0]!r}")
         if buffers not in ("reduce", "local"):
             raise ValueError(f'buffers is {buffers!r}: it must be "reduce" or "local"')
-        if bucket_cap_mb <= 0:
-            raise ValueError(f"bucket_cap_mb is {bucket_cap_mb}: it must be above 0")
         self.module = module
         persistent = persistent_buffers(module)
         self.reducer: _Reducer = _Reducer(  # pyright: ignore[reportIncompatibleVariableOverride]
             list(module.named_parameters()),
-            bucket_bytes=max(1, round(bucket_cap_mb * MEBIBYTE)),
             first_bucket_bytes=FIRST_BUCKET_BYTES,
             check_finite=check_finite,
             buffers=persistent if buffers == "reduce" else (),
             local_buffers=persistent if buffers == "local" else (),
             module=module if buffers == "reduce" else None,
-            codec=codec,
             error_feedback=error_feedback,
             before_gradient=self._gradient_arrives,
             late_changes=True,
+            **manager.wire_options(bucket_cap_mb, codec),
         )
         self.require_backward_grad_sync = True
         """False within ``no_sync()``. May be set directly, as in torch."""
@@ -309,7 +306,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
 
     @untraced
     def _forward_begins(self) -> None:
-        if current_task() == -1:
+        if current_task() == -1 and not self._manager.warming_up:
             _refuse_compiled_autograd()
             self._watch.forget_failed()
             self._manager.training_loop.forward_begins()
@@ -318,6 +315,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
 
     @untraced
     def _forward_ended(self, output: object) -> None:
+        if self._manager.warming_up:
+            return
         forward = _Forward(self._last_synchronised)
         for tensor in graph_tensors(output):
             tensor.register_hook(partial(self._backward_passes, forward))

@@ -259,12 +259,13 @@ class GroupRanks:
 
     def _patience_ms(self) -> int:
         settings = self._runtime.settings
-        return settings.busy_timeout_ms + settings.timeouts.timeout_ms  # One rank alone may be busy saving.
+        # One rank alone may be busy saving.
+        return settings.busy_timeout_ms + self._runtime.timeouts.current.timeout_ms
 
     def _connect(self, timeout_ms: int) -> WithinGroup:
         settings = self._runtime.settings
         host, port = parse_address(settings.store_address)
-        timeout = timedelta(milliseconds=settings.timeouts.timeout_ms)
+        timeout = timedelta(milliseconds=self._runtime.timeouts.current.timeout_ms)
         store = dist.TCPStore(host, port, is_master=False, timeout=timeout)
         # The store may outlive a restart of the group. The leader's address is new each time.
         prefix = f"{settings.leader_key}/{store.get(settings.leader_key).decode()}"
@@ -580,7 +581,7 @@ class GroupRanks:
             return
         events.emit("fatal", reason=reason, status=exit_status.REPLICAS_DIFFER)
         print(f"torchft-plus: {reason}", file=sys.stderr, flush=True)
-        self._runtime.loop.core.ended = True
+        self._runtime.loop.core.end()
         raise Ended(reason, exit_status.REPLICAS_DIFFER)
 
 

@@ -12,7 +12,6 @@ from torch import nn
 
 from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.reduce.codec import codec as codec_of
-from torchft_plus.reduce.layout import DEFAULT_BUCKET_BYTES, MEBIBYTE
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.semi_sync.fragment import Fragment
 from torchft_plus.semi_sync.outer_loop import OuterLoop
@@ -61,7 +60,7 @@ class DiLoCo:
         backup_device: device of the global copy. Only the parameters' device type is supported.
         pin_memory, use_bucketization: ignored (torchft compatibility). The global copy stays on the parameters' device,
             and pseudo-gradients are always sent in buckets.
-        bucket_cap_mb: bucket size in MiB.
+        bucket_cap_mb: bucket size in MiB. Default: the Manager's setting.
         should_quantize: send pseudo-gradients in 8 bits. Same as ``codec="int8"``.
         fragment_sync_delay: inner steps between sending a pseudo-gradient and applying the result.
         fragment_update_alpha: fraction of the local parameters that a sync keeps. With 0 they are replaced entirely.
@@ -133,13 +132,14 @@ class DiLoCo:
         self._unscheduled = list(self._schedules)
         self._rate_check = RateCheck(self._inner_schedule)
         self._compares_rates = sync_seconds is None  # Otherwise the groups take different numbers of steps.
+        wire = manager.wire_options(bucket_cap_mb, None if chosen is None else codec_of(chosen))
         self._loop = OuterLoop(
             manager,
             self._fragments,
             schedule,
             timed=timed_window(sync_seconds, min_groups, sync_grace_seconds),
-            bucket_bytes=DEFAULT_BUCKET_BYTES if bucket_cap_mb is None else bucket_cap_mb * MEBIBYTE,
-            codec=None if chosen is None else codec_of(chosen),
+            bucket_bytes=wire["bucket_bytes"],
+            codec=wire["codec"],
             error_feedback=error_feedback,
             on_commit=self._committed,
             before_step=self._outer_schedule.before_outer_step,

@@ -367,7 +367,7 @@ class Manager(NativeManager):
             default: the result to use on failure.
             timeout: how long to wait for ``fut``. Default: the Manager's timeout.
         """
-        limit = timeout or timedelta(milliseconds=self._runtime.settings.timeouts.timeout_ms)
+        limit = timeout or timedelta(milliseconds=self.timeout_ms())
 
         def take(done: Any) -> Any:
             try:
