@@ -23,8 +23,14 @@ from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import Dataset
 
-from lighthouse.common.messages import Head
-from torchft_plus import CommittedDataLoader, DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+from torchft_plus import (
+    CommittedDataLoader,
+    DistributedDataParallel,
+    Head,
+    Manager,
+    Optimizer,
+    ProcessGroupGloo,
+)
 
 SAMPLES, EPOCHS, BATCH_SIZE, ACCUMULATE = 12_000, 3, 32, 2
 EVALUATE_EVERY, CHECKPOINT_EVERY, PATIENCE = 25, 20, 8
@@ -103,7 +109,7 @@ class Checkpoints:
         manager = self._manager
         if manager.participating_rank() != 0:
             return
-        head = manager.head()  # the step and the quorum that committed it
+        head = manager.last_commit()  # the step and the quorum that committed it
         saved = {name: part.state_dict() for name, part in self._parts.items()}
         saved["head"], saved["positions"] = [head.step, head.quorum_id], manager.positions
         # Written aside and renamed: whoever is killed meanwhile leaves the last one whole. Aside under a name of the
@@ -121,7 +127,7 @@ class Checkpoints:
             saved = torch.load(self._path, weights_only=True)
             for name, part in self._parts.items():
                 part.load_state_dict(saved[name])
-            self._manager.restore_head(Head(*saved["head"]), saved["positions"])
+            self._manager.restore_commit(Head(*saved["head"]), saved["positions"])
 
 
 def main() -> None:

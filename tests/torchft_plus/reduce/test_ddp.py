@@ -121,6 +121,31 @@ def test_trains_as_torch_s_wrapper_does() -> None:
         assert ours == pytest.approx(theirs, rel=1e-4)
 
 
+def _no_sync_around_torch(rank: Rank) -> list[list[float]]:
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo", store=rank.store("torch"), rank=rank.rank, world_size=rank.size)
+    found: list[list[float]] = []
+    for ours in (True, False):
+        model = nn.Linear(1, 1, bias=False)
+        wrapped: Any = nn.parallel.DistributedDataParallel(model)
+        if ours:
+            wrapped = DistributedDataParallel(PlainManager(), wrapped)
+        with wrapped.no_sync():
+            wrapped(torch.tensor([float(rank.rank)])).backward()
+        found.append([float(model.weight.grad)])
+        wrapped(torch.ones(1)).backward()
+        found[-1].append(float(model.weight.grad))
+    del wrapped
+    gc.collect()
+    dist.destroy_process_group()
+    return found
+
+
+def test_no_sync_reaches_torch_s_wrapper_inside() -> None:
+    assert run_ranks(_no_sync_around_torch, 2) == [[[0.0, 1.5]] * 2, [[1.0, 1.5]] * 2]
+
+
 def test_buffers_are_equal_on_all_replicas_if_they_are_reduced() -> None:
     (first, _), (second, _) = run_ranks(_against_torch, 2, "reduce")
     assert first == pytest.approx(second, rel=1e-6)

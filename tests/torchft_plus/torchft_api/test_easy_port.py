@@ -2,6 +2,7 @@
 
 import json
 import random
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -186,6 +187,9 @@ def test_a_restarted_writer_resumes_at_the_runs_epoch_batch_and_learning_rate(lo
             try:
                 numbers = job.loader.epochs(epochs) if loop == "epochs" else range(epochs)
                 job.run(numbers, lambda: job.manager.current_step() == last_step)
+            except BaseException:
+                traceback.print_exc()  # The other group would otherwise only show a timeout.
+                raise
             finally:
                 job.manager.shutdown()
             return job
