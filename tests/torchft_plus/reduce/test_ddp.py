@@ -142,6 +142,7 @@ def _no_sync_around_torch(rank: Rank) -> list[list[float]]:
     return found
 
 
+@pytest.mark.slow
 def test_no_sync_reaches_torch_s_wrapper_inside() -> None:
     assert run_ranks(_no_sync_around_torch, 2) == [[[0.0, 1.5]] * 2, [[1.0, 1.5]] * 2]
 
