@@ -12,7 +12,11 @@ stringData:
 data:
   run.toml: {{ required "runFile is not set: give --set-file runFile=my_run.toml" .Values.runFile | toJson }}
 {{- /* The common case of checkpoints inside a container. `torchft-plus kubernetes --values` checks all cases. */}}
-{{- $file := fromToml .Values.runFile }}
+{{- $file := dict }}
+{{- if semverCompare ">=3.17.0-0" .Capabilities.HelmVersion.Version }}
+  {{- /* Older versions cannot even parse a template that names fromToml. */}}
+  {{- $file = tpl "{{ fromToml .Values.runFile | toJson }}" . | fromJson }}
+{{- end }}
 {{- $launch := $file.launch | default dict }}
 {{- $overridden := regexMatch "checkpoint|dump.folder|launch.(command|module)" (join " " .Values.arguments) }}
 {{- if and (dig "checkpoint" "enable" false $file) (not (or $overridden $file.run $launch.command $launch.module)) }}
