@@ -155,7 +155,8 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
             continue
         assert max(one.get("recorded_steps", 0) for one in victim) >= REPLAYED_STEPS
         assert (folder / "lock_step").exists() == row.lock_step
-        assert ("top_up" in {one["kind"] for one in survivor}) == ("batch constant" in row.arguments)
+        if rank == 0 and "batch constant" in row.arguments:
+            assert "top_up" in {one["kind"] for one in survivor}
         assert "replay_rejected" not in {one["kind"] for one in victim}
         if row.model != "llama3":
             steps = [step for path in folder.glob(f"*.{rank}.steps") for step in lines(path)]

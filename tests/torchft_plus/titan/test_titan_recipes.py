@@ -126,9 +126,9 @@ def test_no_key_is_silently_ignored():
             assert "Config(" in unchanged
             if all(outcome(f"{context} --{name} {value}") == unchanged for value in candidates(kind)):
                 ignored.add(name)
-    # The first has one possible value, and the second matters only on GPUs.
-    others = {"training.mixed_precision_reduce", "parallelism.context_parallel_load_balancer"}
-    assert ignored - NOT_SETTINGS == OF_A_REFUSED_MODE | others
+    assert ignored - NOT_SETTINGS == OF_A_REFUSED_MODE | {
+        "training.mixed_precision_reduce"
+    }  # It has one value.
 
 
 @pytest.mark.parametrize(

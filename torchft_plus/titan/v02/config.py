@@ -1,6 +1,6 @@
 """Converts the validated configuration to torchtitan 0.2.x's ``JobConfig``."""
 
-# Only one torchtitan can be installed where types are checked, and that is 0.3:
+# Only one torchtitan can be installed where types are checked, and that is 0.4:
 # pyright: reportMissingImports=false, reportAttributeAccessIssue=false, reportUntypedBaseClass=false
 # pyright: reportCallIssue=false
 

@@ -1,5 +1,8 @@
 """Converts the validated configuration, which uses torchtitan 0.2.2's names, to 0.3.x's ``Trainer.Config``."""
 
+# Only one torchtitan can be installed where types are checked, and that is 0.4:
+# pyright: reportMissingImports=false, reportAttributeAccessIssue=false, reportCallIssue=false
+
 from __future__ import annotations
 
 import dataclasses

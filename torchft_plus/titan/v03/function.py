@@ -1,5 +1,8 @@
 """Support for torchtitan 0.3's config functions, which return a ``Trainer.Config``, possibly for a custom trainer."""
 
+# Only one torchtitan can be installed where types are checked, and that is 0.4:
+# pyright: reportMissingImports=false, reportAttributeAccessIssue=false, reportCallIssue=false
+
 from __future__ import annotations
 
 import dataclasses
