@@ -106,15 +106,16 @@ def test_a_failed_work_raises_where_torchs_does(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.slow
 @pytest.mark.titan
 def test_the_checkpointer_has_what_its_stand_ins_have() -> None:
-    """We read these with a default, since a disabled checkpointer has none of them: a new name would go unnoticed."""
+    """Some of these are read with a default, since they are optional: a new name would go unnoticed."""
     from torchft_plus.titan import adapters, versions
 
-    adapters.load_adapter(versions.check_installed())
-    real = importlib.import_module("torchtitan.components.checkpoint").CheckpointManager
+    adapters.load_adapter(version := versions.check_installed())
+    module = "checkpointer" if version >= (0, 4) else "checkpoint"
+    real = importlib.import_module(f"torchtitan.components.{module}").CheckpointManager
     source = "".join(
         inspect.getsource(one) for one in real.__mro__ if one.__module__.startswith("torchtitan")
     )
     assert all(
         re.search(rf"self\.{name}\b[^=\n]* = ", source)
-        for name in ("states", "exclude_from_loading", "save_future")
+        for name in ("states", "exclude_from_loading", "save_future", "purge_queue")
     )

@@ -16,17 +16,19 @@ from torchft_plus.titan.config import TitanConfig
 
 if TYPE_CHECKING:
     from torchft_plus.manager.manager import Manager
-    from torchft_plus.reduce.reducer import GradientReducer
+    from torchft_plus.reduce.reducer import GradientReducer, WireOptions
 
 
-def gradient_reducer(parameters: Sequence[tuple[str, torch.nn.Parameter]], held: bool) -> GradientReducer:
+def gradient_reducer(
+    parameters: Sequence[tuple[str, torch.nn.Parameter]], held: bool, wire: WireOptions
+) -> GradientReducer:
     """Return a reducer that averages gradients across groups, excluding a group whose gradients are not finite.
 
     If ``held`` is True, it sends nothing until the step's last backward has finished.
     """
     from torchft_plus.reduce.reducer import GradientReducer
 
-    reducer = GradientReducer(parameters, check_finite=True)
+    reducer = GradientReducer(parameters, check_finite=True, **wire)
     reducer.hold(held)
     return reducer
 

@@ -59,7 +59,7 @@ def watch(trainer_class, result: Path) -> None:
         note(Manager, "start_step", "quorum")
         note(Manager, "finish_step", "vote")
         note(importlib.import_module("torchtitan.distributed.utils"), "clip_grad_norm_", "clip")
-        note(optim.lr_schedulers.schedulers[0], "step", "schedule")
+        note(type(optim.lr_schedulers.schedulers[0]), "step", "schedule")
         note(trainer.metrics_processor.logger, "log", "log")
         note(torch.distributed.checkpoint, "save", "checkpoint")
         if hasattr(engine, "optim"):

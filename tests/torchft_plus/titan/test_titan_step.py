@@ -11,8 +11,8 @@ from titan_runs import Runs
 from torchft_plus.titan import versions
 
 pytestmark = [pytest.mark.titan, pytest.mark.e2e, pytest.mark.timeout(300)]
-PER_STEP = r"^\.engine\.loss$"
-"""Tensors that every step overwrites before it reads them."""
+PER_STEP = r"^\.engine\.loss$|\.cached_state_dict\."
+"""Tensors that are overwritten before each use: the loss, and the checkpointer's copies of fused weights."""
 
 
 @pytest.mark.parametrize("model", ["llama3", pytest.param("deepseek_v3", marks=pytest.mark.long)])

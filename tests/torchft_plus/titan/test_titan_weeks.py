@@ -118,12 +118,13 @@ def test_a_full_disk_ends_nothing_and_the_end_of_the_data_does(runs: Runs, mode:
     full = runs.folder / "dump" / "checkpoint" / "step-2"
     full.mkdir(parents=True)
     (full / "__0_0.distcp").symlink_to("/dev/full")
+    (unfinished := full.with_name("step-1")).mkdir()  # Another group may still be writing it.
     runs.start_lighthouse(expected=1)
     assert runs.start(A, 100, TITAN_BATCHES="7").wait(200) == 78, runs.tails()
     assert "out of data at step 7 of 100" in runs.events(A, "fatal")[0]["reason"]
     (failure,) = runs.events(A, "not_saved")
     assert failure["step"] == 2 and "No space left" in failure["text"] and not full.exists()
-    assert (full.with_name("step-6") / ".metadata").exists()
+    assert (full.with_name("step-6") / ".metadata").exists() and unfinished.exists()
     assert {event["activity"] for event in runs.events(A, "busy")} == {"saving", "validating", ""}
 
 
@@ -141,9 +142,12 @@ def test_what_torchtitan_raises_before_the_first_step_is_status_2(runs: Runs) ->
 def test_an_override_of_the_loader_keeps_the_share(runs: Runs) -> None:
     runs.start_lighthouse(expected=2)
     override = ("--override.imports", "own_loader.fresh")
+    runs.text += "gradient_codec = 'bf16'\nbucket_cap_mb = 1\n"
     started = [runs.start(name, 2, *override, groups=2, REPLICA_ID=name, TITAN_READ_S="0") for name in (A, B)]
     assert [process.wait(200) for process in started] == [0, 0], runs.tails()
     assert "Applied 1 override" in runs.log(A)
+    assert int(re.findall(r"gradients are averaged in (\d+) buckets", runs.log(A))[0]) > 10
+    assert runs.result(A) == runs.result(B)
     assert batches(runs, A) and not set(batches(runs, A)) & set(batches(runs, B))
 
 

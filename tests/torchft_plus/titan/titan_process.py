@@ -67,6 +67,8 @@ class RefusingManager:
 
     def attach(self, reduction: Any) -> None: ...
 
+    def wire_options(self) -> None: ...
+
     def add_reader(self, reader: Any) -> None: ...
 
     def start_step(self) -> Any:
@@ -289,5 +291,5 @@ if __name__ == "__main__":
     if refused := os.environ.get("TITAN_REFUSE"):
         manager = RefusingManager({int(attempt) for attempt in refused.split(",")})
         mixin.connect = session.connect = lambda config: manager
-        step_mode.gradient_reducer = lambda named, held: manager.parameters.extend(p for _, p in named)
+        step_mode.gradient_reducer = lambda named, *_: manager.parameters.extend(p for _, p in named)
     sys.exit(main())

@@ -97,12 +97,15 @@ class Windows:
             else:
                 fragment.copy_from_model()
         self._tokens = self._port.tokens
+        name = table.pseudo_gradient_codec
+        wire = manager.wire_options(codec=None if name is None else codec(name))
         self._loop = OuterLoop(
             manager,
             self._fragments,
             self._schedule,
             timed=timed_window(table.sync_seconds, table.sync_least_groups, table.sync_grace_seconds),
-            codec=None if table.pseudo_gradient_codec is None else codec(table.pseudo_gradient_codec),
+            bucket_bytes=wire["bucket_bytes"],
+            codec=wire["codec"],
             error_feedback=table.error_feedback,
             syncs=self._port.total_steps // self.steps_per_commit,
             on_commit=self._committed,

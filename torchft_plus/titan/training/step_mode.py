@@ -139,7 +139,7 @@ class GradientSteps:
         for index, optimizer in enumerate(port.optimizers):
             manager.state.register_optimizer(f"optimizer_{index}", optimizer)
         manager.state.register_values("titan", self._state.get, self._state.set)
-        manager.attach(gradient_reducer(parameters, port.gradients_change_late()))
+        manager.attach(gradient_reducer(parameters, port.gradients_change_late(), manager.wire_options()))
         only_replicates = 1 < port.layout.dp_replicate == dist.get_world_size()
         self._replicas = ReplicaCheck(manager, parameters, only_replicates, port.device)
         self._experts.join(manager, port.optimizers)
