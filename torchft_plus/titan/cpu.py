@@ -1,7 +1,6 @@
-"""Patches that let torchtitan run without a GPU, without triton, or on an older torch.
+"""Patches that let torchtitan run without a GPU, without triton or FlashAttention 3 and 4, or on an older torch.
 
-Each patch is applied only where it is needed; on a GPU machine with triton and a recent torch, ``prepare`` does
-nothing. Call it before importing torchtitan.
+Each patch takes effect only where it is needed. Call ``prepare`` before importing torchtitan.
 """
 
 from __future__ import annotations
@@ -9,6 +8,7 @@ from __future__ import annotations
 import functools
 import importlib
 import importlib.util
+import logging
 import os
 import runpy
 import sys
@@ -22,6 +22,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
 
+logger = logging.getLogger(__name__)
+
+FLASH_MODULES = {"FA3": "flash_attn_interface", "FA4": "flash_attn.cute.interface"}
+"""The module that torch imports for each optional FlashAttention implementation."""
 TRITON_MODULES = {
     (0, 2): "torchtitan.models.moe.kernels",
     (0, 3): "torchtitan.distributed.minimal_async_ep.kernels",
@@ -60,7 +64,36 @@ def prepare(torchtitan: tuple[int, int]) -> list[str]:
             _route_tokens_on_cpu()
             _profile_without_a_gpu()
         applied.append("no accelerator: torchtitan's device is the CPU")
+    elif torchtitan >= (0, 4):
+        _fall_back_to_builtin_flash_attention()
     return applied
+
+
+@functools.cache
+def _fall_back_to_builtin_flash_attention() -> None:
+    """Use torch's own FlashAttention 2 if the package that torchtitan 0.4 requires on Hopper or Blackwell is missing.
+
+    The choice is made when a model is built, because it initializes the GPU driver.
+    """
+    utilities: Any = importlib.import_module("torchtitan.tools.utils")
+    preferred = getattr(utilities, "get_cuda_flash_attention_impl", lambda: None)
+
+    @functools.cache
+    def installed() -> str | None:
+        name = preferred()
+        try:
+            if name in FLASH_MODULES:
+                importlib.import_module(FLASH_MODULES[name])
+        except ImportError as error:
+            logger.warning(
+                "torchtitan prefers %s on this GPU, but it cannot be imported (%s): using torch's slower FlashAttention 2",
+                name,
+                error,
+            )
+            return None
+        return name
+
+    utilities.get_cuda_flash_attention_impl = installed
 
 
 class _Missing(ModuleType):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ctypes
+import importlib
 import sys
+import warnings
 
 import torch
 
@@ -21,6 +23,28 @@ def install() -> None:
     for key in ("AutogradCUDA", "CUDA"):
         _library.impl("scaled_dot_product_attention", _attention, key)
         _library.impl("rms_norm", _rms_norm, key)
+    # torchtitan 0.4 uses these, which have no CPU kernel either.
+    with warnings.catch_warnings(action="ignore"):
+        _library.impl("mm.dtype", lambda left, right, dtype: left.to(dtype) @ right.to(dtype), "CUDA")
+        for name in ("addmm.dtype", "addmm.dtype_out"):
+            _library.impl(name, _addmm, "CUDA")
+    importlib.import_module("torch.nn.attention.varlen").varlen_attn = _varlen_attention
+
+
+def _addmm(bias, left, right, dtype, **named) -> torch.Tensor:
+    return torch.addmm(bias.to(dtype), left.to(dtype), right.to(dtype), **named)
+
+
+def _varlen_attention(
+    query, key, value, bounds, *_, scale=None, window_size, enable_gqa=False, num_splits=None
+):
+    assert tuple(window_size) == (-1, 0), "only causal attention is imitated"
+    tokens = torch.arange(len(query), device=query.device)
+    document = (tokens[:, None] >= bounds).sum(1)
+    visible = (document[:, None] == document) & (tokens[:, None] >= tokens)
+    mask = torch.zeros_like(visible, dtype=query.dtype).masked_fill(~visible, -torch.inf)
+    heads_first = (one.transpose(0, 1)[None] for one in (query, key, value))
+    return _attention(*heads_first, mask, scale=scale, enable_gqa=enable_gqa)[0].transpose(0, 1).contiguous()
 
 
 def _attention(*arguments: object, **named: object) -> torch.Tensor:

@@ -1,6 +1,7 @@
 // libcudart on a CPU. A stream is a thread with a queue, an event is a place in that queue, device memory is host memory.
 // With the setting "rocm" it acts as HIP 7.2, whose sources (ROCm's clr) are cited below.
 #include <dlfcn.h>
+#include <execinfo.h>
 #include <pthread.h>
 #include <sys/mman.h>
 #include <unistd.h>
@@ -242,6 +243,8 @@ cudaError_t allocate(void** pointer, size_t bytes, int device) {
 // Real kernels cannot run here. kernels.cpp computes in their place, so a launch means a result that is missing.
 cudaError_t launch_real_kernel() {
   fake::violation("torch has launched a kernel that the rig does not compute");
+  void* frames[16];
+  backtrace_symbols_fd(frames, backtrace(frames, 16), STDERR_FILENO);
   return cudaErrorNotSupported;
 }
 
