@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import copy
+import os
 import threading
 from datetime import timedelta
 
 import pytest
 import torch
-from fake_cuda.control import Fake, eventually
+from fake_cuda.control import PRIMUS, Fake, act_as_rocm, eventually
 from rank_processes import Rank, run_ranks, wait_ended
 from torch import nn
 from torch.distributed import ReduceOp
@@ -97,6 +98,30 @@ def _host_cost(rank: Rank) -> None:
 
 def test_a_step_blocks_the_host_once_and_launches_by_bucket() -> None:
     run_ranks(_host_cost, 2)
+
+
+def _posts_during_backward(rank: Rank, variables: dict[str, str]) -> bool:
+    os.environ.update(variables, WORLD_SIZE="8")
+    act_as_rocm()
+    communicator = _communicator(rank)
+    model = nn.ParameterList(torch.ones(64) for _ in range(4)).cuda()
+    reducer = GradientReducer(list(model.named_parameters()), bucket_bytes=512, first_bucket_bytes=512)
+    for _ in range(2):  # The first step only learns the order of the hooks.
+        model.zero_grad()
+        reducer.begin(communicator, 1.0)
+        sum((one * rank.rank).sum() for one in model).backward()
+        posted = reducer.has_posted()
+        wait_ended(reducer.post(communicator).operations)
+        reducer.write_back(2.0)
+        assert all(one.grad.eq(0.5).all() for one in model)
+    return posted
+
+
+@pytest.mark.parametrize(("variables", "overlaps"), [({}, True), (PRIMUS, False)], ids=["default", "Primus"])
+def test_with_few_hardware_queues_gradients_are_reduced_after_the_backward(
+    variables: dict[str, str], overlaps: bool
+) -> None:
+    assert run_ranks(_posts_during_backward, 2, variables) == [overlaps] * 2
 
 
 def _memory(rank: Rank, name: str | None) -> None:

@@ -182,7 +182,7 @@ void kernel(const c10::OperatorHandle& op, Stack* stack) {
 
 bool needs_kernel(const c10::OperatorHandle& op) {
   auto& name = op.operator_name().name;
-  if (!op.hasSchema() || !name.starts_with("aten::") || kReal.count(name)) return false;
+  if (!op.hasSchema() || !(name.starts_with("aten::") || name.starts_with("fsdp::")) || kReal.count(name)) return false;
   for (auto& result : op.schema().returns())
     if (result.alias_info() && !result.alias_info()->isWrite()) return false;  // It is a view.
   // copy_ serves all devices under one key, and chooses the device's kernel itself.

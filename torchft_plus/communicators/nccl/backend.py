@@ -196,7 +196,7 @@ def make(name: str) -> NcclBackend:
     if shortage:
         logger.warning(
             "%s, so collectives within and between groups may share a hardware queue: gradients are reduced after the"
-            " backward pass instead of during it, unless reduce_after_backward is false",
+            " backward pass instead of during it, unless reduce_after_backward is 'never'",
             shortage,
         )
     if is_rocm() and (2, 27, 0) <= nccl.version < (2, 30, 7):

@@ -116,7 +116,7 @@ def prepare_environment(features: frozenset[str], environment: MutableMapping[st
         if _number(given.get(name), 0) > max_ctas(environment):
             logger.warning(
                 "%s is %s, which overrides the limit of %d thread blocks for collectives between groups. If they do not fit"
-                " on the GPU beside the trainer's, steps stall: unset the variable, or set reduce_after_backward",
+                " on the GPU beside the trainer's, steps stall: unset the variable, or set reduce_after_backward to 'always'",
                 name,
                 given[name],
                 max_ctas(environment),
