@@ -186,7 +186,7 @@ def make(name: str) -> NcclBackend:
     logger.info(
         "using %s between replicas on %s, on a %s-priority stream with %s; quorum changes use %s",
         f"{'RCCL' if is_rocm() else 'NCCL'} {version}",
-        device,
+        f"{device} ({torch.cuda.get_device_name(device)})",
         settings.priority,
         "as many thread blocks as RCCL chooses"
         if is_rocm()
