@@ -60,7 +60,8 @@ def test_a_shipped_run_survives_its_kill(
     assert (summary["steps"], summary["lost_steps"]) == (steps, [])
     assert summary["digests"]["compared"] >= steps // 4 and summary["digests"]["unequal"] == 0
     assert [failure["healed"] for failure in summary["failures"]] == [True]
-    assert f"restarted  ({start})" in ended.stdout
+    events = map(json.loads, (folder / "events/launcher.jsonl").read_text().splitlines())
+    assert [one["start"] for one in events if one["kind"] == "spawn" and one.get("life", 1) > 1] == [start]
 
 
 @pytest.mark.long
