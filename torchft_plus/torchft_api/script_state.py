@@ -127,19 +127,20 @@ class ScriptState:
     def _register_scaler(self, scalers: Sequence[torch.amp.GradScaler]) -> None:
         """Register the process's ``GradScaler``, unless it may belong to an earlier Manager or another thread's."""
         state = self._manager.state
-        _claimed_scalers.update(one for one in scalers if state.holds(one))
+        registered = [one for one in scalers if state.holds(one)]
+        _claimed_scalers.update(registered)
         if threading.current_thread() is not threading.main_thread():
             return
         scalers = [one for one in scalers if one not in _claimed_scalers]
         _claimed_scalers.update(scalers)
-        if len(scalers) == 1:
+        if len(scalers) == 1 and not registered:
             state.register_values(
                 self.unused_name("GradScaler"), scalers[0].state_dict, scalers[0].load_state_dict
             )
         elif scalers:
             logger.warning(
-                "%d GradScalers are not registered, and cannot be told apart, so a restarted group would use wrong loss "
-                "scales and exit: pass each scaler to torchft_plus.prepare(manager, ...)",
+                "%d of this process's several GradScalers are not registered, so a restarted group would use a wrong loss "
+                "scale and exit: pass each scaler to torchft_plus.prepare(manager, ...)",
                 len(scalers),
             )
 
