@@ -584,8 +584,8 @@ class Manager(NativeManager):
         self.restore_head(commit, positions, reader_states)
 
     def exit_if_requested(self) -> None:
-        """Between two inner steps of DiLoCo, raise ``GracefulExit`` if SIGTERM has arrived. Same as ``leave_if_warned``."""
-        self.leave_if_warned()
+        """Between two inner steps of DiLoCo, raise ``GracefulExit`` if SIGTERM has arrived. Same as ``leave_if_told``."""
+        self.leave_if_told()
 
     def decision_log(self) -> list[str]:
         """Return the recent decisions of this group's rank 0, for debugging. Same as ``story``."""

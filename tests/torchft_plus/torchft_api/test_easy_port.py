@@ -15,7 +15,14 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import DistributedDataParallel, EpochDataLoader, StateError, UnsupportedLoopError, prepare
+from torchft_plus import (
+    DistributedDataParallel,
+    EpochDataLoader,
+    Head,
+    StateError,
+    UnsupportedLoopError,
+    prepare,
+)
 
 
 @contextmanager
@@ -41,6 +48,19 @@ def test_an_unregistered_scaler_is_found(manager):
     scaler = torch.amp.GradScaler("cpu")
     manager.ensure_step()
     assert manager.state.holds(scaler)
+
+
+def test_the_standard_spellings_reach_the_manager(manager):
+    manager.restore_commit(Head(3, 1), {"data": 5})
+    prepare(manager, net())
+    manager.ensure_step()
+    manager.exit_if_requested()
+    assert (manager.last_commit(), manager.positions, manager.uncommitted_steps()) == (
+        Head(3, 1),
+        {"data": 5},
+        0,
+    )
+    assert manager.decision_log()
 
 
 def draws(group, start):
@@ -171,6 +191,7 @@ def test_a_save_before_the_update_is_postponed_and_progress_is_json(manager, tmp
         assert resumed.last_commit() == manager.last_commit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["epochs", "range"])
 @pytest.mark.parametrize("restart_after", [6, 7])
 def test_a_restarted_writer_resumes_at_the_runs_epoch_batch_and_learning_rate(loop, restart_after):
