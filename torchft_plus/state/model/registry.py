@@ -446,13 +446,33 @@ class StateRegistry:
             entries.append((name, entry))
         if not self.watchlist.has_callables:
             displaced &= {name for name, _ in entries}
-        elif not all(torch.equal(*pair) for pair in unseen.values()):
+        elif not all(torch.equal(*pair) for pair in unseen.values()) or self._has_copied_buffer(
+            snapshot, kept
+        ):
             displaced.add("a buffer")  # A save function may have returned a copy of the buffer.
         if displaced:
             raise DisplacedError(
                 f"tensor {min(displaced)!r} was changed within the step, after the step boundary that this version belongs to"
             )
         return replace(snapshot, entries=tuple(entries))
+
+    def _has_copied_buffer(
+        self, snapshot: Snapshot, kept: dict[tuple[int, torch.Size], tuple[torch.Tensor, torch.Tensor]]
+    ) -> bool:
+        """Return whether a save function has returned a copy of a changed buffer that is also registered directly."""
+        saved = [
+            entry.local
+            for name, entry in snapshot.entries
+            if entry.shared
+            and isinstance(self._sources.get(name.partition("/")[0]), StateDictSource)
+            and (entry.local.data_ptr(), entry.local.shape) not in kept
+        ]
+        return any(
+            not torch.equal(now, before) and torch.equal(one.to(now.device), now)
+            for now, before in kept.values()
+            for one in saved
+            if (one.shape, one.dtype) == (now.shape, now.dtype)
+        )
 
     def digest(self) -> str:
         """Return the hex xxh3_128 of all shared state: tensor names, dtypes, shapes and bytes, and plain values.
