@@ -27,6 +27,7 @@ FLOORS = [
     "launch goodput render",
     "commands",
     "cli torchft_api preload",
+    "integrations",
     "checkpointing coordination ddp futures local_sgd optim otel parameter_server process_group work",
     "__init__ __main__",
 ]

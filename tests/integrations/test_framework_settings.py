@@ -1,0 +1,134 @@
+"""Unsupported settings are refused by name before the first step, and checkpoints are chosen safely."""
+
+import json
+import logging
+import socket
+
+import accelerate
+import lightning
+import pytest
+import torch
+import transformers
+from framework_recipe import make_data, make_model, make_optimizer
+from framework_worker import Module
+from lightning.pytorch.callbacks import StochasticWeightAveraging
+from torch.utils.data import DataLoader, IterableDataset
+
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import Manager, SettingsError
+from torchft_plus.integrations import support
+from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.integrations.lightning import FaultTolerantStrategy
+from torchft_plus.integrations.transformers import Trainer
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(make_data(False))
+
+
+@pytest.fixture
+def manager(monkeypatch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+        manager = Manager(lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False)
+        yield manager
+        manager.shutdown()
+    accelerate.state.AcceleratorState._reset_state(True)
+    accelerate.state.GradientState._reset_state()
+
+
+def make_trainer(manager, folder, data=None, **arguments):
+    arguments = transformers.TrainingArguments(folder, use_cpu=True, max_steps=2, **arguments)
+    data = data or make_data(False)
+    return Trainer(make_model(), arguments, train_dataset=data, eval_dataset=data, manager=manager)
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("auto_find_batch_size", {"auto_find_batch_size": True}),
+        ("push_to_hub", {"push_to_hub": True}),
+        ("fsdp", {"fsdp": True}),
+        ("split_batches", {"accelerator_config": {"split_batches": True}}),
+        ("optim=schedule_free_sgd", {"optim": "schedule_free_sgd"}),
+        ("IterableDataset", {"data": Stream()}),
+        ("ReduceLROnPlateau", {"lr_scheduler_type": "reduce_lr_on_plateau", "eval_strategy": "epoch"}),
+    ],
+)
+def test_trainer_refuses(manager, tmp_path, name, arguments):
+    with pytest.raises(SettingsError, match=name):
+        make_trainer(manager, tmp_path, **arguments).train()
+    assert not manager.started
+
+
+def test_trainer_skips_an_incomplete_checkpoint_and_refuses_one_without_a_position(manager, tmp_path):
+    trainer = make_trainer(manager, tmp_path, save_steps=1)
+    trainer.train(resume_from_checkpoint=True)
+    first, second = tmp_path / "checkpoint-1", tmp_path / "checkpoint-2"
+    assert json.loads((second / "torchft_plus.json").read_text())["step"] == 2
+    assert trainer._find_checkpoint(True) == str(second)
+    (second / "trainer_state.json").write_text('{"epoch": ')
+    assert trainer._find_checkpoint(True) == trainer._find_checkpoint(second) == str(first)
+    (first / "torchft_plus.json").unlink()
+    with pytest.raises(SettingsError, match="no data position"):
+        trainer._find_checkpoint(True)
+    with pytest.raises(SettingsError, match="second call of train"):
+        trainer.train()
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("split_batches", {"dataloader_config": accelerate.DataLoaderConfiguration(split_batches=True)}),
+        ("deepspeed_plugin", {"deepspeed_plugin": object()}),
+    ],
+)
+def test_accelerator_refuses(manager, name, arguments):
+    with pytest.raises(SettingsError, match=name):
+        Accelerator(cpu=True, manager=manager, **arguments)
+
+
+def test_accelerator_refuses_to_train_on_a_loader_that_is_not_split_among_the_groups(manager):
+    accelerator, model = Accelerator(cpu=True, manager=manager), make_model()
+    loaders = [DataLoader(make_data(False), 2) for _ in range(2)]
+    model, _, _, second = accelerator.prepare(model, make_optimizer(model), *loaders)
+    with pytest.raises(SettingsError, match="first DataLoader"):
+        accelerator.backward(model(**next(iter(second))).loss)
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("StochasticWeightAveraging", {"callbacks": [StochasticWeightAveraging(0.1)]}),
+        ("reload_dataloaders_every_n_epochs", {"reload_dataloaders_every_n_epochs": 1}),
+        ("limit_train_batches", {"limit_train_batches": 3, "accumulate_grad_batches": 2}),
+    ],
+)
+def test_lightning_refuses(manager, tmp_path, monkeypatch, name, arguments):
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+    place = {"RANK": 0, "LOCAL_RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
+    for variable, value in place.items():
+        monkeypatch.setenv(variable, str(value))
+    strategy = FaultTolerantStrategy(manager)
+    trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, default_root_dir=tmp_path, **arguments)
+    with pytest.raises(SettingsError, match=name):
+        trainer.fit(Module({}), DataLoader(make_data(False), 2))
+    assert not manager.started
+    if torch.distributed.is_initialized():
+        torch.distributed.destroy_process_group()
+
+
+def test_an_older_framework_is_refused_and_a_newer_one_gives_a_warning(monkeypatch, caplog):
+    with caplog.at_level(logging.WARNING):
+        for package in support.TESTED:
+            support.check_version(package)
+        assert caplog.messages == []
+        monkeypatch.setitem(support.TESTED, "lightning", (1, 9))
+        support.check_version("lightning")
+    assert "newer than 1.9" in caplog.text
+    monkeypatch.setitem(support.TESTED, "lightning", (99, 0))
+    with pytest.raises(SettingsError, match="lightning>=99"):
+        support.check_version("lightning")

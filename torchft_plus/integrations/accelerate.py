@@ -1,0 +1,353 @@
+"""Fault tolerance for training loops that use Accelerate."""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+import os
+import shutil
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import accelerate
+from accelerate.scheduler import AcceleratedScheduler
+from accelerate.utils import DistributedType, send_to_device
+from torch.utils.data import RandomSampler
+
+from torchft_plus.data.epoch_loader import EpochDataLoader
+from torchft_plus.integrations.job import PROGRESS_FILE, Job
+from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.manager.settings import SettingsError
+from torchft_plus.torchft_api.ddp import DistributedDataParallel
+from torchft_plus.torchft_api.manager import Manager
+
+logger = logging.getLogger(__name__)
+
+_Accelerator: Any = accelerate.Accelerator
+
+
+class Accelerator(_Accelerator):
+    """A fault-tolerant replacement for ``accelerate.Accelerator``.
+
+    The first ``DataLoader`` that is prepared is the training data, which is split among the ranks of all groups. Later
+    ones are for evaluation, and each group reads them whole. ``num_processes``, ``process_index`` and
+    ``is_main_process`` refer to the whole job, while ``gather`` and ``reduce`` stay within the group.
+
+    Args:
+        manager: this rank's Manager. Default: one that is configured by the environment.
+        args, kwargs: passed to ``accelerate.Accelerator``.
+
+    Raises:
+        SettingsError: a setting is not supported. The message names it.
+    """
+
+    def __init__(self, *args: Any, manager: Manager | None = None, **kwargs: Any) -> None:
+        check_version("accelerate")
+        plugins = ("deepspeed_plugin", "deepspeed_plugins", "fsdp_plugin", "megatron_lm_plugin")
+        refuse({name: kwargs.get(name) for name in (*plugins, "parallelism_config")})
+        variables = (f"ACCELERATE_USE_{name}" for name in ("DEEPSPEED", "FSDP", "MEGATRON_LM"))
+        refuse({name: os.environ.get(name, "").lower() == "true" for name in variables})
+        self._job_wide = False
+        super().__init__(*args, **kwargs)
+        kind = self.distributed_type
+        refuse(
+            {
+                kind.value: kind != DistributedType.NO and not kind.value.startswith("MULTI_"),
+                "parallelism_config": self.parallelism_config,
+                "split_batches": self.split_batches,
+                "mixed_precision='fp8'": self.mixed_precision == "fp8",
+                "sync_with_dataloader=False": not self.gradient_state.sync_with_dataloader,
+                "comm_hook": self.ddp_handler and self.ddp_handler.comm_hook != "no",
+            }
+        )
+        self._job = Job(manager)
+        self._job_wide = True
+        self._loader: TrainingLoader | None = None
+        self._start_trackers: Callable[[], object] | None = None
+
+    @property
+    def manager(self) -> Manager:
+        """This rank's Manager."""
+        return self._job.manager
+
+    @property
+    def completed_steps(self) -> int:
+        """The run's number of optimizer steps. Use it in place of a counter, which would restart with its group."""
+        return self.manager.current_step()
+
+    @property
+    def num_processes(self) -> int:
+        """The number of ranks of all groups, including groups that are down."""
+        return self.manager.data_world_size() if self._job_wide else self.state.num_processes
+
+    @property
+    def process_index(self) -> int:
+        """This process's rank among the ranks of all groups."""
+        return self.manager.data_rank() if self._job_wide else self.state.process_index
+
+    @property
+    def is_main_process(self) -> bool:
+        """Whether this process is the job's writer. The role moves when its group dies."""
+        return self.manager.is_writer() if self._job_wide else self.state.is_main_process
+
+    # --- prepare ---
+
+    def prepare_model(
+        self, model: Any, device_placement: bool | None = None, evaluation_mode: bool = False
+    ) -> Any:
+        """Place ``model`` on its device, and wrap it if it is trained."""
+        if isinstance(model, DistributedDataParallel):
+            return model
+        # Evaluation mode adds mixed precision and compilation, but not torch's DDP.
+        model = super().prepare_model(model, device_placement, evaluation_mode=True)
+        if evaluation_mode or not any(one.requires_grad for one in model.parameters()):
+            return model
+        return self._job.wrap_model(model)
+
+    def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
+        """Wrap ``optimizer`` so that it applies only committed steps."""
+        if not getattr(optimizer, "_is_accelerate_prepared", False):
+            optimizer = self._job.wrap_optimizer(optimizer)
+        return super().prepare_optimizer(optimizer, device_placement)
+
+    def prepare_scheduler(self, scheduler: Any) -> Any:
+        """Wrap ``scheduler`` so that it advances ``num_processes`` times per step, as under Accelerate's DDP."""
+        groups = self.num_processes // self.state.num_processes
+        own = [one for one in self._optimizers if one.param_groups is scheduler.optimizer.param_groups]
+        prepared = _Scheduler(
+            groups, scheduler, own or self._optimizers, self.step_scheduler_with_optimizer, False
+        )
+        self._schedulers.append(prepared)
+        return prepared
+
+    def prepare_data_loader(
+        self, data_loader: Any, device_placement: bool | None = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Return a ``TrainingLoader`` for the first loader, and Accelerate's usual wrapper for later ones."""
+        if self._loader is not None:
+            self._job_wide = False
+            try:
+                return super().prepare_data_loader(data_loader, device_placement, *args, **kwargs)
+            finally:
+                self._job_wide = True
+        options = {"accumulate": self.gradient_accumulation_steps}
+        if (seed := self.dataloader_config.data_seed) is not None:
+            options["seed"] = seed
+        elif (
+            isinstance(sampler := getattr(data_loader, "sampler", None), RandomSampler) and sampler.generator
+        ):
+            options["seed"] = sampler.generator.initial_seed()
+        loader = self._job.wrap_loader(data_loader, **options)
+        places = self.device_placement if device_placement is None else device_placement
+        device = self.device if places else None
+        self._loader = TrainingLoader(self._job, loader, device, self.non_blocking)
+        return self._loader
+
+    # --- the step ---
+
+    @contextmanager
+    def accumulate(self, *models: Any) -> Generator[None]:
+        """Accumulate gradients until the training loader's batch is the last of its step."""
+        self.sync_gradients = self._loader is None or self._loader.ends_step
+        with ExitStack() as stack:
+            for model in () if self.sync_gradients else self._job.models:
+                stack.enter_context(model.no_sync())
+            yield
+
+    @contextmanager
+    def no_sync(self, model: Any) -> Generator[None]:
+        """Only accumulate the gradients of ``model`` within the block."""
+        with ExitStack() as stack:
+            if isinstance(model, DistributedDataParallel):
+                stack.enter_context(model.no_sync())
+            yield
+
+    def backward(self, loss: Any, **kwargs: Any) -> None:
+        """Run the backward. The last one of a step averages the gradients over the groups.
+
+        Raises:
+            SettingsError: the batch does not come from the training loader.
+        """
+        if self._loader is None or not self._loader.in_use:
+            raise SettingsError(
+                "accelerator.backward() ran outside a loop over the training data. The first DataLoader that is passed "
+                "to accelerator.prepare() must be the one that you train on"
+            )
+        last = all(one.require_backward_grad_sync for one in self._job.models)
+        if last:
+            self._job.before_backward()
+        super().backward(loss, **kwargs)
+        if last:
+            self._job.after_backward()
+
+    @property
+    def optimizer_step_was_skipped(self) -> bool:
+        """Whether the last step changed no weights, because of an overflow or because it was not committed."""
+        return self.manager.committed is False or super().optimizer_step_was_skipped
+
+    def set_trigger(self) -> None:
+        """Make ``check_trigger`` return True in all groups after the next step. Use it to stop early."""
+        self._job.request_stop()
+
+    def check_trigger(self) -> bool:
+        """Return whether any group has called ``set_trigger`` before the last step, and reset the trigger."""
+        triggered, self._job.stopping = self._job.stopping, False
+        return triggered
+
+    def end_training(self) -> None:
+        """Leave the run, and finish the trackers.
+
+        Raises:
+            GracefulExit: training ended before this group had caught up.
+        """
+        self._job.finish()
+        super().end_training()
+
+    # --- one writer ---
+
+    def print(self, *args: Any, **kwargs: Any) -> None:
+        """Print on the writer."""
+        if self.is_main_process:
+            print(*args, **kwargs)
+
+    def on_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Decorate ``function`` so that it runs only on the writer."""
+
+        @functools.wraps(function)
+        def on_writer(*args: Any, **kwargs: Any) -> Any:
+            return function(*args, **kwargs) if self.is_main_process else None
+
+        return on_writer
+
+    def init_trackers(self, *args: Any, **kwargs: Any) -> None:
+        """Start the trackers when this process first uses them as the writer. Call it on every process."""
+        self._start_trackers = functools.partial(super().init_trackers, *args, **kwargs)
+
+    def get_tracker(self, *args: Any, **kwargs: Any) -> Any:
+        """Return a tracker, or a blank one in a process that has not been the writer."""
+        self._ensure_trackers()
+        return super().get_tracker(*args, **kwargs)
+
+    def log(self, *args: Any, **kwargs: Any) -> None:
+        """Log to the trackers if this process is the writer."""
+        self._ensure_trackers()
+        if self.is_main_process:
+            super().log(*args, **kwargs)
+
+    def _ensure_trackers(self) -> None:
+        if not self.is_main_process or self.trackers or not self.log_with:
+            return
+        if self._start_trackers is None:
+            logger.warning(
+                "this group is now the writer, but cannot log: call init_trackers() on every process"
+            )
+            self.log_with = []
+        else:
+            self._start_trackers()
+
+    def save(self, *args: Any, **kwargs: Any) -> None:
+        """Save an object if this is the writer group."""
+        if self.manager.is_writer_group():
+            super().save(*args, **kwargs)
+
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        """Save a model without its wrapper, if this is the writer group."""
+        if self.manager.is_writer_group():
+            super().save_model(*args, **kwargs)
+
+    def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Save the job with its step and data position. Call it on every rank; only the writer group writes.
+
+        With ``automatic_checkpoint_naming``, checkpoints are numbered by step.
+        """
+        manager, project = self.manager, self.project_configuration
+        if not manager.is_writer_group():
+            return None
+        with manager.busy("saving"):
+            if project.automatic_checkpoint_naming:
+                project.iteration = manager.current_step()
+                output_dir = Path(self.project_dir, "checkpoints", f"checkpoint_{project.iteration}")
+                if manager.is_writer():
+                    shutil.rmtree(output_dir, ignore_errors=True)
+            progress = Path(output_dir, PROGRESS_FILE)  # Written last, it marks the checkpoint as complete.
+            if manager.is_writer():
+                progress.unlink(missing_ok=True)
+            self.wait_for_everyone()
+            location = super().save_state(output_dir, *args, **kwargs)
+            self.wait_for_everyone()
+            if manager.is_writer():
+                progress.with_suffix(".tmp").write_text(json.dumps(manager.progress()))
+                progress.with_suffix(".tmp").replace(progress)
+        manager.disk_saved(manager.last_commit())
+        return location
+
+    def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Resume the job, after ``prepare`` and before the first step.
+
+        Without ``input_dir``, load the newest complete checkpoint of ``automatic_checkpoint_naming``, if there is one.
+
+        Raises:
+            SettingsError: ``input_dir`` is incomplete, or was not written by this class.
+        """
+        if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
+            files = Path(self.project_dir, "checkpoints").glob(f"checkpoint_*/{PROGRESS_FILE}")
+            newest = max(files, key=lambda one: int(one.parent.name.rpartition("_")[2]), default=None)
+            input_dir = self.manager.ranks.exchange("resume", newest and str(newest.parent))[0]
+            if input_dir is None:
+                return
+        if input_dir is None or not (progress := Path(input_dir, PROGRESS_FILE).expanduser()).exists():
+            raise SettingsError(
+                f"{input_dir} is not a complete checkpoint of torchft_plus's Accelerator, because it has no "
+                f"{PROGRESS_FILE}: load an earlier one, or load only the weights"
+            )
+        self.manager.load_progress(json.loads(progress.read_text()))
+        super().load_state(input_dir, *args, **kwargs)
+        if (loader := self._job.loader) is not None:
+            loader.set_epoch(loader.epoch)
+
+    def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
+        """Return the training loader unchanged, because ``load_state`` has restored its position."""
+        if dataloader is self._loader:
+            return dataloader
+        return super().skip_first_batches(dataloader, num_batches)
+
+
+class TrainingLoader:
+    """An ``EpochDataLoader`` that moves its batches to the device. It forwards ``epochs``, ``set_epoch`` and the rest."""
+
+    def __init__(self, job: Job, loader: EpochDataLoader, device: Any, non_blocking: bool) -> None:
+        self._job, self._loader = job, loader
+        self._device, self._non_blocking = device, non_blocking
+        self.total_batch_size = loader.batch_size * job.manager.data_world_size()
+        self.total_dataset_length = len(loader.dataset)
+        self.in_use = False
+        """Whether the script has drawn a batch in the current epoch."""
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        for batch in self._job.batches():
+            self.in_use = True
+            yield batch if self._device is None else send_to_device(batch, self._device, self._non_blocking)
+        self.in_use = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+
+class _Scheduler(AcceleratedScheduler):
+    """Accelerate steps a scheduler once for each rank that it knows. This repeats that for each group."""
+
+    def __init__(self, groups: int, *args: Any) -> None:
+        super().__init__(*args)
+        self._groups = groups
+
+    def step(self, *args: Any, **kwargs: Any) -> None:
+        for _ in range(
+            self._groups if self.step_with_optimizer and self.gradient_state.sync_gradients else 1
+        ):
+            super().step(*args, **kwargs)

@@ -1,0 +1,213 @@
+"""The part of an integration that is the same for all frameworks: steps, data position and shared decisions."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.utils.data import DataLoader
+
+from torchft_plus.data.epoch_loader import EpochDataLoader
+from torchft_plus.data.held_values import HeldValues
+from torchft_plus.integrations.support import refuse
+from torchft_plus.manager.settings import SettingsError
+from torchft_plus.state.model.schedulers import schedulers_of
+from torchft_plus.torchft_api.ddp import DistributedDataParallel
+from torchft_plus.torchft_api.manager import GracefulExit, Manager
+from torchft_plus.torchft_api.optim import Optimizer
+
+logger = logging.getLogger(__name__)
+
+PROGRESS_FILE = "torchft_plus.json"
+"""Holds ``Manager.progress()`` in a checkpoint folder."""
+_STOP, _DECISIONS = "job stop", "job decisions "
+
+
+class Job:
+    """Run a framework's training loop on a Manager.
+
+    The framework draws from ``batches``, and calls ``before_backward`` and ``after_backward`` around the last backward of
+    each step.
+
+    Groups can exchange data only within a step. So what a group decides between two steps (to stop, which checkpoint is
+    the best) is sent with the second one, and binds all groups once that step is committed.
+
+    Args:
+        manager: this rank's Manager, or None to create one from the environment.
+    """
+
+    def __init__(self, manager: Manager | None) -> None:
+        self.manager = manager or Manager()
+        self.models: list[DistributedDataParallel] = []
+        self.loader: EpochDataLoader | None = None
+        self.stopping = False
+        """The groups have agreed to stop after the last committed step."""
+        self.finished = False
+        self.save_on_stop: Callable[[], object] = lambda: None
+        """Saves a checkpoint when an operator stops the run."""
+        self._optimizers: list[torch.optim.Optimizer] = []
+        self._stop_requested = False
+        self.up_to_date = False
+        """This group held the state after its last step, so what it has decided since then counts."""
+        self._held = HeldValues()
+        self._get_decisions: Callable[[], object] = lambda: None
+        self._set_decisions: Callable[[Any], object] = lambda _: None
+        self._decisions = "null"
+        """The decisions that the groups last agreed on, as JSON."""
+        self.manager.state.register_values(
+            "decisions",
+            lambda: {"_decisions": self._decisions, "stopping": self.stopping},
+            vars(self).update,
+            shared=False,
+        )
+
+    # --- set-up ---
+
+    def wrap_model(self, model: nn.Module, **options: Any) -> DistributedDataParallel:
+        """Return ``model`` in a ``DistributedDataParallel`` with ``options``."""
+        refuse(
+            {
+                "a sharded model (FSDP, tensor parallelism)": any(
+                    isinstance(one, DTensor) for one in model.parameters()
+                ),
+                "SyncBatchNorm": any(isinstance(one, nn.SyncBatchNorm) for one in model.modules()),
+            }
+        )
+        self.manager.set_rank_local([])
+        self.models.append(DistributedDataParallel(self.manager, model, **options))
+        return self.models[-1]
+
+    def wrap_optimizer(self, optimizer: torch.optim.Optimizer) -> Optimizer:
+        """Return ``optimizer`` in an ``Optimizer``."""
+        self._optimizers.append(optimizer)
+        return Optimizer(self.manager, optimizer)
+
+    def wrap_loader(self, loader: object, **options: Any) -> EpochDataLoader:
+        """Convert the training loader. ``options`` are those of ``EpochDataLoader.from_loader``."""
+        if not isinstance(loader, DataLoader):
+            raise SettingsError(
+                f"the training data is a {type(loader).__name__}, which torchft_plus cannot split among the groups: "
+                "use a torch DataLoader of a map-style dataset"
+            )
+        try:
+            self.loader = EpochDataLoader.from_loader(self.manager, loader, **options)
+        except TypeError as error:
+            raise SettingsError(
+                "torchft_plus does not support an IterableDataset, a batch_sampler or a sampler that splits by rank "
+                "in the training DataLoader: use a map-style dataset with a batch_size"
+            ) from error
+        return self.loader
+
+    def share_decisions(self, get: Callable[[], object], set: Callable[[Any], object]) -> None:
+        """Keep JSON values that follow from evaluations equal in all groups, also in one that missed an evaluation."""
+        self._get_decisions, self._set_decisions = get, set
+
+    # --- the loop ---
+
+    @property
+    def refused(self) -> bool:
+        """Whether this group failed to commit its last step. Its counters must not advance, and may jump afterwards."""
+        return self.manager.last_outcome is not None and self.manager.last_outcome.refused
+
+    @property
+    def holds_state(self) -> bool:
+        """Whether this group's weights are the run's."""
+        manager = self.manager
+        if manager.in_step:
+            return manager.is_participating()
+        return manager.last_outcome is None or self.up_to_date
+
+    def locate(self) -> None:
+        """Make the Manager's step and the loader's position the run's. After a start or a refusal, this begins a step."""
+        if self.manager.last_outcome is None or self.refused:
+            self._begin_step()
+
+    def batches(self) -> Iterator[Any]:
+        """Yield the rest of the epoch's batches."""
+        assert self.loader is not None
+        batches = iter(self.loader)
+        while True:
+            self._prepare_step()
+            try:
+                batch = next(batches)
+            except StopIteration:
+                return
+            except GracefulExit as leaving:
+                self._leave(leaving)
+                raise
+            yield batch
+
+    def request_stop(self) -> None:
+        """Ask all groups to stop after the next step. Ignored in a group that has just been catching up."""
+        self._stop_requested |= self.up_to_date or self.manager.current_step() == 0
+
+    def before_backward(self) -> None:
+        """Add this group's decisions to the step."""
+        if self._stop_requested:
+            self.manager.average_scalars({_STOP: 1})
+        if self.up_to_date and (text := json.dumps(self._get_decisions())) != self._decisions:
+            # The text is sent as a scalar's name. Its value ranks the writer's version first.
+            self.manager.average_scalars({_DECISIONS + text: self.manager.is_writer()})
+
+    def after_backward(self) -> None:
+        """Adopt the decisions that came with the step."""
+        outcome, averages = self.manager.last_outcome, self.manager.scalar_averages
+        if self.manager.in_step or outcome is None:
+            raise SettingsError(
+                "the last backward of a step did not finish it: compute the loss with the prepared model, and run "
+                "forwards that get no backward under torch.no_grad()"
+            )
+        was_up_to_date, self.up_to_date = self.up_to_date, not (outcome.refused or outcome.catching_up)
+        if outcome.refused:
+            self._held.hold(self.manager.state)
+            return
+        if _STOP in averages:
+            self.stopping, self._stop_requested = True, False
+        offers = [(rank, name) for name, rank in averages.items() if name.startswith(_DECISIONS)]
+        if offers:
+            self._decisions = max(offers)[1].removeprefix(_DECISIONS)
+        if (offers or not was_up_to_date) and self._decisions != "null":
+            self._set_decisions(json.loads(self._decisions))
+
+    def finish(self) -> None:
+        """Leave the run.
+
+        Raises:
+            GracefulExit: training ended before this group had caught up, so the script must not use its weights.
+        """
+        complete, self.finished = self.holds_state, True
+        self.manager.shutdown()
+        if not complete:
+            logger.warning("training ended before this group had caught up, so it exits without a model")
+            raise GracefulExit
+
+    def _prepare_step(self) -> None:
+        if not self.manager.started:
+            # A group that is catching up cannot compute the metric, and would use another learning rate.
+            by_metric = [
+                type(one).__name__
+                for one in schedulers_of(self._optimizers)
+                if isinstance(one, ReduceLROnPlateau) or type(one).__name__ == "GreedyLR"
+            ]
+            refuse(dict.fromkeys(by_metric, True))
+        # Frameworks step their schedulers and scalers after a refused step too.
+        self._held.restore(self.manager.state)
+        self._held.release()
+
+    def _begin_step(self) -> None:
+        self._prepare_step()
+        try:
+            self.manager.ensure_step()
+        except GracefulExit as leaving:
+            self._leave(leaving)
+            raise
+
+    def _leave(self, leaving: GracefulExit) -> None:
+        if leaving.save and self.up_to_date:
+            self.save_on_stop()

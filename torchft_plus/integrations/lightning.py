@@ -1,0 +1,360 @@
+"""Fault tolerance for Lightning's ``Trainer``."""
+
+from __future__ import annotations
+
+import csv
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from lightning.fabric.utilities.rank_zero import rank_zero_only
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from lightning.pytorch.loggers.utilities import _log_hyperparams  # pyright: ignore[reportPrivateUsage]
+from lightning.pytorch.plugins.environments import TorchElasticEnvironment
+from lightning.pytorch.strategies import DDPStrategy
+
+from torchft_plus.data.epoch_loader import EpochDataLoader
+from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.manager.settings import SettingsError
+from torchft_plus.torchft_api.manager import Manager
+
+_PROGRESS_KEY = "torchft_plus"
+_LOG_VERSION = "torchft_plus"
+_UNSUPPORTED_CALLBACKS = {
+    "BaseFinetuning",
+    "BatchSizeFinder",
+    "GradientAccumulationScheduler",
+    "LearningRateFinder",
+    "ModelPruning",
+    "OnExceptionCheckpoint",
+    "StochasticWeightAveraging",
+    "WeightAveraging",
+}
+"""They change weights or steps outside the optimizer, or save in the middle of a step."""
+
+_DDPStrategy: Any = DDPStrategy
+
+
+class FaultTolerantStrategy(_DDPStrategy):
+    """A fault-tolerant replacement for Lightning's ``DDPStrategy``.
+
+    ``devices`` and ``num_nodes`` of the ``Trainer`` describe one group.
+
+    Example::
+
+        trainer = lightning.Trainer(strategy=FaultTolerantStrategy(), max_epochs=3)
+
+    Args:
+        manager: this rank's Manager. Default: one that is configured by the environment.
+        kwargs: passed to ``DDPStrategy``.
+
+    Raises:
+        SettingsError: a setting is not supported. The message names it. Most are checked when ``fit`` starts.
+    """
+
+    def __init__(self, manager: Manager | None = None, **kwargs: Any) -> None:
+        check_version("lightning")
+        names = ("ddp_comm_hook", "ddp_comm_state", "ddp_comm_wrapper", "model_averaging_period")
+        refuse({name: kwargs.get(name) for name in names})
+        refuse({"start_method": kwargs.get("start_method", "popen") != "popen"})
+        # Under SLURM, Lightning would count the ranks of all groups.
+        kwargs.setdefault("cluster_environment", TorchElasticEnvironment())
+        super().__init__(**kwargs)
+        self._given_manager = manager
+        self._job: Any = None
+        self._loader: _TrainingLoader | None = None
+        self._writing = self._has_logged = False
+
+    @property
+    def manager(self) -> Manager:
+        """This rank's Manager. It exists once ``fit`` has started."""
+        return self._job.manager
+
+    @property
+    def is_global_zero(self) -> bool:
+        """Whether this process is the job's writer. The role moves when its group dies."""
+        return super().is_global_zero if self._job is None else self.manager.is_writer()
+
+    @property
+    def _trainer(self) -> Any:
+        return self.lightning_module.trainer
+
+    @property
+    def _fitting(self) -> bool:
+        return self._trainer.state.fn == "fit"
+
+    # --- set-up ---
+
+    def setup_environment(self) -> None:
+        trainer = self._trainer
+        if self._fitting:
+            self._check_settings()
+        super().setup_environment()
+        if self._job is None:
+            self._job = Job(self._given_manager)
+            self._on_sigterm = signal.getsignal(signal.SIGTERM)
+            # Names that depend on which files exist would differ between the groups.
+            for logger in trainer.loggers:
+                if isinstance(logger, CSVLogger | TensorBoardLogger) and vars(logger)["_version"] is None:
+                    vars(logger)["_version"] = _LOG_VERSION
+            for callback in trainer.checkpoint_callbacks:
+                callback._enable_version_counter = False
+        # Before the first step, a restarted group cannot know whether another one is writing.
+        self._set_writing(not self._fitting and self.is_global_zero)
+
+    def _check_settings(self) -> None:
+        trainer, limit = self._trainer, self._trainer.limit_train_batches
+        kinds = {kind.__name__ for one in trainer.callbacks for kind in type(one).__mro__}
+        refuse(
+            {
+                "a second call of fit()": self._job and self._job.models,
+                "automatic_optimization=False": not self.lightning_module.automatic_optimization,
+                "sync_batchnorm": self._layer_sync,
+                "overfit_batches": trainer.overfit_batches,
+                "reload_dataloaders_every_n_epochs": trainer.reload_dataloaders_every_n_epochs,
+                "a time as val_check_interval": trainer._val_check_time_interval,
+                "limit_train_batches=0": not limit,
+            }
+            | dict.fromkeys(sorted(kinds & _UNSUPPORTED_CALLBACKS), True)
+        )
+
+    def _setup_model(self, model: Any) -> Any:
+        return self._job.wrap_model(model, **self._ddp_kwargs)
+
+    def setup_optimizers(self, trainer: Any) -> None:
+        super().setup_optimizers(trainer)
+        refuse({"a model without an optimizer": type(self.optimizers[0]).__name__ == "_MockOptimizer"})
+        self._optimizer = self._job.wrap_optimizer(self.optimizers[0])
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        trainer = self._trainer
+        if not trainer.training:
+            return dataloader
+        refuse({"several training DataLoaders": self._loader is not None})
+        loader = self._job.wrap_loader(dataloader, accumulate=trainer.accumulate_grad_batches)
+        self._loader = _TrainingLoader(trainer, self._job, loader)
+        return self._loader
+
+    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
+        if _PROGRESS_KEY not in checkpoint:
+            raise SettingsError(
+                "the checkpoint was not written by FaultTolerantStrategy, so it has no data position: load its weights "
+                "with load_from_checkpoint, and call fit() without ckpt_path"
+            )
+        super().load_optimizer_state_dict(checkpoint)
+        self.manager.load_progress(checkpoint[_PROGRESS_KEY])
+
+    def on_train_start(self) -> None:
+        trainer, job, loader = self._trainer, self._job, self._loader
+        assert loader is not None
+        batches, accumulate = trainer.num_training_batches, trainer.accumulate_grad_batches
+        refuse(
+            {
+                "a limit_train_batches that is no multiple of accumulate_grad_batches": batches < len(loader)
+                and batches % accumulate
+            }
+        )
+        if self._on_sigterm is not None:
+            signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would not leave gracefully.
+        job.share_decisions(self._get_decisions, self._set_decisions)
+        job.save_on_stop = self._save_last
+        self._min_steps = trainer.min_steps or 0
+        # The loader knows the position, so Lightning need not work it out from a checkpoint's counters.
+        fit_loop = trainer.fit_loop
+        fit_loop.on_iteration_done()
+        fit_loop.epoch_loop.on_iteration_done()
+        fit_loop.epoch_loop.val_loop.on_iteration_done()
+        for epochs in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
+            epochs.ready = epochs.started = epochs.processed
+        loader.locate()
+        self._set_writing(self.is_global_zero)
+        self._defer_stop()
+
+    # --- the step ---
+
+    def pre_backward(self, closure_loss: torch.Tensor) -> None:
+        trainer = self._trainer
+        if not self.model.require_backward_grad_sync:
+            return
+        enough = trainer.global_step >= self._min_steps and trainer.current_epoch >= (trainer.min_epochs or 0)
+        if trainer.should_stop and enough:
+            self._job.request_stop()
+        self._job.before_backward()
+
+    def post_backward(self, closure_loss: torch.Tensor) -> None:
+        trainer, job = self._trainer, self._job
+        if not self.model.require_backward_grad_sync:
+            return
+        trusted = job.up_to_date
+        job.after_backward()
+        trainer.should_stop = job.stopping or (trainer.should_stop and trusted)
+        self._set_writing(self.is_global_zero)
+        self._defer_stop()
+        if job.refused and self._loader is not None:
+            self._loader.undo_step()
+
+    def optimizer_step(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        return super().optimizer_step(self._optimizer, *args, **kwargs)
+
+    def _defer_stop(self) -> None:
+        """Keep Lightning from acting on ``should_stop`` until the groups have agreed, by raising ``min_steps``."""
+        steps = None if self._job.stopping else max(self._min_steps, self.manager.current_step() + 2)
+        self._trainer.fit_loop.epoch_loop.min_steps = steps
+
+    def on_validation_start(self) -> None:
+        if self._fitting and self.manager.started:
+            self._validating = self.manager.busy("validating")
+            self._validating.__enter__()
+
+    def on_validation_end(self) -> None:
+        if self._fitting and self.manager.started:
+            self._validating.__exit__(None, None, None)
+
+    def on_train_end(self) -> None:
+        self._job.finish()
+
+    def teardown(self) -> None:
+        self.model = self.lightning_module
+        super().teardown()
+
+    def _deciders(self) -> list[Any]:
+        return [one for one in self._trainer.callbacks if isinstance(one, EarlyStopping | ModelCheckpoint)]
+
+    def _get_decisions(self) -> list[Any]:
+        return [_encode(one.state_dict()) for one in self._deciders()]
+
+    def _set_decisions(self, decisions: list[Any]) -> None:
+        for callback, state in zip(self._deciders(), decisions, strict=True):
+            callback.load_state_dict(_decode(state, self.root_device))
+
+    # --- one writer ---
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        manager = self.manager
+        if not manager.is_writer():
+            return
+        checkpoint = checkpoint | {_PROGRESS_KEY: manager.progress()}
+        if not self._fitting or self._job.finished:
+            super().save_checkpoint(checkpoint, *args, **kwargs)
+            return
+        with manager.busy("saving"):
+            super().save_checkpoint(checkpoint, *args, **kwargs)
+        if "optimizer_states" in checkpoint:
+            manager.disk_saved(manager.last_commit())
+
+    def _save_last(self) -> None:
+        if (callback := self._trainer.checkpoint_callback) is not None:
+            self._trainer.save_checkpoint(callback.format_checkpoint_name({}, callback.CHECKPOINT_NAME_LAST))
+
+    def _set_writing(self, writing: bool) -> None:
+        """Turn this process's loggers on or off. Lightning gates them by ``rank_zero_only.rank``."""
+        trainer, began, self._writing = self._trainer, writing and not self._writing, writing
+        rank_zero_only.rank = 0 if writing else self.global_rank or 1  # pyright: ignore[reportFunctionMemberAccess]
+        if not began:
+            return
+        for logger in trainer.loggers:
+            if isinstance(logger, CSVLogger):
+                _open_csv(logger, keep=self.manager.last_outcome is not None or trainer.global_step > 0)
+        if trainer.enable_autolog_hparams and not self._has_logged:
+            _log_hyperparams(trainer)
+        self._has_logged = True
+
+
+class _TrainingLoader:
+    """Yields the batches of an ``EpochDataLoader``, and keeps Lightning's counters at the run's position.
+
+    It does not end when the position jumps to a later epoch, so Lightning runs no hooks for the epochs in between.
+    """
+
+    def __init__(self, trainer: Any, job: Job, loader: EpochDataLoader) -> None:
+        self._trainer, self._job, self._loader = trainer, job, loader
+        self.dataset, self.batch_size, self.sampler = loader.dataset, loader.batch_size, loader
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        job, loader = self._job, self._loader
+        while self.locate():
+            for batch in job.batches():
+                self._count(loader.batches_done - 1)
+                yield batch
+                if job.refused and not job.manager.in_step:
+                    break
+
+    def locate(self) -> bool:
+        """Move Lightning's counters to the run's position, and return whether steps are left."""
+        loader = self._loader
+        if not self._is_over():
+            self._job.locate()
+        loader.set_epoch(self._epoch())
+        self._count(loader.batches_done)
+        return not self._is_over()
+
+    def undo_step(self) -> None:
+        """Take back a refused step, which Lightning is about to count."""
+        self._count(self._loader.batches_done)
+        loop = self._trainer.fit_loop.epoch_loop
+        loop.batch_progress.is_last_batch = False
+        loop.automatic_optimization.optim_progress.optimizer.step.total.completed -= 1
+        self._trainer.fit_loop._data_fetcher.done = False
+
+    def _epoch(self) -> int:
+        """Return the epoch of the next batch. With ``limit_train_batches``, an epoch ends before the data does."""
+        return self._loader.epoch + (self._loader.batches_done >= self._trainer.num_training_batches)
+
+    def _is_over(self) -> bool:
+        trainer = self._trainer
+        return (
+            0 <= trainer.max_steps <= self._job.manager.current_step()
+            or 0 <= trainer.max_epochs <= self._epoch()
+        )
+
+    def _count(self, batches: int) -> None:
+        """Set the counters to ``batches`` finished batches of the loader's epoch."""
+        fit_loop, epoch, steps = self._trainer.fit_loop, self._loader.epoch, self._job.manager.current_step()
+        loop = fit_loop.epoch_loop
+        for tracker in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
+            jump = epoch - tracker.processed
+            tracker.ready, tracker.started = tracker.ready + jump, tracker.started + jump
+            tracker.processed = tracker.completed = epoch
+        total = epoch * self._trainer.num_training_batches + batches
+        for tracker, count in (
+            (loop.batch_progress.current, batches),
+            (loop.batch_progress.total, total),
+            (loop.automatic_optimization.optim_progress.optimizer.step.total, steps),
+        ):
+            vars(tracker).update(dict.fromkeys(vars(tracker), count))
+        loop._batches_that_stepped = steps
+        fit_loop._data_fetcher.fetched = batches
+
+
+def _open_csv(logger: Any, keep: bool) -> None:
+    """Open the logger's file. With ``keep``, continue the previous writer's rows, which ``CSVLogger`` would delete."""
+    logger._flush_logs_every_n_steps = 1  # Buffered rows would be lost with the process.
+    file = Path(logger.log_dir, "metrics.csv")
+    if not (keep and file.exists()):
+        return
+    aside = file.replace(file.with_suffix(".tmp"))
+    writer = logger.experiment
+    aside.replace(file)
+    with file.open(newline="") as rows:
+        writer.metrics_keys = next(csv.reader(rows), [])
+
+
+def _encode(value: Any) -> Any:
+    if isinstance(value, torch.Tensor):
+        return {"tensor": value.item(), "dtype": str(value.dtype).removeprefix("torch.")}
+    return {key: _encode(one) for key, one in value.items()} if isinstance(value, dict) else value
+
+
+def _decode(value: Any, device: torch.device) -> Any:
+    if not isinstance(value, dict):
+        return value
+    if "tensor" in value:
+        return torch.tensor(value["tensor"], dtype=getattr(torch, value["dtype"]), device=device)
+    return {key: _decode(one, device) for key, one in value.items()}
