@@ -1,6 +1,11 @@
 """What a finished run proves: groups agree bit for bit, and hold what plain torch computes. Run in a child.
 
 ``python -m fuzz.judge`` with FUZZ_FOLDER and FUZZ_EXPELLED: reads records and events there, writes ``verdict.json``.
+
+A recovery that ends the run is a deviation, unless the script itself makes the groups differ, through a schedule that
+follows each group's own loss. If an update draws from the global random generator, the returning group may exit, but
+the others must continue correctly. One rejection is accepted although torch's DDP trains the loop: several backward
+passes in one step without ``no_sync()``.
 """
 
 from __future__ import annotations
