@@ -27,7 +27,7 @@ _DESCRIPTION = """\
 Estimate goodput at a given failure rate. Compares this system with torchft-like policies, restarts from checkpoints
 (at full size, elastic, or from cloud storage), and a single controller that rolls back to a snapshot.
 Goodput is committed steps x contributing groups, divided by the same product for a run without failures.
-docs/simulation.md says what is real, what is modelled, and every assumption.
+The results come from a model. docs/benchmarks.md describes its assumptions.
 """
 
 

@@ -1,4 +1,14 @@
-"""Our policy: survivors lose no step and never wait for a download. Recovery times come from the real cores."""
+"""Our policy: survivors lose no step and never wait for a download. Recovery times come from the real cores.
+
+- The step in progress at a death ends once it is computed and the new quorum exists, without the dead group's share. A
+  reduction that had begun is repeated.
+- ``--silent-share`` (10 %) of the failures are detected only by the default heartbeat limit of 5 s.
+- A returning group joins at a step boundary, and fetches while the others train. They wait for its replay, which takes
+  ``--apply-share`` (2 %) of a step per missed step. It contributes from the next gradient on.
+- The death of a group that is still catching up costs nothing.
+- Steps continue while the Lighthouse is down, but membership changes wait for it. See ``--lighthouse-mtbf`` (default:
+  never) and ``--lighthouse-restart-seconds`` (30).
+"""
 
 from __future__ import annotations
 

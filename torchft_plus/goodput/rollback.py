@@ -1,4 +1,16 @@
-"""Three policies that recover by rolling all groups back to a saved state (docs/simulation.md)."""
+"""Three policies that recover by rolling all groups back to a saved state.
+
+All times are assumptions, and none of these systems was run. In their favor, failures are detected at once, although an
+NCCL watchdog takes minutes, and their coordinators never fail.
+
+- ``elastic`` follows "torchrun (Elastic Launch)" in PyTorch's documentation. The remaining groups restart in half the
+  usual time, since they need no new machine, and continue from the last checkpoint. A group that returns during a
+  restart costs nothing.
+- ``cloud-async`` follows PyTorch's recipe "Asynchronous Saving with Distributed Checkpoint". All groups restart at full
+  size, and download the last complete save.
+- ``controller`` follows "Resilient training with Pathways" in Google Cloud's documentation. Its snapshots survive any
+  failure.
+"""
 
 from __future__ import annotations
 

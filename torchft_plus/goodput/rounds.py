@@ -1,6 +1,10 @@
 """Measures our recovery times by running failures and restarts through the production code in ``torchft_plus.simulator``.
 
 The oracles check the promises after every event: a survivor that lost a gradient would end the trial.
+
+The simulated network takes 0 to 2 ms per message, and builds a communicator in 10 ms. Real ones take longer, so
+``Scenario.reconfigure_s`` is added to every new quorum. Two failures in one round are counted in sequence, and a
+smaller quorum is charged the delays of the full one.
 """
 
 from __future__ import annotations

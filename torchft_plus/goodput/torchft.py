@@ -1,6 +1,18 @@
 """A torchft-like policy: a failure costs all groups the step (or window) and a heartbeat timeout, and all wait for a joiner.
 
-The figures were measured with torchft 0.2.0 (docs/simulation.md).
+The figures were measured with torchft 0.2.0 on CPUs with gloo.
+
+- All groups finish computing the step in progress, and lose it. The next quorum forms when the dead group's heartbeats
+  time out, after 5 s (tuned: 1 s). No replacement is admitted earlier.
+- A joiner's download starts with a step, and the others wait if it outlasts that step. The joiner contributes from the
+  next step on.
+- No step starts while the Lighthouse is down. With the defaults, all trainers exit after 60 s and return to a
+  checkpoint. Tuned, they wait, and resume 1.9 s after it returns.
+- With ``--sync-every N``, all of this applies to windows of N steps. ``--window-loss any`` loses the window to a death
+  at any time. ``sync`` loses it only to a death during the final reduction, which is correct if the quorum forms only
+  then. We have not measured which applies.
+- In torchft's favor, survivors never crash, although they often do with its DDP. The wait for the process group's
+  timeout (60 s) after a silent failure inside an allreduce is not modeled either.
 """
 
 from __future__ import annotations
