@@ -1,4 +1,13 @@
-"""Detects lost and overdue processes (rule L6). Holds the transitions of ``Liveness`` after a hello."""
+"""Detects lost and overdue processes (rule L6). Holds the transitions of ``Liveness`` after a hello.
+
+Five heartbeats fit into the limit, and only every second one is answered, because a reply costs nearly as much as a
+heartbeat. If all members are silent for three fifths of the limit, the Lighthouse assumes that it is partitioned, and
+declares no member lost. Once one member is back, the others have ``restart_grace`` to follow. Members that never return
+are gone after ``outage_limit``.
+
+A stream that closes before its handshake also gets ``restart_grace``: after a cut, TCP may connect just as the member
+abandons that attempt. In exchange, a death at that moment is detected later, unless a launcher or peer reports it.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,10 @@ revocation.
 A member of the last quorum has the head (step, id of that quorum), and any other replica (step, 0). The base of
 the next quorum is therefore the greatest step, as in torchft. torchft's groups vote only internally, so P1 and P2
 do not hold for this job.
+
+The reply to a heartbeat is held for two fifths of the heartbeat limit, so a broken connection reveals a death. The
+member is lost unless it reconnects within 300 ms. The Lighthouse never waits for a lost member, even if it had the only
+state, and announces the lost steps. L8 evicts no member.
 """
 
 from __future__ import annotations

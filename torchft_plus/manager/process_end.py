@@ -6,6 +6,10 @@ that the other groups continue immediately. The process then exits with Python's
 Python ends daemon threads by unwinding them, and the C++ runtime aborts the process (SIGABRT) if one of them is in
 native code at that moment. So our own threads are stopped first. After an unhandled exception the status is known, so
 the process exits without unwinding the other threads.
+
+After an unhandled exception, exit handlers registered after ours still run, and the script's non-daemon threads get 5
+s. torch's calls that connect to a store or to gloo peers cannot be interrupted, so ``communicators/deadline.py`` parks
+a thread that returns from one during exit. A forked child closes nothing of its parent's.
 """
 
 from __future__ import annotations

@@ -7,6 +7,11 @@ from a hook belongs to the innermost running task. Under reentrant checkpointing
 While the callbacks of a nested task run, the node that started it is still being evaluated on this thread. So a task
 without such a node is the outermost one. For a nested task, the check is repeated for the outer task, from the next
 node that it evaluates.
+
+A backward does not end the step if no parameter accumulates in it, if it runs under ``no_sync()`` or inside a wrapped
+forward, or if it bypasses outputs that still await their own (a chunked loss). If none ends the step,
+``Optimizer.step`` does. Compiled autograd runs no callbacks and is rejected. So are gradients that arrive late from
+more than 60 nested backwards.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Each member owns one part of the values. Stage 1 is an all-to-all: every member encodes its values and sends each part
 to its owner. The owner decodes the parts, sums them in float32 in rank order, and encodes the sum. Stage 2 is an
 all-gather of the encoded sums. All members decode the same bytes, so their results are bitwise identical.
+
+A non-finite value makes its block NaN. Buffers, presence flags and a lone group's gradients are not quantized. Error
+feedback is local to the group, changes only on commit, and is dropped when the group heals. ``should_quantize`` selects
+int8; torchft's fp8 has the same size and a larger error.
 """
 
 from __future__ import annotations

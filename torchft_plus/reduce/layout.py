@@ -2,6 +2,11 @@
 
 Buckets follow the *reverse* order of registration, which is roughly the order in which gradients appear. They depend on
 nothing observed at run time, so every replica posts the same operations, whenever its hooks fire.
+
+Frozen parameters have their own buckets, which take no memory and are not posted. A replica that gets a gradient for
+one sets a flag in the last bucket, the round is repeated, and all replicas post that bucket from then on. Each new
+communicator starts with these buckets inactive, so that joiners agree. A new layout would need a second agreement with
+joiners, and slots in every bucket would send a frozen base model in every step.
 """
 
 from __future__ import annotations

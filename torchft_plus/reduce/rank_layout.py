@@ -1,7 +1,20 @@
 """Pure functions that decide whether the plain tensors of a group's ranks are copies of one model or parts of it.
 
 A DTensor says how it is placed, and a plain tensor does not. The evidence is what the ranks hold at the start, and whether
-they exchange activations in the first step. docs/architecture.md has the table.
+they exchange activations in the first step.
+
+- Equal values are copies, unless the ranks exchange activations.
+- Different seeds (all random parameters differ, no DTensors) are copies that take rank 0's values. If the ranks
+  exchange activations, they are parts as long as no rank has used rank 0's values, as in a pipeline, and are otherwise
+  rejected.
+- Different values are parts if other trained parameters are equal or under torch's DDP, or if the ranks exchange
+  activations. Other differences in values are rejected.
+- Different names or shapes are parts.
+
+An exchange is a send, a receive, an all-to-all, or a collective on floating-point tensors larger than a few metrics.
+Scattering a batch does not count, nor does communication in the backward pass or inside torch's DDP, FSDP and
+SyncBatchNorm. DTensor collectives count only if all parameters are plain and start with different values. A restarted
+group takes the decision from the others.
 """
 
 from __future__ import annotations

@@ -4,6 +4,12 @@ Each operation is saved with its input. When a communicator breaks, all operatio
 next one, in their original order. That happens either at once, so that a waiting script sees the final result, or at
 the end of the step. If the script has seen a result that must be replaced, because other members did not receive all of
 it, every member refuses the step: P1 takes precedence over P3.
+
+The retrier thread posts the operations again. If only waiting threads did, a rank that has its result could sit in a
+collective with a rank that does not, and deadlock two groups. A repeated round in the same quorum keeps its results,
+unless a group abstains and so changes the averages. A wait has the step's deadline (P6). After 0.1 s, the leader tells
+its peers which result it is waiting for, and a group is late only if it has sent no block and is not waiting for the
+same result. User callbacks run under no lock.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Every member divides by the same power of two, which is exact except for subnormal results. The divisor is the number of
 members times their largest weight, each rounded up to a power of two. The sum is then never larger than the largest
 contribution. One pass multiplies the result by that divisor and divides it by the total weight.
+
+Members learn the largest weight from the mesh hellos. The round is repeated with a new divisor if a weight does not
+fit, or if all weights are 16 times smaller, which would underflow float16. Plain sums and a lone replica are not
+scaled. Values within a few units in the last place of the format's maximum can still round to infinity.
 """
 
 from __future__ import annotations

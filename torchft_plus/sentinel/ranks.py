@@ -3,6 +3,13 @@
 The comparison between groups pairs equal group ranks, so it misses ranks that differ in the same way in every group. Each
 rank puts its digests into the names of the step's scalars, which are summed over all ranks. The sums count the ranks with
 each digest, and every rank of every group reads the same counts.
+
+Only parameters that should be equal are compared. In a partitioned model, these are the non-constant parameters that
+started equal, so a shared trunk that nothing averages ends the run in its second step. Experts and pipeline stages are
+exempt. A difference in only some groups is left to the sentinel, which can heal it. On accelerators, a difference in
+what torch keeps equal is only a warning, because kernels need not be reproducible across devices. Under TorchTitan it
+gives a warning and a ``divergence`` event, and with ``semi_sync_method`` ranks are not compared. Optimizer state is not
+compared; a difference there reaches the parameters one step later.
 """
 
 from __future__ import annotations

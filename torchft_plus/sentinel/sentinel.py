@@ -1,4 +1,9 @@
-"""One rank's sentinel: digests its shard of the shared state, and adds the digests to the control blocks."""
+"""One rank's sentinel: digests its shard of the shared state, and adds the digests to the control blocks.
+
+Data positions are not digested. Large host tensors are digested in the background, and the digest is discarded if they
+change meanwhile. Each rank proposes a number of slices, and the largest proposal wins. Each block repeats the last four
+digests, so that a late one is still compared.
+"""
 
 from __future__ import annotations
 

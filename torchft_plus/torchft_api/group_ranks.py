@@ -2,6 +2,10 @@
 
 Rank r is averaged with rank r of the other groups, as for any layout. After the commit the ranks of each group average those
 results among themselves. So a retry, a top-up and a recovery never involve the collectives inside a group.
+
+The stage has its own communicator, so ``torch.distributed`` is optional. It runs an all-to-all, a sum in rank order and
+an all-gather, because an allreduce may round differently on another group's hardware. A buffer is averaged if its
+module's parameters are, and a group's weight is the mean of its ranks' weights.
 """
 
 from __future__ import annotations

@@ -3,6 +3,13 @@
 A step begins with the first such call, and ends with its last backward or when an optimizer steps. A loop may call
 ``zero_grad`` right after the update, and update schedulers or weight averages after that. So ``zero_grad`` only
 requests a step, and the next forward opens it. The state that peers read at the boundary is then complete.
+
+In the first step, or without a wrapped model, ``zero_grad`` opens the step itself. If a script bypasses the wrapper's
+forward, the step opens during the backward pass. A joiner cannot load state there, and exits with an error if every
+step begins that way. A model with buffers is rejected, because its state has already changed.
+
+Dropping gradients marks the round stale and keeps the quorum. Only ``start_quorum()`` after data was posted ends the
+quorum. Several optimizers share one vote.
 """
 
 from __future__ import annotations

@@ -3,6 +3,14 @@
 A step costs four frames per edge. Blocks travel up as a tally, and the root's tally travels down. The yes votes from
 this side of an edge are sent to the neighbour once they are complete. That hides which member is late, so partial
 progress is also forwarded in a round that a member *watches*, or that takes too long.
+
+Identical blocks are merged, and every member computes the same summary and verdict as in a full mesh. A new block field
+therefore needs no code here, unless it differs for every member. Presence arrives up to 10 ms late per hop, which
+extends ``sync_grace_seconds`` by as much.
+
+The root does not compute the summary, so that every member runs the same code as in a full mesh. Fences are not
+flooded, because every leader would handle one frame per member. Presence is not sent on a timer, which would fire in
+most steps.
 """
 
 from __future__ import annotations

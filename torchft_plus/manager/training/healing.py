@@ -1,4 +1,10 @@
-"""Brings a joiner in sync: what it records, when it waits, and when it starts over. Runs on the training thread."""
+"""Brings a joiner in sync: what it records, when it waits, and when it starts over. Runs on the training thread.
+
+A joiner whose loop writes to tensors that are still arriving starts over, and receives them into separate memory. A
+group ends after eight consecutive failures with the same cause, or after an exception inside the optimizer's step. The
+replay is spread over boundaries (``pace``), because a slow optimizer would otherwise make the other groups wait for
+seconds.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,14 @@
 A version starts as references to live tensors. Just before the training thread modifies them (``before_update``),
 the version copies what its readers still need and releases the rest (``version_memory``). Training never waits for
 a reader.
+
+The copy starts in the background while ``finish_step`` waits for the other groups, and works backward, because readers
+start at the front. Copying in ``start_step`` would waste memory, since readers may finish during the backward pass.
+Huge pages were slower, and freeing the copies gradually did not shorten any step. A donor does not copy only its own
+share, because half of the version would be gone if the other donor died.
+
+If a script modifies a tensor within the step, the version is dropped, and for the next minute the donor copies such
+tensors at every boundary. The manifest's digest catches writes that version counters miss.
 """
 
 from __future__ import annotations

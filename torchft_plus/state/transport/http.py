@@ -1,4 +1,14 @@
-"""The subset of HTTP/1.1 that state transfer needs: size-limited headers, and bodies sent and received in place."""
+"""The subset of HTTP/1.1 that state transfer needs: size-limited headers, and bodies sent and received in place.
+
+A broken connection is retried for ``transfer_stall_ms``. A donor is dropped after a second try if it sends less than 1
+MiB in that time or malformed data, at once if it refuses or would make all other donors wait, and after 32 corrupt
+pieces.
+
+The donor checksums each megabyte just before sending it, while it is in cache. These were measured and rejected:
+checksums on a second thread (no faster, a quarter more CPU time), ``splice`` (slower with 4 kB pages), smaller pieces
+(more calls), a second connection per donor (a tenth faster at 512 MB, slower at 64 MB), and looking up several pieces
+at once (1 or 2 % faster, but blind to memory that is released meanwhile).
+"""
 
 from __future__ import annotations
 
