@@ -14,6 +14,7 @@ nav:
   - Train:
       - Quickstart: quickstart.md
       - PyTorch: pytorch.md
+      - Trainer, Accelerate, Lightning: frameworks.md
       - TorchTitan: torchtitan.md
       - From torchft: from-torchft.md
       - DiLoCo and LocalSGD: diloco.md
@@ -32,15 +33,11 @@ nav:
   - Look up:
       - API: api.md
       - Configuration: configuration.md
-      - State: state.md
       - Events: events.md
-      - Compatibility: compatibility.md
       - Changelog: changelog.md
   - Evaluate:
       - Limits: limits.md
       - Benchmarks: benchmarks.md
-      - Convergence: convergence.md
-      - Goodput model: simulation.md
   - Develop:
       - Architecture: architecture.md
       - Protocol: protocol.md

@@ -1,4 +1,10 @@
-"""Version checks for stored formats. docs/compatibility.md lists the formats and their versions."""
+"""Version checks for stored formats. docs/api.md lists the formats and their versions.
+
+A state dict has its version only once training has started. Before that it is the template that
+``torch.distributed.checkpoint.load`` fills in, and torch fails on any key that an older checkpoint lacks. That function
+therefore never reads the version: a later format must also rename a key, so that older code fails instead of misreading
+it.
+"""
 
 from __future__ import annotations
 

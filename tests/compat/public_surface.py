@@ -2,7 +2,7 @@
 
     python tests/compat/public_surface.py CHECKOUT > tests/compat/snapshots/RELEASE.json
 
-It sees names and signatures, not behaviour. docs/compatibility.md says what counts as public.
+It sees names and signatures, not behaviour. docs/api.md says what counts as public.
 """
 
 import argparse

@@ -206,7 +206,7 @@ class StateRegistry:
 
         Args:
             name: Unique name for this state.
-            get: Returns the values as of the last step boundary: plain values (docs/state.md lists the types) and
+            get: Returns the values as of the last step boundary: plain values (docs/api.md lists the types) and
                 tensors of at most 16 KiB.
             set: Called on a joiner with what ``get`` returned on the donor.
             shared: Whether the values are identical on all replicas. False excludes them from the digest.

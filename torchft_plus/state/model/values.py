@@ -133,7 +133,7 @@ def encode(
     """Encode a value or a nested container as JSON.
 
     Args:
-        value: The value. docs/state.md lists the supported types.
+        value: The value. docs/api.md lists the supported types.
         path: Name of ``value``. It is extended by the keys for error messages and for ``encode_tensor``.
         encode_tensor: Returns the JSON that represents a tensor. If None, tensors are inlined (at most 16 KiB
             each).
