@@ -181,6 +181,12 @@ def test_torchtitans_own_flags_mean_what_they_do_in_its_loader(monkeypatch):
     assert re.sub("0x[0-9a-f]+", "", repr(ours)) == re.sub("0x[0-9a-f]+", "", repr(theirs))
 
 
+def test_print_config_shows_the_overrides_and_exits(capsys):
+    with pytest.raises(SystemExit, match="0"):
+        configured(f"{RECIPE} --print-config --training.steps 1234")
+    assert "steps=1234" in capsys.readouterr().out
+
+
 def test_overrides_reach_the_recipe_and_its_model():
     made = settings(
         f"{RECIPE} {GROUPS} --training.max_context_length 32 --training.num_tokens_per_train_step 128"
