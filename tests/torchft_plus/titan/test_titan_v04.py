@@ -116,6 +116,31 @@ def test_diloco_survives_a_window_that_is_not_finite_and_so_does_its_ema(runs):
     assert runs.result("group")["step"] == 8 and runs.result("group")["ema_is_finite"]
 
 
+@pytest.mark.parametrize("norm", [torch.inf, torch.nan])
+def test_the_ema_of_diloco_skips_a_step_whose_gradient_norm_is_not_finite(norm):
+    """Clipping turns an infinite gradient into NaN, which reaches the weights until the next sync resets them."""
+    model = torch.nn.Linear(2, 2, bias=False)
+    ema = find("torchtitan.components.optim:EMA").Config(decays=[0.5]).build(model_parts=[model])
+    port = object.__new__(find("torchft_plus.titan.v04.port:Port"))
+    port._optim, port._session = SimpleNamespace(ema=ema), SimpleNamespace(windowed=True)
+    port._update(lambda: None)
+    expected = (model.weight.detach() + 1) / 2
+    for step, (step_norm, weight) in enumerate([(norm, torch.nan), (1.0, 1.0)], start=1):
+        port.grad_norm = torch.tensor(step_norm)
+        model.weight.data.fill_(weight)
+        ema.step(step)
+    torch.testing.assert_close(list(port._ema_tensors().values()), [expected])
+
+
+@pytest.mark.long
+def test_a_loss_that_is_not_finite_skips_the_step_with_a_constant_batch(runs):
+    runs.start_lighthouse(expected=1)
+    process = runs.start("group", 3, "--fault_tolerance.batch=constant", TITAN_INFINITE="2")
+    assert process.wait(200) == 0, runs.tails()
+    assert [event["step"] for event in runs.events("replica_0", "skip")] == [2]
+    assert runs.result("group")["step"] == 3
+
+
 @pytest.mark.long
 def test_a_death_changes_nothing_with_a_constant_batch_and_the_sdc_replayer(runs):
     arguments = (

@@ -124,6 +124,8 @@ class Port(StockPort):
         with (
             mock.patch.object(self._optim, "zero_grad", lambda **_: None),
             mock.patch.object(self._engine, "sdc_replayer", self._engine.sdc_replayer if first else None),
+            # optim_step exits unless this attribute is finite, so it must keep the placeholder's zero.
+            mock.patch.object(self._engine, "loss", self._engine.loss),
         ):
             return self.compute(
                 microbatch_groups=[list(batches)],
@@ -176,7 +178,7 @@ class Port(StockPort):
         if self._session.windowed:
             # Each group averages its own weights. A sync resets weights that are not finite, but not their average.
             ema.step = lambda step: (
-                None if self.grad_norm is None or self.grad_norm.isnan() else average(step)
+                average(step) if self.grad_norm is not None and self.grad_norm.isfinite() else None
             )
             return step_optimizers
 
