@@ -47,10 +47,11 @@ class RankFiles:
         return [head for head in self._all_heads() if self.path(head).exists()]
 
     def write(self, state: StateRegistry, head: Head) -> None:
-        """Write ``state``, which must be that of ``head``. The file appears only when it is complete."""
+        """Write ``state``, which must be that of ``head``. The file appears only when it is complete.
+
+        It replaces an earlier file of the same head, because a per-epoch scheduler may have stepped since.
+        """
         path = self.path(head)
-        if path.exists():
-            return
         snapshot = state.snapshot()
         specs = snapshot.specs()
         plain_header = safetensors_header(head, specs)

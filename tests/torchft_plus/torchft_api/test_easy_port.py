@@ -176,6 +176,19 @@ def test_a_job_resumes_within_an_epoch_bit_for_bit(tmp_path):
             manager.load_checkpoint(tmp_path)
 
 
+def test_a_save_at_the_end_of_an_epoch_replaces_the_one_after_its_last_step(tmp_path):
+    with new_job() as manager:
+        whole = Job(manager)
+        whole.run(whole.loader.epochs(1), lambda: manager.save_checkpoint(tmp_path))
+        manager.save_checkpoint(tmp_path)  # The step is the same, but a scheduler has advanced.
+        whole.run(whole.loader.epochs(2))
+    with new_job() as manager:
+        resumed = Job(manager)
+        assert manager.load_checkpoint(tmp_path)
+        resumed.run(resumed.loader.epochs(2))
+    assert (resumed.log, resumed.result()) == (whole.log[3:], whole.result())
+
+
 def test_a_save_before_the_update_is_postponed_and_progress_is_json(manager, tmp_path):
     inner = net()
     model, optimizer = prepare(manager, inner, torch.optim.SGD(inner.parameters(), 0.1))
