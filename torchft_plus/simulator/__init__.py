@@ -1,7 +1,7 @@
 """A seeded simulation of whole runs: production code on simulated clocks, threads and networks (docs/contributing.md).
 
 python -m torchft_plus.simulator --seeds 1000        # many schedules of failures
-python -m torchft_plus.simulator --seed 17 --trace   # one again, event by event
+python -m torchft_plus.simulator --seed 17 --trace   # replay one seed, event by event
 
 The faults are partitions, delays and broken connections; deaths, pauses, hangs and duplicates of ranks, groups and the
 Lighthouse; lost stores; wrong exit reports; collectives that succeed at only some members; and bad transfers and
@@ -13,7 +13,7 @@ Assumptions and gaps:
 
 - The cluster restarts dead groups.
 - The store is never lost while the clock is behind an earlier start. That would reuse quorum ids.
-- A lost store with no reachable member may start a second run (F18). A process that was replaced or falsely reported
+- A lost store with no reachable member may start a second run. A process that was replaced or falsely reported
   dead may extend an abandoned chain. Until such a process learns of this, it is checked against its own chain.
 - The announced size of a total loss omits the steps since the last heartbeat.
 - A hung group terminates itself after ``busy_timeout_ms``, which is 15 s here (M9). No other group may do so.

@@ -13,14 +13,16 @@ from torchft_plus.simulator.simulation import Simulation
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run seeds; exit status 1 if a promise was broken."""
+    """Run the selected seeds. Return exit status 1 if any of them violates a promise."""
     parser = argparse.ArgumentParser(prog="python -m torchft_plus.simulator", description=__doc__)
     parser.add_argument("--seed", type=int, help="run this seed only")
-    parser.add_argument("--seeds", type=int, default=100, help="run so many seeds")
-    parser.add_argument("--first", type=int, default=0, help="the first of them")
-    parser.add_argument("--profile", choices=sorted(PROFILES), help="kinds of faults; default: by the seed")
+    parser.add_argument("--seeds", type=int, default=100, help="number of seeds to run")
+    parser.add_argument("--first", type=int, default=0, help="first seed to run")
+    parser.add_argument(
+        "--profile", choices=sorted(PROFILES), help="fault profile (default: chosen by the seed)"
+    )
     parser.add_argument("--trace", action="store_true", help="print every event")
-    parser.add_argument("--seconds", type=float, help="stop after so much time")
+    parser.add_argument("--seconds", type=float, help="start no new seed after this many seconds")
     parser.add_argument("--keep-going", action="store_true", help="do not stop at the first failure")
     options = parser.parse_args(arguments)
     first = options.first if options.seed is None else options.seed

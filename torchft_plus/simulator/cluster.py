@@ -1,4 +1,4 @@
-"""What the processes of a simulated run share."""
+"""State shared by all processes of a simulated run."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ class Cluster:
         self.network = Network(world)
         self.collectives = Collectives(self.network)
         self.saw: Callable[[str, Life], None] = lambda moment, life: None
-        """A process is at one of the moments for which aimed faults wait."""
+        """Called when a process reaches a protocol event that can trigger a targeted fault."""
         self.directory = Directory(self.network, lambda donor: self.saw("transfer", donor))
         self.quorums = QuorumOracle(self.network)
         self.steps = StepOracle(world, self.quorums.by_id)
         self.sentinels = SentinelOracle(world, self.quorums.groups)
         self.checkpoints: dict[str, tuple[Head, State]] = {}
-        """The newest one in each folder."""
+        """The latest checkpoint in each folder."""
 
     def folder_of(self, replica_id: str) -> str:
-        """Where a group writes and reads its checkpoints."""
+        """Return the checkpoint folder of a group."""
         return replica_id if self.world.settings.disk == "own" else "shared"

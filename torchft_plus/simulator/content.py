@@ -1,4 +1,4 @@
-"""What a step adds to the state, as hashes: who contributed, computed at which content, from which batch."""
+"""Model state as a hash of each step's contributions: their batches, and the state they were computed from."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 TORN = "torn"
-"""The content of tensors into which a fetch writes."""
+"""The content of tensors that a fetch has partly overwritten."""
 WRONG = "wrong "
-"""What the content begins with after a replay that went wrong."""
+"""Prefix of the content after an incorrect replay."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -17,17 +17,17 @@ class Gradient:
     """The gradient of one replica group."""
 
     batches: tuple[tuple[str, int], ...]
-    """Name of the data and position, of each batch in it."""
+    """The data stream name and position of each batch in the gradient."""
     computed_at: str
-    """Content of the state that it was computed at."""
+    """Content hash of the state that the gradient was computed from."""
     fragment: int = 0
-    """Which part of the model it is of (DiLoCo)."""
+    """Index of the model fragment (DiLoCo)."""
     flaw: str = ""
-    """Why it must not be committed: it is "stale" or "not finite"."""
+    """Why the gradient must not be committed: "stale" or "not finite". Empty if it is valid."""
 
     @property
     def positions(self) -> dict[str, int]:
-        """Where the data stands if it is committed."""
+        """The data positions after this gradient is committed."""
         return {name: batch + 1 for name, batch in self.batches}
 
 
@@ -39,22 +39,22 @@ class State:
     positions: tuple[tuple[str, int], ...] = ()
     """Data positions, by name."""
     flips: frozenset[int] = frozenset()
-    """Bits of it that have flipped in memory."""
+    """The bits that have flipped in memory."""
 
 
 def initial_content(name: str) -> str:
-    """Content before the first step."""
+    """Return the content hash before the first step."""
     return _hash("initial", name)
 
 
 def next_content(content: str, gradients: Iterable[Gradient]) -> str:
-    """Content after a step with these contributions."""
+    """Return the content hash after a step with these gradients."""
     parts = [f"{g.batches}:{g.computed_at}:{g.fragment}" for g in sorted(gradients)]
     return _hash(content, *parts)
 
 
 def number_of(gradient: Gradient) -> int:
-    """A number for each gradient; sums of a few are exact in float64."""
+    """Map a gradient to an integer small enough that the sum of a few is exact in float64."""
     return int(next_content("", [gradient]), 16) | 1
 
 

@@ -14,11 +14,11 @@ from torchft_plus.simulator.scheduler import Timer
 
 _set_running_loop: Any = asyncio._set_running_loop  # pyright: ignore[reportPrivateUsage]
 INTERLEAVE_CHANCE = 0.2
-"""So often other events of the same millisecond come between two iterations of the loop."""
+"""Probability that other events of the same millisecond run between two iterations of the loop."""
 
 
 class EventLoop:
-    """The loop of one process. An exception that nobody handles fails the run, because it would end a real agent."""
+    """The event loop of one process. An unhandled exception fails the run, because it would terminate a real agent."""
 
     def __init__(self, life: Life) -> None:
         self._life = life
@@ -41,7 +41,7 @@ class EventLoop:
 
     def call_later(self, delay: float, callback: Callable[..., object], *arguments: Any) -> Timer:
         def ring() -> None:
-            if not timer.cancelled:  # It may have waited through a pause, or behind its canceller.
+            if not timer.cancelled:  # It may have been cancelled during a pause, or by an earlier callback.
                 callback(*arguments)
 
         timer = self._life.after(math.ceil(1000 * delay - 1e-6), self.enter, ring)
@@ -83,7 +83,7 @@ class EventLoop:
         self._closed = True
 
     def enter(self, callback: Callable[..., object], *arguments: Any) -> None:
-        """Something comes from outside. As in asyncio it runs after the callbacks that are ready already."""
+        """Run a callback for an external event. As in asyncio, callbacks that are already ready run first."""
         self._ready.append((callback, arguments))
         self._iterate()
 
@@ -109,7 +109,7 @@ class EventLoop:
             _set_running_loop(None)
 
     def _unwind(self) -> None:
-        """Otherwise the collector would close the coroutines, and their ``finally`` would run within another simulation."""
+        """Close all coroutines now, so that garbage collection cannot run their ``finally`` in another simulation."""
         for task in self._tasks:
             coroutine: Any = task.get_coro()
             while coroutine.cr_frame is not None:

@@ -1,4 +1,4 @@
-"""What goes wrong in a run, and when: at random times, or aimed at what a member is just doing."""
+"""Fault injection, either at random times or targeted at protocol events."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ PROFILES: dict[str, dict[str, int]] = {
         "clock_step": 1,
     },
 }
-"""Faults of a profile, with weights."""
+"""The faults of each profile, with their weights."""
 
 
 class Faults:
@@ -171,7 +171,7 @@ class Faults:
         self._undo: list[Callable[[], None]] = []
 
     def plan(self) -> None:
-        """Choose what will happen."""
+        """Choose and schedule the faults of the run."""
         settings = self._world.settings
         self._cut_link()
         for _ in range(settings.faults):
@@ -184,7 +184,7 @@ class Faults:
                 self._world.scheduler.after(at_ms, self._strike, kind, None)
 
     def _saw(self, moment: str, life: Life) -> None:
-        """Something happened in a group; maybe an aimed fault strikes there now."""
+        """Handle a protocol event in a group, and inject a targeted fault if one is due."""
         if self._world.calm or not self._aimed:
             return
         for index, (kind, wanted, count) in enumerate(self._aimed):
@@ -197,13 +197,13 @@ class Faults:
                 delay_ms = self._world.between((0, 4)) if self._world.chance(0.6) else 0
                 group = next(group for group in self._launcher.all if life in group.lives)
                 if kind.endswith("between_effects"):
-                    self._strike(kind, group)  # The effects of this very moment are yet to be carried out.
+                    self._strike(kind, group)  # The effects of this event have not been executed yet.
                 else:
                     self._world.scheduler.after(delay_ms, self._strike, kind, group)
             return
 
     def end(self) -> None:
-        """Everything is mended."""
+        """End the fault phase and undo all temporary faults."""
         self._world.calm = True
         for undo in self._undo:
             undo()
@@ -247,14 +247,14 @@ class Faults:
         group.end("power loss", silently=True)
 
     def _standby_fault(self, group: Processes) -> None:
-        """Something strikes the standby of a group, which may die meanwhile."""
+        """Inject a fault into a group's standby, and sometimes crash the group too."""
         if standby := self._launcher.standbys.get(group.process.replica_id):
             self._world.random.choice((self._rank_death, self._pause, self._flap, self._forget))(standby)
             if self._world.chance(0.5):
                 self._world.scheduler.after(self._world.between((0, 200)), self._strike, "crash", group)
 
     def _partition(self, group: Processes) -> None:
-        """Two sets of hosts cannot reach each other; the Lighthouse is on one side, or on both."""
+        """Partition the hosts into two sets. The Lighthouse is reachable from one set or from both."""
         hosts = [f"host_{replica_id}" for replica_id in self._launcher.groups]
         left = [host for host in hosts if self._world.chance(0.5)] or [group.host]
         right = [host for host in hosts if host not in left]
@@ -277,7 +277,7 @@ class Faults:
         self._cut([(group.host, LIGHTHOUSE_ADDRESS), (LIGHTHOUSE_ADDRESS, group.host)])
 
     def _deaf(self, group: Processes) -> None:
-        """Nobody but one reaches the Lighthouse, for longer than the outage limit may be."""
+        """Cut all groups but one off from the Lighthouse, possibly for longer than the outage limit."""
         hosts = [f"host_{replica_id}" for replica_id in self._launcher.groups]
         pairs = [(host, LIGHTHOUSE_ADDRESS) for host in hosts if host != group.host]
         pairs += [(b, a) for a, b in pairs]
@@ -285,7 +285,7 @@ class Faults:
         self._for_a_while(self._long(), lambda: self._network.heal(pairs))
 
     def _hibernate(self, group: Processes) -> None:
-        """All groups but one stand still, for longer than the outage limit may be."""
+        """Pause all groups but one, possibly for longer than the outage limit."""
         end_ms = self._world.between(self._long())
         for other in self._launcher.groups.values():
             if other is not group:
@@ -323,19 +323,19 @@ class Faults:
             self._network.break_connection(end, "reset by a proxy")
 
     def _communicator(self, group: Processes) -> None:
-        """The communicator of one rank breaks, and nobody is dead."""
+        """Abort one rank's communicator without killing any process."""
         for trainer in self._one_of(group):
             if (communicator := trainer.runtime.communicators.current()) is not None:
                 communicator.abort("its connection was cut")
 
     def _forget(self, group: Processes) -> None:
-        """A router forgets a connection: both sides go on sending, and nobody reads it."""
+        """Drop a connection silently: both sides keep sending, and nothing arrives."""
         ends = [end for end in group.lives[0].ends if end.peer and end.peer.life.host != group.host]
         if ends:
             self._network.lose_silently(ends[int(self._world.random.random() * len(ends))])
 
     def _flap(self, group: Processes) -> None:
-        """The stream to the Lighthouse breaks again and again; what is in flight on the older ones is read late."""
+        """Break the stream to the Lighthouse repeatedly. Messages in flight on older streams arrive late."""
         for _ in range(self._world.between((2, 5))):
             self._world.scheduler.after(self._world.between((0, 300)), self._break_stream, group)
 
@@ -345,7 +345,7 @@ class Faults:
                 self._network.break_connection(end, "reset by a proxy")
 
     def _slow_link(self, group: Processes) -> None:
-        """Everything to and from a host, or between two, takes long for a while."""
+        """Temporarily delay all traffic of one host, or between two hosts."""
         others = [f"host_{r}" for r in self._launcher.groups if f"host_{r}" != group.host]
         others.append(LIGHTHOUSE_ADDRESS)
         if self._world.chance(0.5):
@@ -357,13 +357,13 @@ class Faults:
         self._for_a_while(self._duration(), lambda: network.quicken(pairs))
 
     def _pause(self, group: Processes) -> None:
-        """SIGSTOP of a whole group."""
+        """Pause a whole group (SIGSTOP)."""
         end_ms = self._world.between(self._duration())
         for life in group.lives:
             self._freeze(life, (end_ms, end_ms + 20))
 
     def _freeze_rank(self, group: Processes) -> None:
-        """SIGSTOP of one rank."""
+        """Pause one rank (SIGSTOP)."""
         self._freeze(self._world.random.choice(group.lives), self._duration())
 
     def _freeze(self, life: Life, duration: tuple[int, int]) -> None:
@@ -371,28 +371,28 @@ class Faults:
         self._for_a_while(duration, life.wake)
 
     def _one_of(self, group: Processes) -> list[Trainer]:
-        """One of its ranks, if any trains yet."""
+        """Return a list of one random trainer of the group, or an empty list if none has started."""
         return self._world.random.sample(group.trainers, min(1, len(group.trainers)))
 
     def _stall(self, group: Processes) -> None:
-        """The training thread of a rank is slow for a step."""
+        """Slow down one rank's training thread for one step."""
         for trainer in self._one_of(group):
             trainer.stall_ms = self._world.between((200, 4_000))
 
     def _hang(self, group: Processes) -> None:
-        """The training thread of a rank stands still for ever, while its agent goes on (rule L6, F26)."""
+        """Hang one rank's training thread forever, while its agent keeps running (rule L6)."""
         settings = self._world.settings
         if self._world.absent == 0 and settings.groups > settings.lighthouse.min_replicas:
             for trainer in self._one_of(group):
                 self._world.absent, trainer.stall_ms, group.view.hung = 1, 10**9, True
 
     def _save(self, group: Processes) -> None:
-        """One rank is busy after its step, for up to three times ``timeout_ms``."""
+        """Keep one rank busy after its step, for up to three times ``timeout_ms``."""
         for trainer in self._one_of(group):
             trainer.busy_ms = self._world.between(self._duration())
 
     def _validate(self, group: Processes) -> None:
-        """Everybody is, for about the same time."""
+        """Keep all ranks of all groups busy after their step, for about the same time."""
         busy_ms = self._world.between(self._duration())
         for one in self._launcher.groups.values():
             for trainer in one.trainers:
@@ -403,13 +403,13 @@ class Faults:
             trainer.abstains = True
 
     def _miscompute(self, group: Processes) -> None:
-        """One rank fails every audit until the faults end."""
+        """Make one rank fail every audit until the fault phase ends."""
         self._cluster.steps.miscomputing.add(group.process)
         for trainer in self._one_of(group):
             trainer.wrong_digest = self._world.between((1, 1 << 50))
 
     def _start_over(self, group: Processes) -> None:
-        """The script computes a step twice, on all ranks."""
+        """Make the script compute one step twice, on all ranks of the group."""
         if group.view.core is not None:
             step = max(trainer.view.core.head.step for trainer in group.trainers) + 3
             if not any(trainer.repeated_step for trainer in group.trainers):
@@ -417,7 +417,7 @@ class Faults:
                     trainer.repeated_step = step
 
     def _flip(self, group: Processes) -> None:
-        """A bit changes in the memory of one rank. One group at a time: of more nobody could say who is right."""
+        """Flip a bit in one rank's memory. Only one group is corrupted at a time, so that the majority stays correct."""
         ranks = [rank for one in self._cluster.quorums.groups if one.alive for rank in one.ranks.values()]
         for trainer in self._one_of(group):
             if not trainer.view.core.catching_up and not any(rank.replica.flips for rank in ranks):
@@ -425,12 +425,12 @@ class Faults:
                 trainer.view.replica.flips = frozenset({self._flips})
 
     def _leave(self, group: Processes) -> None:
-        """SIGTERM."""
+        """Ask the group to leave gracefully (SIGTERM)."""
         for trainer in group.trainers:
             trainer.runtime.agent.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))
 
     def _crash_between_effects(self, group: Processes) -> None:
-        """The leader dies when only some of its next messages have left; its ranks act on those."""
+        """Kill the leader after it has sent only some of its next messages. Its ranks act on those."""
         leader = group.lives[0]
         leader.fuse = (
             self._world.between((0, 5)),
@@ -438,12 +438,12 @@ class Faults:
         )
 
     def _false_exit(self, group: Processes) -> None:
-        """A launcher or an operator takes a living group for dead."""
+        """Report the exit of a group that is still running, as a launcher or an operator might."""
         group.view.declared_dead = True
         self._launcher.report_exit(group.process)
 
     def _duplicate(self, group: Processes) -> None:
-        """A second process of the same name is started while the first one lives."""
+        """Start a second incarnation of a group while the first is still running."""
         self._launcher.start(group.process.replica_id)
 
     def _lighthouse_crash(self, group: Processes) -> None:
@@ -465,23 +465,23 @@ class Faults:
         self._launcher.lighthouse.dies_at_store = "before" if self._world.chance(0.5) else "after"
 
     def _store_fails(self, group: Processes) -> None:
-        """The Lighthouse's disk is full, or away, for a while."""
+        """Make the Lighthouse's disk temporarily full or unavailable."""
         disk = self._launcher.disk
         disk.fails = True
         self._for_a_while(self._duration(), lambda: setattr(disk, "fails", False))
 
     def _clock_step(self, group: Processes) -> None:
-        """The next Lighthouse finds its clock set back, or forward."""
+        """Shift the wall clock backward or forward, and restart the Lighthouse."""
         self._launcher.clock.error_s += self._world.between((-20, 20))
         self._lighthouse_crash(group)
 
     def _lighthouse_second(self, group: Processes) -> None:
-        """A new Lighthouse takes over while the old one still runs."""
+        """Start a new Lighthouse while the old one is still running."""
         self._launcher.start_lighthouse()
 
     def _lighthouse_pause(self, group: Processes) -> None:
         self._freeze(self._launcher.lighthouse.life, self._duration())
 
     def _lighthouse_frozen(self, group: Processes) -> None:
-        """It stands still for longer than a silent member has until it is counted out."""
+        """Pause the Lighthouse for longer than the heartbeat timeout."""
         self._freeze(self._launcher.lighthouse.life, self._long())

@@ -1,4 +1,4 @@
-"""One life of a simulated replica group: the processes of its ranks, from their start to their end."""
+"""One incarnation of a simulated replica group: the processes of its ranks, from start to exit."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Processes:
     """The processes of one incarnation, on one host.
 
     Args:
-        on_end: called when all of them are gone, with True if the machine lost its power.
+        on_end: called when all processes have exited, with True if the host lost power.
     """
 
     def __init__(self, cluster: Cluster, process: Process, on_end: Callable[[Processes, bool], None]) -> None:
@@ -37,7 +37,7 @@ class Processes:
         self.trainers: list[Trainer] = []
         self._on_end = on_end
         self.on_death: Callable[[Processes], None] = lambda group: None
-        """Called when one process is killed and the others are to outlive the group."""
+        """Called when one process is killed and the other ranks survive it."""
 
     def end(self, reason: str, silently: bool = False) -> None:
         """Kill all processes."""
@@ -45,7 +45,7 @@ class Processes:
             self.exit(life, reason, -9, silently)
 
     def exit(self, life: Life, reason: str, status: int, silently: bool = False) -> None:
-        """One process is gone. The others have to notice that by themselves (rule M7)."""
+        """Terminate one process. The other ranks must detect the exit themselves (rule M7)."""
         if not life.alive:
             return
         self.view.ended = self.view.ended or reason
@@ -59,7 +59,7 @@ class Processes:
 
 
 class Group(Processes):
-    """Processes that run our ranks. Those of a ``standby`` wait for ``take_over``."""
+    """A group whose processes run torchft_plus ranks. The ranks of a ``standby`` wait for ``take_over``."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Group(Processes):
             life.after(self.world.between((0, 20)), Thread, life, "training", partial(self._main, rank, life))
 
     def take_over(self) -> None:
-        """The launcher's order reaches each rank of this standby."""
+        """Deliver the launcher's takeover command to each rank of this standby."""
         for life, order in zip(self.lives, self._orders, strict=True):
             life.after(self.world.between((0, 15)), order.set)
 
@@ -137,7 +137,7 @@ class Group(Processes):
         )
 
     def _meet(self, life: Life, name: str) -> None:
-        """A collective of the group's ranks. As gloo's, it fails when one of them is gone."""
+        """Run a collective among the group's ranks. As with Gloo, it fails if a rank has exited."""
         self._meeting.append((name, met := Event(life)))
         if self._meeting[0][0] != name:
             self.world.fail("M7", f"ranks of {self.process} are in {self._meeting[0][0]!r} and in {name!r}")

@@ -1,4 +1,4 @@
-"""Starts Lighthouses and replica groups, starts them again, and reports exits (or not)."""
+"""Starts and restarts Lighthouses and replica groups, and optionally reports their exits."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ REPORT_EVERY_MS = 100
 
 
 class Launcher:
-    """The launchers of all groups, which are of ``kind``, and that of the Lighthouse."""
+    """Simulates the launchers of the Lighthouse and of all groups. ``kind`` is the class of the groups."""
 
     def __init__(self, cluster: Cluster, kind: type[Processes]) -> None:
         self._cluster, self._world, self._kind = cluster, cluster.world, kind
         self.groups: dict[str, Processes] = {}
-        """The newest life of each replica group."""
+        """The latest incarnation of each replica group."""
         self.standbys: dict[str, Group] = {}
         self.all: list[Processes] = []
         self.restarts_groups = True
@@ -25,7 +25,7 @@ class Launcher:
         self.start_lighthouse()
 
     def start(self, replica_id: str) -> None:
-        """Start a new life of a replica group."""
+        """Start a new incarnation of a replica group."""
         self.groups[replica_id] = self._kind(self._cluster, self._new_process(replica_id), self._group_ended)
         self.groups[replica_id].on_death = self._replace_rank
         self.all.append(self.groups[replica_id])
@@ -41,7 +41,10 @@ class Launcher:
             self._world.scheduler.after(self._world.between((200, 900)), self._start_standby, replica_id)
 
     def _start_standby(self, replica_id: str) -> None:
-        """As the restart policy does, only beside a life that trains: the next one after it may have to load a checkpoint."""
+        """Start a standby, but only while the group is training, as the restart policy does.
+
+        Otherwise the next incarnation may have to load a checkpoint.
+        """
         group = self.groups[replica_id].view
         if replica_id in self.standbys or not group.alive:
             return
@@ -54,7 +57,7 @@ class Launcher:
         self.all.append(self.standbys[replica_id])
 
     def _promote(self, group: Processes, silently: bool) -> None:
-        """The standby takes over, whether or not anybody holds the state: a launcher may not know yet that all have died."""
+        """Promote the standby even if no group holds the state: a launcher may not know yet that all groups have died."""
         name = group.process.replica_id
         if self.groups[name] is group and name in self.standbys:
             if silently:
@@ -70,7 +73,7 @@ class Launcher:
         self.lighthouse = Lighthouse(self._cluster, self.disk, self.clock, self._lighthouse_ended)
 
     def report_exit(self, process: Process) -> None:
-        """Until it is answered; an answer may be lost, and the report comes again."""
+        """Report an exit, and retry until it is acknowledged. A lost acknowledgement causes a duplicate report."""
         if not self.lighthouse.exit_seen(process):
             self._world.scheduler.after(REPORT_EVERY_MS, self.report_exit, process)
         elif not self._world.calm and self._world.chance(0.1):
@@ -90,7 +93,10 @@ class Launcher:
         world.scheduler.after(world.between((20, 200 if world.calm else 2_000)), self._restart, group)
 
     def _replace_rank(self, group: Processes) -> None:
-        """The next life begins while ranks of the last one may still act. Its end is reported when they have unwound."""
+        """Start the next incarnation while ranks of the previous one may still run.
+
+        The exit of the previous one is reported once its ranks have unwound.
+        """
         self._world.scheduler.after(self._world.between((1, 100)), self._restart, group)
 
     def _restart(self, group: Processes) -> None:

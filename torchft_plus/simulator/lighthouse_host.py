@@ -1,4 +1,4 @@
-"""The production Lighthouse daemon, with simulated calls in place of gRPC's and with a disk that fails."""
+"""The production Lighthouse daemon, with simulated gRPC calls and a disk that can fail."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from torchft_plus.simulator.world import World
 
 
 class Disk(MemoryStorage):
-    """What survives a Lighthouse."""
+    """Storage that survives a Lighthouse restart."""
 
     lost = False
     fails = False
-    """It is full, or away: whoever tried to write does not know whether it was written."""
+    """True while the disk is full or unavailable. A writer cannot tell whether a failed write was applied."""
 
 
 class WallClock:
-    """The time of day, with which epochs begin."""
+    """The wall clock from which the Lighthouse derives its epochs."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -40,7 +40,7 @@ class WallClock:
         self.highest_epoch = 0
 
     def read(self, store_is_empty: bool) -> float:
-        """The protocol assumes that the store is not lost while the clock is behind the epochs that were given out."""
+        """Return the time in seconds. With an empty store, it is never behind an issued epoch, as the protocol assumes."""
         now_s, floor_s = (
             1_000 + self._world.now_ms / 1_000 + self.error_s,
             (self.highest_epoch + 1) / EPOCHS_PER_S,
@@ -51,30 +51,30 @@ class WallClock:
 
 
 class Lighthouse:
-    """One life of a Lighthouse's process. It is also the ``Storage`` of its daemon."""
+    """One Lighthouse process. Also implements the ``Storage`` of its daemon."""
 
     def __init__(self, cluster: Cluster, disk: Disk, clock: WallClock, on_end: Callable[[], None]) -> None:
         self.cluster, self.clock, self.disk, self._on_end = cluster, clock, disk, on_end
         self.life = Life(cluster.world, LIGHTHOUSE_ADDRESS, f"lighthouse.{cluster.world.now_ms}")
         self.view: LighthouseView | None = None
         self.dies_at_store = ""
-        """It crashes "before" the next quorum is stored, or "after" that and before anybody is told."""
+        """If set, crash "before" the next quorum is stored, or "after" it is stored but before it is sent."""
         self._loop = EventLoop(self.life)
         self._daemon: _Daemon | None = None
         self._loop.create_task(self._main()).add_done_callback(self._ended)
 
     def die(self, reason: str) -> None:
-        """Crash or stop."""
+        """Terminate the process."""
         if self.life.alive:
             self.life.world.trace(self.life.name, "ends: {}", reason)
             self.cluster.network.end_life(self.life)
             self._on_end()
 
     def exit_seen(self, process: Process) -> bool:
-        """A launcher's report; False if it has to come again."""
+        """Deliver a launcher's exit report. Return False if the launcher must retry."""
         if self._daemon is None or not self.life.alive or self.life.paused:
             return False
-        self.life.world.trace(self.life.name, "is told that {} has exited", process)
+        self.life.world.trace(self.life.name, "receives a report that {} has exited", process)
         self._loop.create_task(self._daemon.report_exit(process)).add_done_callback(self._ended)
         return True
 
@@ -122,7 +122,7 @@ class Lighthouse:
         task = self._loop.create_task(daemon.answer(call))
         task.add_done_callback(self._ended)
         task.add_done_callback(lambda _: end.close())
-        # gRPC shows a broken stream by cancelling its handler, or by the end of its messages.
+        # gRPC signals a broken stream either by cancelling its handler or by ending its messages.
         cancels = self.life.world.settings.torchft or self.life.world.chance(0.5)
         put = partial(self._loop.enter, call.received.put_nowait)
         end.attach(put, partial(self._loop.enter, task.cancel) if cancels else put)
@@ -133,7 +133,7 @@ class Lighthouse:
 
 
 class Call:
-    """Stands in for gRPC's ``ServicerContext``."""
+    """Test double for gRPC's ``ServicerContext``."""
 
     def __init__(self, end: End | None) -> None:
         self._end = end

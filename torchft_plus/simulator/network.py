@@ -1,11 +1,11 @@
-"""A fake network of connections: ordered within one, delayed, held up by partitions, broken with what is in flight.
+"""A simulated network with delays, partitions and broken connections, and the processes that use it.
 
-A connection is what TCP makes of it: nothing is lost, repeated or overtaken within one. What is in flight is lost with the
-connection, a *dead* one (a router has forgotten it) loses all that is sent from then on and tells nobody, and connections
-overtake each other: so who reconnects and says everything again is heard twice, in any order.
+As with TCP, messages within a connection are never lost, duplicated or reordered. Messages in flight are lost when the
+connection breaks. A *dead* connection (one that a router has dropped) silently discards everything sent afterwards.
+There is no ordering between connections, so a client that reconnects and resends may be received twice, in any order.
 
-And *lives*: what runs on a host until it dies, and may be paused. A paused life reads nothing; what reached it waits. Each
-has a clock that runs a little too fast or too slow.
+A ``Life`` is one process on a host. Messages to a paused process are queued until it resumes. Each process has a clock
+that may run slightly fast or slow.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ LIGHTHOUSE_ADDRESS = "lighthouse"
 
 
 class Killed(BaseException):
-    """Unwinds the code of a process that has ended in the middle of it."""
+    """Raised to unwind the stack of a simulated process that has terminated."""
 
 
 class Life:
-    """One process of the operating system, on a host."""
+    """One simulated operating system process on a host."""
 
     def __init__(self, world: World, host: str, name: str) -> None:
         self.world = world
@@ -44,28 +44,28 @@ class Life:
         self.ends: dict[End, None] = {}
         self.addresses: list[str] = []
         self.fuse: tuple[int, Callable[[], None]] | None = None
-        """After so many more messages this is called, in the middle of whatever the process does."""
+        """A message count and a callback. The callback interrupts the process after it has sent that many more messages."""
         world.at_end.append(lambda: setattr(self, "alive", False))
         self._backlog: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
 
     @property
     def now_ms(self) -> int:
-        """Monotonic time as this host counts it."""
+        """Monotonic time on this host's clock."""
         return int(self.world.now_ms * self.clock_rate)
 
     def now_s(self) -> float:
-        """The middle of the millisecond, so that rounding down gives ``now_ms`` again."""
+        """Return the time in seconds, at the middle of the millisecond so that rounding down gives ``now_ms``."""
         return (self.now_ms + 0.5) / 1000
 
     def crashed(self, error: BaseException) -> None:
-        """Its code has raised an exception that nobody handles: that fails the run."""
+        """Fail the run because of an unhandled exception in this process."""
         scheduler = self.world.scheduler
         if self.alive and scheduler.failure is None:
             where = "".join(traceback.format_tb(error.__traceback__, limit=-3))
             scheduler.failure = Violation(f"shell: {self.name} raises {error!r}\n{where}")
 
     def run(self, call: Callable[..., object], *arguments: Any) -> None:
-        """Run ``call`` in this life: now, after the pause, or never."""
+        """Run ``call`` in this process: now, after its pause, or never if it is dead."""
         if not self.alive:
             return
         if self.paused:
@@ -74,16 +74,16 @@ class Life:
             call(*arguments)
 
     def after(self, delay_ms: float, call: Callable[..., object], *arguments: Any) -> Timer:
-        """Run ``call`` in this life in ``delay_ms`` of its own clock."""
+        """Run ``call`` in this process after ``delay_ms`` on its own clock."""
         return self.world.scheduler.after(math.ceil(delay_ms / self.clock_rate), self.run, call, *arguments)
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Pause the process (SIGSTOP)."""
         self.paused = True
         self.world.trace(self.name, "is paused")
 
     def wake(self) -> None:
-        """SIGCONT: everything that waited happens, in any order that connections allow."""
+        """Resume the process (SIGCONT). Queued events run in any order that the connections allow."""
         if not self.paused:
             return
         self.paused = False
@@ -103,7 +103,7 @@ class End:
         self.peer: End | None = None
         self.closed = False
         self.dead = False
-        """What is sent to this end from now on never arrives, and nobody is told."""
+        """If True, messages sent to this end are silently dropped."""
         self._on_message: Deliver | None = None
         self._on_lost: Lost | None = None
         self._queue: deque[Any] = deque()
@@ -111,7 +111,7 @@ class End:
         life.ends[self] = None
 
     def attach(self, on_message: Deliver, on_lost: Lost) -> None:
-        """Who hears what arrives from now on; what arrived before waits until the first call."""
+        """Set the receive callbacks. Messages that arrive before the first call are queued."""
         first = self._on_message is None
         self._on_message, self._on_lost = on_message, on_lost
         if first:
@@ -119,7 +119,7 @@ class End:
                 self.life.after(0, self._deliver)
 
     def send(self, message: Any) -> None:
-        """To the other end, in order; dropped if this end is closed."""
+        """Send a message to the other end, in order. Drop it if either end is closed."""
         if self.life.fuse is not None:
             left, blow = self.life.fuse
             self.life.fuse = (left - 1, blow) if left else None
@@ -129,7 +129,7 @@ class End:
             self.peer.put(message)
 
     def put(self, message: Any) -> None:
-        """A message is on its way to this end."""
+        """Schedule the delivery of a message to this end."""
         if self.dead:
             return
         world = self.network.world
@@ -140,7 +140,7 @@ class End:
         world.scheduler.after(self._last_ms - world.now_ms, self._arrive)
 
     def close(self) -> None:
-        """End the connection after what was sent; this end hears nothing more."""
+        """Close the connection after the messages already sent. This end receives nothing more."""
         if self.closed:
             return
         self.forget()
@@ -148,7 +148,7 @@ class End:
             self.peer.put(_Lost("closed by peer"))
 
     def cut(self, reason: str, silently: bool = False) -> None:
-        """The connection breaks for this end: a random part of what is in flight to it is lost."""
+        """Break the connection at this end, and lose a random part of the messages in flight to it."""
         if self.closed:
             return
         keep = self.network.world.between((0, len(self._queue)))
@@ -158,7 +158,7 @@ class End:
             self.put(_Lost(reason))
 
     def forget(self) -> None:
-        """Nothing comes out of this end any more."""
+        """Close this end and drop its queue, without notifying the peer."""
         self.closed = True
         self._queue.clear()
         self.life.ends.pop(self, None)
@@ -184,7 +184,7 @@ class End:
 
 
 class _Lost:
-    """Stands in a queue where the connection ends."""
+    """Queue marker for the end of a connection."""
 
     __slots__ = ("reason",)
 
@@ -193,7 +193,7 @@ class _Lost:
 
 
 class Network:
-    """Connections between lives on hosts, and what is wrong between the hosts."""
+    """Connections between processes, and the partitions and slow links between their hosts."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -203,14 +203,14 @@ class Network:
         self._listeners: dict[str, tuple[Life, Callable[[End], object]]] = {}
         self.ports = itertools.count(1_024)
         self.healed_ms = 0
-        """When the last partition healed, or the last slow link became quick again."""
+        """When the last partition healed or the last slow link recovered."""
         self.dark: set[str] = set()
-        """Addresses whose machine lost its power: nobody answers, not even to refuse."""
+        """Addresses on hosts that lost power. Connection attempts to them hang instead of being refused."""
 
     # --- partitions ------------------------------------------------------------------------------------------------
 
     def blocked(self, source: str, target: str) -> bool:
-        """True if nothing passes from ``source`` to ``target``."""
+        """Return True if traffic from ``source`` to ``target`` is blocked."""
         return (source, target) in self._blocked
 
     @property
@@ -224,7 +224,7 @@ class Network:
         self._blocked.update(pairs)
 
     def heal(self, pairs: list[tuple[str, str]] | None = None) -> None:
-        """Let directed pairs pass again (None: all); what was held up arrives."""
+        """Unblock directed pairs of hosts (None means all), and deliver the held messages."""
         if pairs is None:
             self.quicken(list(self._slow))
         pairs = sorted(self._blocked) if pairs is None else pairs
@@ -237,30 +237,30 @@ class Network:
                 self.world.scheduler.after(self.delay_ms(*pair), call)
 
     def slow_down(self, pairs: list[tuple[str, str]], delay_ms: tuple[int, int]) -> None:
-        """Whatever passes between these directed pairs takes so long."""
+        """Delay traffic between these directed pairs of hosts by a time in the range ``delay_ms``."""
         self.world.trace("network", "takes {} ms between {}", delay_ms, pairs)
         self._slow.update(dict.fromkeys(pairs, delay_ms))
 
     def quicken(self, pairs: list[tuple[str, str]]) -> None:
-        """These are as quick as ever again."""
+        """Restore normal latency between these directed pairs of hosts."""
         last_ms = max((self._slow.pop(pair)[1] for pair in pairs if pair in self._slow), default=0)
-        self.healed_ms = self.world.now_ms + last_ms  # what is on its way still takes its time
+        self.healed_ms = self.world.now_ms + last_ms  # Messages in flight are still delayed.
 
     def delay_ms(self, source: str, target: str) -> int:
-        """How long something takes from ``source`` to ``target``."""
+        """Return a random delay for one message from ``source`` to ``target``."""
         if source == target:
             return self.world.between((0, 2))
         slow = self._slow.get((source, target))
         return self.world.delay_ms() if slow is None else self.world.between(slow)
 
     def hold(self, source: str, target: str, call: Callable[[], None]) -> None:
-        """Keep an arrival until the partition heals."""
+        """Defer a delivery until the partition heals."""
         self._held.setdefault((source, target), []).append(call)
 
     # --- connections -----------------------------------------------------------------------------------------------
 
     def listen(self, address: str, life: Life, accept: Callable[[End], object]) -> None:
-        """``accept`` gets the own end of each connection."""
+        """Listen on ``address``, and call ``accept`` with the server's end of each connection."""
         self._listeners[address] = (life, accept)
         life.addresses.append(address)
 
@@ -271,7 +271,7 @@ class Network:
         on_open: Callable[[End], object],
         on_refused: Callable[[str], None],
     ) -> None:
-        """Connect to "host:port". Without an answer nothing is called: bring a deadline."""
+        """Connect to "host:port". If the host does not answer, neither callback runs, so the caller needs a timeout."""
         host = address.partition(":")[0]
         self._pass(life.host, host, self._knock, life, host, address, on_open, on_refused)
 
@@ -305,19 +305,19 @@ class Network:
         self.world.scheduler.after(self.delay_ms(source, target), arrive)
 
     def break_connection(self, end: End, reason: str) -> None:
-        """A proxy or switch resets a connection: both ends learn of it, not at once."""
+        """Reset a connection, as a proxy or switch might. Each end is notified after a delay."""
         for one in (end, end.peer):
             if one is not None:
                 one.cut(reason)
 
     def lose_silently(self, end: End) -> None:
-        """A router forgets a connection: nothing passes any more, and neither end is told."""
+        """Drop all further traffic on a connection without notifying either end."""
         for one in (end, end.peer):
             if one is not None:
                 one.dead = True
 
     def end_life(self, life: Life, silently: bool = False) -> None:
-        """A process ends; its kernel closes its connections, unless the machine lost its power (``silently``)."""
+        """Terminate a process and close its connections. With ``silently`` (power loss), the peers are not notified."""
         life.alive = False
         if silently:
             self.dark.update(life.addresses)

@@ -24,10 +24,10 @@ from torchft_plus.simulator.system import System
 
 
 class GroupStore:
-    """Stands in for the store of torchrun, in which ranks find their leader."""
+    """Test double for torchrun's store, through which ranks find their leader."""
 
     def __init__(self, host: str) -> None:
-        self._value = f"{host}:1"  # The leader of the group's last life listened here.
+        self._value = f"{host}:1"  # A stale address, left by the group's previous incarnation.
 
     def set(self, key: str, value: str) -> None:
         self._value = value
@@ -37,7 +37,7 @@ class GroupStore:
 
 
 class SimulatedRuntime(Runtime):
-    """See the module's docstring."""
+    """A ``Runtime`` whose state, communicators and operating system are simulated."""
 
     def __init__(
         self,
@@ -79,13 +79,13 @@ class SimulatedRuntime(Runtime):
 
 
 class _WatchedLeader(LeaderAgent):
-    """Shows the oracles what its core decides, also if the process dies before all of that is carried out."""
+    """A leader that shows the oracles every decision of its core, even if the process dies before executing it."""
 
     cluster: Cluster
     group: GroupView
 
     def report_end(self, timeout_ms: int) -> None:
-        """The launcher's report stands for this call, which may get lost as well."""
+        """Do nothing: the launcher's exit report, which can also be lost, models this call."""
 
     def _on_report(self, rank: int, frame: pb.RankFrame) -> None:
         if frame.posted.replaced:

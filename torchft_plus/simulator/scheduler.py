@@ -1,4 +1,4 @@
-"""Virtual time: one queue of events, ordered by time and, within a millisecond, by chance."""
+"""Virtual time: a single event queue, ordered by time and randomly within a millisecond."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from random import Random
 from typing import Any
 
 MAX_EVENTS = 1_500_000
-"""A run has some thousands; one that never comes to rest is a live-lock."""
+"""Event limit that detects a livelock. A normal run has a few thousand events."""
 
 
 class TooManyEvents(AssertionError):
-    """Something goes round in circles."""
+    """The run exceeded ``MAX_EVENTS``, which indicates a livelock."""
 
 
 class Timer:
-    """A scheduled call that can be taken back."""
+    """A scheduled call that can be cancelled."""
 
     __slots__ = ("cancelled",)
 
@@ -24,7 +24,7 @@ class Timer:
         self.cancelled = False
 
     def cancel(self) -> None:
-        """The call will not happen."""
+        """Cancel the call."""
         self.cancelled = True
 
 
@@ -38,7 +38,7 @@ class Scheduler:
         self._queue: list[tuple[int, float, int, Timer, Callable[..., object], tuple[Any, ...]]] = []
         self._number = 0
         self.failure: AssertionError | None = None
-        """Ends the run after the current event, also if the simulated code has caught the exception."""
+        """If set, raised after the current event, even if the simulated code caught the exception."""
 
     def after(self, delay_ms: float, call: Callable[..., object], *arguments: Any) -> Timer:
         """Run ``call`` in ``delay_ms``."""
@@ -50,7 +50,7 @@ class Scheduler:
         return timer
 
     def run(self, end_ms: int, done: Callable[[], bool] | None = None) -> bool:
-        """Run until ``done`` or ``end_ms``; True if ``done`` said so."""
+        """Run events until ``done()`` is true or ``end_ms`` is reached. Return True in the first case."""
         while self._queue and self._queue[0][0] <= end_ms:
             at_ms, _, _, timer, call, arguments = heapq.heappop(self._queue)
             if timer.cancelled:
@@ -58,7 +58,7 @@ class Scheduler:
             self.now_ms = at_ms
             self.events += 1
             if self.events > MAX_EVENTS:
-                raise TooManyEvents(f"liveness: {MAX_EVENTS} events, and no end")
+                raise TooManyEvents(f"liveness: the run did not finish within {MAX_EVENTS} events")
             call(*arguments)
             if self.failure is not None:
                 raise self.failure

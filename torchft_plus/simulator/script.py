@@ -1,4 +1,4 @@
-"""The script of a low-level loop: it reduces its gradient in parts, and may look at each result before the vote."""
+"""A low-level training script that reduces its gradient in parts and may read each result before the vote."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Script:
         self._works: list[RecordedWork] = []
         self._tensors: list[torch.Tensor] = []
         self._shown: list[tuple[int, float, bool]] = []
-        """Parts, what the script was shown of them, and whether it was told that this is the result."""
+        """For each read: the index of the part, the value seen, and whether it was reported as the final result."""
 
     def run(self, gradient: Gradient | None, meet: Callable[[str], None]) -> None:
         """Reduce the gradient part by part; ``meet`` is a collective of the group's ranks."""
@@ -39,12 +39,12 @@ class Script:
                 self._wait(index, 0)
 
     def seen(self) -> set[float]:
-        """After the step: all numbers that the script was shown, or that its tensors hold."""
+        """Return all values that the script read during the step or that its tensors hold after it."""
         return {value for _, value, _ in self._shown} | {float(tensor[0]) for tensor in self._tensors}
 
     def _start(self, tensor: torch.Tensor) -> None:
         work, settled = self._recorded.start(tensor), Event(self._life)
-        # This event is all that the work has of threads, and a real one would stop the whole simulation.
+        # Replace the work's only threading primitive. Waiting on a real event would block the whole simulation.
         if vars(work)["_settled"].is_set():
             settled.set()
         vars(work)["_settled"] = settled
@@ -55,6 +55,6 @@ class Script:
         if limit_ms:
             sleep(self._life, limit_ms)
         found = bool(self._works[index].look(late=True)) if limit_ms else self._works[index].wait()
-        if found:  # A wait that had ended too early is made good by this one.
+        if found:  # A successful wait supersedes earlier waits that timed out.
             self._shown = [entry for entry in self._shown if entry[0] != index or entry[2]]
         self._shown.append((index, float(self._tensors[index][0]), found))

@@ -1,4 +1,4 @@
-"""What belongs to a seed, how to run one, and what to print when it fails."""
+"""Derives the settings from a seed, runs it, and explains a failure."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LARGE_DRIFT = 0.1
 
 
 def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settings:
-    """The settings that belong to a seed; ``changes`` override them."""
+    """Return the settings for a seed. ``changes`` override them."""
     random = Random(f"settings {seed}")
 
     def pick(choices: Sequence[T]) -> T:
@@ -58,7 +58,7 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         clock_drift=pick((0.0, 0.0, SMALL_DRIFT)),
         bad_transfer_chance=pick((0.0, 0.0, 0.2)),
         slices=pick((0, 1, 2, 5)),
-        # A chain has the most relays for so few groups.
+        # With few groups, a chain is the tree with the most relays.
         tree=pick((DEFAULT_SHAPE, DEFAULT_SHAPE, TreeShape(2, 1), TreeShape(2, 2))),
         wrong_replay_chance=pick((0.0, 0.0, 0.3)),
     )
@@ -73,7 +73,7 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
 
 
 def _fit(settings: Settings) -> Settings:
-    """What a profile needs to be what it says."""
+    """Adjust the settings to the requirements of their profile."""
     if settings.profile == "shards":
         return _with_constant_batch(settings)
     if settings.profile == "slow_joiners":
@@ -96,9 +96,9 @@ def _fit(settings: Settings) -> Settings:
     if settings.profile == "members":
         return settings.but(min_replica_size=1 + (settings.seed % 3 == 0))
     if settings.profile == "names":
-        return settings.but(reports_exits=False, groups=min(settings.groups, 3))  # newcomers have to wait
+        return settings.but(reports_exits=False, groups=min(settings.groups, 3))  # Newcomers have to wait.
     if settings.profile == "joiners":
-        # Deaths around the votes of quorums in which somebody is still without the state.
+        # Target the votes of quorums in which a joiner does not have the state yet.
         slow = settings.but(equal_start=False, transfer_ms=(300, 1_500), min_replicas=1)
         slow = slow.but(slow_message_chance=0.0)
         return slow.but(groups=min(settings.groups, 3), aimed_chance=0.9, moments=("vote", "block", "commit"))
@@ -119,14 +119,14 @@ def _fit(settings: Settings) -> Settings:
     if settings.profile in ("clock", "drift"):
         return _with_bad_clocks(settings)
     if settings.profile == "outage":
-        # The limit has to be reached within the run, and whoever is left has to found anew.
+        # The outage limit must expire within the run, and the remaining groups must form a new quorum.
         timeouts = replace(settings.timeouts, outage_limit_ms=2_000)
         return settings.but(timeouts=timeouts, min_replicas=1, chaos_ms=12_000, restart_timeout_ms=200)
     return settings
 
 
 def _with_slow_joiners(settings: Settings) -> Settings:
-    """Only deaths, but the downloads of several groups stall for so long that a holder times out on them (F49)."""
+    """Inject only deaths, and stall the downloads of several groups until a holder times out on them."""
     groups = 3 + settings.seed % 2
     slow = settings.but(
         equal_start=False, transfer_ms=(300, 1_500), bad_transfer_chance=0.2, compute_ms=(100, 400)
@@ -136,7 +136,7 @@ def _with_slow_joiners(settings: Settings) -> Settings:
 
 
 def _with_constant_batch(settings: Settings) -> Settings:
-    """Half of the faults strike at a moment of the protocol, many of them within a top-up."""
+    """Enable a constant batch. Half of the faults target protocol events, many of them during a top-up."""
     random = Random(f"batch {settings.seed}")
     batch = pb.BatchPolicy(
         shards=random.randint(1, 9),
@@ -152,12 +152,12 @@ def _with_constant_batch(settings: Settings) -> Settings:
 
 
 def _inner_step_ms(step_ms: tuple[int, int], window: int) -> tuple[int, int]:
-    """A window must end as soon as others may wait for it: within ``timeout_ms``."""
+    """Return a range of inner step times for which a window ends within ``timeout_ms``."""
     return (1, 2 * step_ms[1] // window + 2)
 
 
 def _with_bad_clocks(settings: Settings) -> Settings:
-    """Either clocks for which rule L5 allows and outages up to the limit, or worse clocks and no such outage."""
+    """Use either the drift that rule L5 allows with outages up to the limit, or a larger drift without such outages."""
     if settings.seed % 2 == 0:
         timeouts = replace(settings.timeouts, outage_limit_ms=600_000)
         return settings.but(timeouts=timeouts, clock_drift=LARGE_DRIFT)
@@ -179,7 +179,8 @@ def run_seed(seed: int, profile: str | None = None) -> Report:
     """Run one seed.
 
     Raises:
-        AssertionError: a promise was broken: the replay command, the last events and the stories of the cores.
+        AssertionError: a promise was violated. The message has the replay command, the last events and the cores'
+            decision logs.
     """
     try:
         return Simulation(settings_of(seed, profile)).run()
@@ -188,11 +189,11 @@ def run_seed(seed: int, profile: str | None = None) -> Report:
 
 
 def explain(seed: int, profile: str | None, sentence: str) -> str:
-    """Run a failing seed again with its trace, and tell what happened."""
+    """Rerun a failing seed with tracing, and return a report of the failure."""
     simulation = Simulation(settings_of(seed, profile), trace=True)
     try:
         simulation.run()
-        again = "the second run did not fail: the code has changed, or the run depends on something else than its seed"
+        again = "the second run did not fail: the code has changed, or the run depends on something other than its seed"
     except AssertionError as error:
         again = str(error)
     trace = simulation.world.trace_lines()[-TRACE_TAIL:]
@@ -201,6 +202,6 @@ def explain(seed: int, profile: str | None, sentence: str) -> str:
 
 
 def replay_command(seed: int, profile: str | None) -> str:
-    """The command that shows a seed again, event by event."""
+    """Return the command that replays a seed with tracing."""
     chosen = f" --profile {profile}" if profile is not None else ""
     return f"python -m torchft_plus.simulator --seed {seed}{chosen} --trace"

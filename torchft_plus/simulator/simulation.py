@@ -1,4 +1,4 @@
-"""One simulated run: everything put together, faults, then calm, and what must be true at the end."""
+"""One simulated run: setup, a fault phase, a fault-free phase, and the final liveness check."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from torchft_plus.simulator.torchft_group import TorchftGroup
 from torchft_plus.simulator.world import Settings, World
 
 CALM_STEPS = 3
-"""So many steps must be committed by all together after the last fault."""
+"""Number of steps that all groups must commit together after the last fault."""
 CALM_MS = 60_000
 """The groups have this many milliseconds to commit those ``CALM_STEPS`` steps."""
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """How a run went."""
+    """Summary of a run."""
 
     seed: int
     steps: int
@@ -34,11 +34,11 @@ class Report:
     lost_gradients: int
     events: int
     calm_ms: int
-    """From the last fault until everybody had committed together."""
+    """Time from the end of the fault phase until all groups had committed ``CALM_STEPS`` steps together."""
 
 
 class Simulation:
-    """One run."""
+    """One simulated run."""
 
     def __init__(self, settings: Settings, trace: bool = False) -> None:
         self.world = World(settings, trace)
@@ -47,12 +47,12 @@ class Simulation:
 
     @contextmanager
     def running(self) -> Generator[None]:
-        """Start the groups, and end all processes after the block. Their logs are left out: the trace has more."""
+        """Start the groups, and terminate all processes on exit. Logging is disabled, because the trace has more detail."""
         world, silenced = self.world, logging.root.manager.disable
         for index in range(world.settings.groups):
             world.scheduler.after(world.between((0, 100)), self.launcher.start, f"replica_{index}")
         logging.disable()
-        # asyncio reports an exception that nobody took when its future is collected, which must not happen by chance.
+        # asyncio reports an unretrieved exception when its future is collected, so collection must be deterministic.
         gc.disable()
         try:
             with redirect_stderr(io.StringIO()):
@@ -67,7 +67,10 @@ class Simulation:
             logging.disable(silenced)
 
     def run(self) -> Report:
-        """Play faults, then calm. Raises Violation if a promise is broken, or if the groups do not come together again."""
+        """Run the fault phase, then the fault-free phase.
+
+        Raise Violation if a promise is violated or the groups do not recover.
+        """
         world, quorums, steps = self.world, self.cluster.quorums, self.cluster.steps
         faults, chaos_ms = Faults(self.cluster, self.launcher), world.settings.chaos_ms
         with self.running():
@@ -88,7 +91,7 @@ class Simulation:
         )
 
     def stories(self) -> list[str]:
-        """What the cores of the last processes say about themselves."""
+        """Return the recent decision logs of the latest processes' cores."""
         lighthouse = self.launcher.lighthouse.view
         lines = [] if lighthouse is None else ["--- lighthouse", *lighthouse.core.story()[-40:]]
         for group in self.cluster.quorums.groups[-2 * self.world.settings.groups :]:

@@ -1,4 +1,4 @@
-"""The ports of ``manager.agent.system``, on the simulated network. Bytes travel as they are, without a handshake."""
+"""The interfaces of ``manager.agent.system`` on the simulated network. Connections skip the handshake."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from torchft_plus.simulator.network import LIGHTHOUSE_ADDRESS, End, Killed, Life
 from torchft_plus.simulator.threads import Condition, Event, Thread
 
 UNWIND_MS = 10_000
-"""A rank that outlives its group and hangs is ended after this time, as by its launcher or by ``survivor.UNWIND_S``."""
+"""A rank that outlives its group and hangs is terminated after this time, as by a launcher or ``survivor.UNWIND_S``."""
 
 
 class System:
-    """What one simulated process has of an operating system.
+    """The operating system interface of one simulated process.
 
     Args:
-        on_exit: ends the process, with a sentence and a status.
-        fetch_state: stands in for the function of that name.
+        on_exit: terminates the process, given a message and an exit status.
+        fetch_state: replaces the production ``fetch_state``.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class System:
 
 
 class Prefix(str):
-    """Stands in for a ``PrefixStore``: the members of a collective find each other by it, and need no keys."""
+    """Test double for ``PrefixStore``. The members of a collective rendezvous by the prefix alone, without keys."""
 
     def list_keys(self) -> list[str]:
         return []
@@ -102,7 +102,7 @@ class Transport:
 
 
 class FrameServer:
-    """Listens on a port that no process had before."""
+    """Listens on a port that has not been used before."""
 
     def __init__(
         self,
@@ -124,7 +124,7 @@ class FrameServer:
 
 
 class Dialer:
-    """The ports of ``LighthouseClient``."""
+    """The clock, random numbers and streams that ``LighthouseClient`` needs."""
 
     def __init__(
         self, network: Network, life: Life, loop: EventLoop, address: str, security: Security
@@ -135,7 +135,7 @@ class Dialer:
 
 
 class Stream:
-    """The client's side of a gRPC call; what is sent before the connection is there waits for it."""
+    """The client side of a gRPC call. Messages sent before the connection opens are buffered."""
 
     def __init__(self, network: Network, life: Life, loop: EventLoop, name: str) -> None:
         self._end: End | None = None

@@ -13,7 +13,7 @@ from torchft_plus.simulator.network import Killed, Life
 
 
 def sleep(life: Life, duration_ms: int) -> None:
-    """Let the calling thread compute for so long."""
+    """Block the calling thread for ``duration_ms`` of virtual time."""
     life.after(duration_ms, getcurrent().switch)
     _park()
 
@@ -23,7 +23,7 @@ def _park() -> None:
 
 
 class Condition:
-    """As ``threading.Condition``."""
+    """``threading.Condition`` in virtual time."""
 
     def __init__(self, life: Life, lock: threading.Lock | None = None) -> None:
         self._life = life
@@ -61,7 +61,7 @@ class Condition:
 
 
 class Event:
-    """As ``threading.Event``."""
+    """``threading.Event`` in virtual time."""
 
     def __init__(self, life: Life) -> None:
         self._changed = Condition(life)
@@ -82,7 +82,7 @@ class Event:
 
 
 class Thread:
-    """As a ``threading.Thread`` that was started. An exception that ends it fails the run."""
+    """A started ``threading.Thread`` in virtual time. An unhandled exception fails the run."""
 
     def __init__(self, life: Life, name: str, target: Callable[[], None]) -> None:
         self._life = life

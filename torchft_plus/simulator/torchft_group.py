@@ -1,6 +1,6 @@
-"""A replica group as torchft 0.2.0's manager shows it to a Lighthouse: heartbeats, and a call for a quorum in every step.
+"""A replica group that behaves like torchft 0.2.0's manager: it sends heartbeats and requests a quorum in every step.
 
-That manager is written in Rust, so this is a model of it; tests/e2e/test_torchft_managers.py runs the real one.
+That manager is written in Rust, so this is a model of it. tests/e2e/test_torchft_managers.py runs the real one.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ CALL_TIMEOUT_S = 5
 
 
 class TorchftGroup(Processes):
-    """See the module's docstring."""
+    """A group with a single process that models torchft's manager."""
 
     def __init__(self, cluster: Cluster, process: Process, on_end: Callable[[Processes, bool], None]) -> None:
         super().__init__(cluster, process, on_end)

@@ -22,22 +22,22 @@ from torchft_plus.simulator.threads import sleep
 
 
 class Trainer:
-    """Takes steps until an exception ends them. ``meet`` is a collective of the group's ranks, by its name."""
+    """Runs steps until an exception is raised. ``meet`` runs a named collective among the group's ranks."""
 
     def __init__(
         self, cluster: Cluster, life: Life, view: RankView, runtime: Runtime, meet: Callable[[str], None]
     ) -> None:
         self.view, self.runtime = view, runtime
         self.stall_ms = 0
-        """The next step takes so much longer."""
+        """Extra compute time for the next step."""
         self.busy_ms = 0
-        """It saves or validates for so long after the next step."""
+        """Time spent saving or validating after the next step."""
         self.abstains = False
-        """Something goes wrong locally in the next step."""
+        """If True, the next step has a local error."""
         self.repeated_step = 0
-        """The script drops what it has computed for this step, and starts it over."""
+        """The step that the script discards and computes again."""
         self.wrong_digest = 0
-        """What it finds in an audit; 0 is right."""
+        """The digest that this rank reports in an audit. The correct one is 0."""
         self._cluster, self._world, self._life, self._meet = cluster, cluster.world, life, meet
         self._loop, self._core, self._replica = runtime.loop, view.core, view.replica
         settings = self._settings = cluster.world.settings
@@ -47,7 +47,10 @@ class Trainer:
         runtime.loop.reductions.append(cast(Any, self._gradients))
 
     def run(self, disk_head: Head | None, await_order: Callable[[], object] | None) -> None:
-        """Raises what a Manager would raise. A standby has ``await_order``."""
+        """Train until an error that a Manager would raise.
+
+        A standby passes ``await_order``, which blocks until takeover.
+        """
         runtime, windowed = self.runtime, self._settings.window > 0
         if disk_head is not None:
             self._core.restore(disk_head)
@@ -116,7 +119,7 @@ class Trainer:
             self._core.audited(pb.Fingerprint(digest=0 if self._world.calm else self.wrong_digest))
 
     def _compute_shards(self, shards: tuple[int, ...]) -> None:
-        """As ``ConstantBatch`` does, with one token in each micro-batch."""
+        """Compute the micro-batches of ``shards`` as ``ConstantBatch`` does, with one token in each."""
         gradients, replica = self._gradients, self._replica
         batches = () if gradients.own is None else gradients.own.batches
         batches += tuple((str(shard), replica.positions.get(str(shard), 0)) for shard in shards)
@@ -128,7 +131,7 @@ class Trainer:
             self._post_in_backward()
 
     def _open(self) -> bool:
-        """True if the group has caught up just now."""
+        """Begin a step. Return True if the group has just caught up."""
         core, healing, since_ms = self._core, self.runtime.healing, self._life.now_ms
         healing.end_if_it_fails_for_ever()
         if core.leaving and self._loop.try_to_leave(self._settings.timeouts.shutdown_ms):
@@ -178,7 +181,10 @@ class Trainer:
         sleep(self._life, self._world.between(self._settings.pace.compute_ms) + stall_ms)
 
     def _rest_of_window(self, caught_up: bool) -> float:
-        """The weight of the window: a group that has just caught up ends it with the others, and contributes nothing."""
+        """Run the remaining inner steps and return the window's weight.
+
+        A group that has just caught up may end its window early, with the others, and then has weight 0.
+        """
         for inner in range(1, self._schedule.window):
             self.runtime.touch("compute")
             self.runtime.server.publish(self._core.head)

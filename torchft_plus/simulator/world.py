@@ -1,4 +1,4 @@
-"""What everything in a simulated run shares: time, chance, trace, settings and the oracle's complaint."""
+"""State shared by a whole simulated run: virtual time, randomness, the trace, settings and failure reporting."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ MOMENTS = (
     "block",
     "transfer",
 )
-"""What an aimed fault may wait for."""
+"""The protocol events that can trigger a targeted fault."""
 
 
 class Violation(AssertionError):
-    """A promise was broken; the text says which and how."""
+    """A promise was violated. The message says which one and how."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """How long things take: the least and the most milliseconds."""
+    """Timing of a run. Each pair is a minimum and a maximum in milliseconds."""
 
     compute_ms: tuple[int, int] = (10, 120)
     apply_ms: tuple[int, int] = (0, 20)
@@ -45,14 +45,14 @@ class Pace:
     slow_message_chance: float = 0.02
     slow_message_ms: int = 200
     clock_drift: float = 0.0
-    """How much faster or slower than true time a clock may run, as a share."""
+    """The fraction by which a clock may run fast or slow."""
     settle_ms: tuple[int, int] = (0, 0)
-    """How long the Lighthouse reads before it decides on all that it has read."""
+    """How long the Lighthouse collects messages before it processes them together."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """How one run is set up. Times in milliseconds of virtual time."""
+    """Settings of one run. Times are in milliseconds of virtual time."""
 
     seed: int
     groups: int = 3
@@ -62,7 +62,7 @@ class Settings:
     min_replica_size: int = 1
     busy_timeout_ms: int = 15_000
     equal_start: bool = True
-    """All groups start from the same initial state; else each from its own."""
+    """If True, all groups start from the same initial state. Otherwise each has its own."""
     disk: str = "none"
     """Checkpoints: "none", "own" (each replica group reads its own only) or "shared"."""
     reports_exits: bool = True
@@ -70,50 +70,53 @@ class Settings:
     window: int = 0
     """Inner steps between two syncs (DiLoCo); 0: every step is a sync."""
     fragments: int = 1
-    """Parts of the model, which take turns."""
+    """Number of model fragments, which sync in turn."""
     operations: int = 0
-    """Reductions of a step that its script asks for one by one, and may look at (``Manager.allreduce``); 0: one at the end."""
+    """Number of ``Manager.allreduce`` calls per step, whose results the script may read.
+
+    With 0, there is one reduction at the end of the step.
+    """
     batch: pb.BatchPolicy = field(default_factory=pb.BatchPolicy)
     pace: Pace = field(default_factory=Pace)
     only_deaths: bool = False
-    """Nothing goes wrong but deaths, so no survivor may lose a gradient (P3)."""
+    """If True, deaths are the only faults, so no survivor may lose a gradient (P3)."""
     cut_link: bool = False
-    """The first two groups can never reach each other, also when the faults are over."""
+    """If True, the first two groups can never reach each other, even after the fault phase."""
     bad_transfer_chance: float = 0.0
-    """A transfer ends with a broken connection, or with bytes that do not match their checksum."""
+    """Probability that a transfer ends with a broken connection or a checksum mismatch."""
     wrong_replay_chance: float = 0.0
-    """The replay of a recorded step on one rank gives a wrong state, or hangs."""
+    """Probability that the replay of a recorded step on one rank produces a wrong state or hangs."""
     slow_reduction_chance: float = 0.0
-    """An operation takes up to three times ``timeout_ms``, while its data keeps moving (rule M18)."""
+    """Probability that an operation takes up to three times ``timeout_ms`` while still making progress (rule M18)."""
     max_recorded_steps: int | None = None
     """A joiner's record overflows beyond this many steps."""
     slices: int = 0
-    """Into how many slices every group wants the state to be cut for its digests; 0: no sentinel."""
+    """Number of slices into which each group splits its state for digests. 0 disables the sentinel."""
     profile: str = "all"
-    """Which faults: see ``faults.PROFILES``."""
+    """The fault profile, a key of ``faults.PROFILES``."""
     faults: int = 8
     aimed_chance: float = 0.4
-    """How many of them strike at a moment of the protocol, and not at a time."""
+    """Probability that a fault is triggered by a protocol event instead of at a random time."""
     moments: tuple[str, ...] = MOMENTS
     chaos_ms: int = 6_000
 
     @property
     def timeouts(self) -> Timeouts:
-        """Those of the Lighthouse, which hold for all."""
+        """The Lighthouse's timeouts, which apply to all groups."""
         return self.lighthouse.timeouts
 
     @property
     def torchft(self) -> bool:
-        """The groups have torchft's managers."""
+        """True if the groups run torchft's managers."""
         return self.profile == "torchft"
 
     @property
     def survivors(self) -> bool:
-        """A rank that loses another one stops its agent and unwinds, while the next life of its group may begin."""
+        """True if ranks survive the death of a peer rank and unwind, while their group's next incarnation may start."""
         return self.profile == "survivors"
 
     def but(self, **changes: Any) -> Settings:
-        """With other values for its fields, or for those of ``lighthouse`` and ``pace``."""
+        """Return a copy with the given fields changed, including fields of ``lighthouse`` and ``pace``."""
         for name, part in (("lighthouse", self.lighthouse), ("pace", self.pace)):
             changes[name] = replace(
                 part, **{key: changes.pop(key) for key in list(changes) if hasattr(part, key)}
@@ -122,20 +125,20 @@ class Settings:
 
 
 class World:
-    """Time, chance and trace of one run."""
+    """The virtual time, random generator and trace of one run."""
 
     def __init__(self, settings: Settings, trace: bool = False) -> None:
         self.settings = settings
         self.random = Random(settings.seed)
         self.scheduler = Scheduler(self.random)
         self.calm = False
-        """Faults are over: everything is quick and whole."""
+        """True once the fault phase has ended."""
         self.absent = int(settings.cut_link)
-        """So many groups cannot take part when the faults are over: the others have to go on without them."""
+        """Number of groups that cannot participate even after the fault phase. The others must continue without them."""
         self.hits: Counter[str] = Counter()
-        """How often something happened that a schedule should bring about."""
+        """Coverage counters: how often each situation of interest occurred."""
         self.at_end: list[Callable[[], object]] = []
-        """Ends processes, tasks and threads when the run is over."""
+        """Callbacks that terminate processes, tasks and threads at the end of the run."""
         self.keep_trace = trace
         self._trace: deque[tuple[int, str, str, tuple[object, ...]]] = deque(maxlen=TRACE_LINES)
 
@@ -145,42 +148,42 @@ class World:
         return self.scheduler.now_ms
 
     def fail(self, promise: str, sentence: str) -> NoReturn:
-        """A promise is broken. Raises Violation."""
+        """Raise Violation for ``promise``."""
         self.scheduler.failure = self.scheduler.failure or Violation(f"{promise}: {sentence}")
         raise self.scheduler.failure
 
     def trace(self, who: str, sentence: str, *arguments: object) -> None:
-        """Note an event; formatted only if somebody reads it."""
+        """Record an event in the trace. It is formatted only when the trace is read."""
         if self.keep_trace:
             self._trace.append((self.now_ms, who, sentence, arguments))
 
     def trace_lines(self) -> list[str]:
-        """The last events, one line each."""
+        """Return the last events, one line each."""
         return [
             f"{at_ms:7d} {who:14s} {sentence.format(*arguments)}"
             for at_ms, who, sentence, arguments in self._trace
         ]
 
     def chance(self, probability: float) -> bool:
-        """True with this probability."""
+        """Return True with the given probability."""
         return self.random.random() < probability
 
     def between(self, bounds: tuple[int, int]) -> int:
-        """A whole number within ``bounds``, both included."""
+        """Return a random integer within ``bounds``, inclusive."""
         low, high = bounds
         return low + int(self.random.random() * (high - low + 1))
 
     def clock_rate(self) -> float:
-        """How fast a new clock runs."""
+        """Return a random rate for a new clock."""
         drift = self.settings.pace.clock_drift
         return 1.0 if not drift else 1 + drift if self.chance(0.5) else 1 - drift
 
     def hit(self, what: str) -> None:
-        """Note that it happened."""
+        """Increment the coverage counter ``what``."""
         self.hits[what] += 1
 
     def delay_ms(self) -> int:
-        """How long a message takes that nothing slows down."""
+        """Return a random delay for a message on a link that is not slowed down."""
         if not self.calm and self.chance(self.settings.pace.slow_message_chance):
             return self.between((0, self.settings.pace.slow_message_ms))
         return self.between(self.settings.pace.delay_ms)

@@ -1,1 +1,1 @@
-"""What stands in for tensors. tests/test_doubles.py checks each class against the one that it replaces."""
+"""Test doubles for the classes that hold tensors. tests/test_doubles.py checks each against the real class."""

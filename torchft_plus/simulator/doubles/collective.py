@@ -1,6 +1,6 @@
-"""Collectives with their nasty truth: an operation ends well at any subset of its members, also late.
+"""Simulated collectives. An operation may succeed on any subset of the members, and may finish late.
 
-A *collective* is what rank r of every group of one quorum shares; a *seat* is one member's side of it (its communicator).
+A *collective* is shared by rank r of every group in one quorum. A *seat* is one member's communicator in it.
 """
 
 from __future__ import annotations
@@ -15,33 +15,33 @@ from torchft_plus.simulator.network import Life, Network
 from torchft_plus.simulator.threads import Event
 
 RETRY_MS = 15
-"""How often an operation that hangs looks again."""
+"""Polling interval of a blocked operation."""
 
 
 class Operation(PostedOperation):
-    """One allreduce on one seat: of a gradient (None: zeros), or of a ``tensor``."""
+    """One allreduce on one seat, of either a gradient (None means zeros) or a ``tensor``."""
 
     def __init__(self, gradient: Gradient | None, label: str, tensor: torch.Tensor | None) -> None:
         super().__init__()
         self.gradient, self.tensor = gradient, tensor
         self.number = 0.0 if tensor is None else float(tensor[0])
         self.label = label
-        """Which reduction of a step it is: a communicator matches operations by their order, and would mix two."""
+        """Identifies the reduction within its step. Communicators match operations by order, so they could mix two up."""
         self.result: tuple[Gradient, ...] | None = None
 
 
 class Seat:
-    """Stands in for a ``Communicator``."""
+    """Test double for ``Communicator``."""
 
     def __init__(self, collective: Collective, life: Life, spec: CommunicatorSpec) -> None:
         self.collective, self.life, self.spec = collective, life, spec
         self.error: CommunicatorError | None = None
         self.operations: list[Operation] = []
         self.slow: list[Operation] = []
-        """Operations whose data takes long to arrive here."""
+        """Operations whose data is arriving slowly at this seat."""
         self._progress = 0
         self.built = Event(life)
-        """Set when the build has ended, well or not."""
+        """Set when the build has finished or failed."""
 
     def post(self, gradient: Gradient | None, label: str, tensor: torch.Tensor | None = None) -> Operation:
         """Start an allreduce."""
@@ -57,13 +57,13 @@ class Seat:
         return self.post(None, f"part {tensor.numel()}", tensor)
 
     def progress(self) -> int:
-        """Grows with every call while the data of a slow operation is arriving."""
+        """Return a counter that grows with every call while data for a slow operation is arriving."""
         self.slow = [operation for operation in self.slow if not operation.poll()]
         self._progress += bool(self.slow) and not self.collective.is_hindered(self)
         return self._progress
 
     def renew_deadline(self) -> None:
-        """A seat has no deadline of its own."""
+        """Do nothing: a seat has no deadline of its own."""
 
     def abort(self, reason: str) -> None:
         self.collective.fail(self, CommunicatorError(reason))
@@ -81,7 +81,7 @@ class Collective:
         self.seats: dict[int, Seat] = {}
 
     def join(self, life: Life, spec: CommunicatorSpec) -> Seat:
-        """Take a seat, which is built when all are taken."""
+        """Add a seat. The communicators are built once all members have joined."""
         seat = self.seats[spec.rank] = Seat(self, life, spec)
         if len(self.seats) == spec.world_size:
             for other in self.seats.values():
@@ -89,7 +89,7 @@ class Collective:
         return seat
 
     def posted(self, index: int) -> None:
-        """Somebody has posted this operation: when all have, it can end well, for each at its own time."""
+        """Once all members have posted operation ``index``, schedule its completion separately for each."""
         if all(len(seat.operations) > index for seat in self.seats.values()):
             for seat in self.seats.values():
                 seat.life.after(
@@ -97,7 +97,7 @@ class Collective:
                 )
 
     def fail(self, culprit: Seat, error: CommunicatorError, silently: bool = False) -> None:
-        """A seat breaks: what the others run fails now, later, or not before a deadline."""
+        """Fail one seat. The other members' operations fail now, later, or only at their deadline."""
         if culprit.error is not None:
             return
         culprit.error, world = error, self._world
@@ -108,10 +108,10 @@ class Collective:
         for seat in self.seats.values():
             cut_off = silently or self._network.blocked(culprit.life.host, seat.life.host)
             if seat.error is None and not cut_off and world.chance(0.8):
-                news = CommunicatorError(
+                peer_error = CommunicatorError(
                     "a peer broke the connection", culprit.spec.rank if world.chance(0.5) else None
                 )
-                seat.life.after(world.between((0, 40)), self.fail, seat, news)
+                seat.life.after(world.between((0, 40)), self.fail, seat, peer_error)
 
     def _build(self, seat: Seat) -> None:
         if seat.error is None and self.is_hindered(seat):
@@ -145,7 +145,7 @@ class Collective:
         return world.between((0, 3 * world.settings.timeouts.timeout_ms))
 
     def _delay_ms(self, seat: Seat) -> int:
-        """How long data takes to ``seat``: as long as the slowest link to it."""
+        """Return the delay of the slowest link to ``seat``."""
         if self._network.is_whole:
             return self._world.delay_ms()
         sources = {other.life.host: None for other in self.seats.values() if other is not seat}
@@ -153,7 +153,7 @@ class Collective:
         return max(delays, default=0)
 
     def is_hindered(self, seat: Seat) -> bool:
-        """True if an operation of ``seat`` waits for somebody who is frozen, gone or behind a partition."""
+        """Return True if another member is paused, dead or partitioned from ``seat``."""
         for other in self.seats.values():
             if other is seat:
                 continue
@@ -166,7 +166,7 @@ class Collective:
 
 
 class Collectives:
-    """All collectives of a run, by the prefix under which their members meet in the store."""
+    """All collectives of a run, keyed by the store prefix of their rendezvous."""
 
     def __init__(self, network: Network) -> None:
         self._network = network
@@ -180,13 +180,13 @@ class Collectives:
         return seat
 
     def life_ended(self, life: Life, silently: bool) -> None:
-        """A process is gone: its seats break."""
+        """Fail the seats of a process that has exited."""
         for seat in self._seats.pop(life, []):
             seat.collective.fail(seat, CommunicatorError("dead"), silently)
 
 
 class Backend:
-    """Stands in for the class of that name, in one process."""
+    """Test double for the communicator ``Backend`` of one process."""
 
     def __init__(self, collectives: Collectives, life: Life) -> None:
         self._collectives, self._life = collectives, life

@@ -19,7 +19,7 @@ CHUNK_MS = 100
 
 
 class Server:
-    """Versions of one rank's state (``StateServer``): captured when somebody wants them, immutable."""
+    """Test double for ``StateServer``: immutable versions of one rank's state, captured on request."""
 
     def __init__(self, read: Callable[[], State]) -> None:
         self.read = read
@@ -27,16 +27,16 @@ class Server:
         self.published: Head | None = None
         self.changing = self.withdrawn = False
         self.pins: dict[Head, int] = {}
-        """How many readers are expected of each; with 0, a version is let go when the state changes."""
+        """Expected number of readers per version. A version with 0 readers is released at the next update."""
         self.versions: dict[Head, State] = {}
 
     def publish(self, head: Head, update_follows: bool = False) -> None:
-        """The state is that of ``head``."""
+        """Record that the live state is at ``head``."""
         self.published, self.changing, self.withdrawn = head, False, False
         self._serve_point()
 
     def before_update(self) -> None:
-        """The state is about to change."""
+        """Capture the state if it is pinned, and release unpinned versions, before an update."""
         if not self.changing:
             self._serve_point()
         self.changing = True
@@ -44,29 +44,29 @@ class Server:
             self.unpin(head)
 
     def pin(self, head: Head, readers: int = 1) -> None:
-        """Somebody will come for ``head``, or may."""
+        """Keep the version at ``head`` for readers that may request it."""
         self.pins[head] = max(readers, self.pins.get(head, 0))
 
     def unpin(self, head: Head) -> None:
-        """Nobody will come any more."""
+        """Release the version at ``head``."""
         self.pins.pop(head, None)
         self.versions.pop(head, None)
 
     def withdraw(self) -> None:
-        """Nothing is served until the next ``publish``."""
+        """Stop serving until the next ``publish``."""
         self.pins.clear()
         self.versions.clear()
         self.withdrawn = True
 
     def is_asked_for(self, head: Head) -> bool:
-        """Somebody wants it, and it is not captured yet."""
+        """Return True if ``head`` is pinned but not captured yet."""
         return head in self.pins and head not in self.versions
 
     def close(self) -> None:
         self.withdraw()
 
     def acquire(self, head: Head) -> State | str | None:
-        """The version, None if it may come yet, or a sentence why it will not."""
+        """Return the version, None if it may still be captured, or a message that says why it is unavailable."""
         if head in self.versions:
             self.pin(head)
             return self.versions[head]
@@ -93,7 +93,7 @@ class Directory:
         self._servers: dict[str, tuple[Life, Server]] = {}
 
     def add(self, life: Life, server: Server) -> None:
-        """Give a rank's server its address."""
+        """Register a rank's server and assign its address."""
         server.addresses = (f"{life.host}:{next(self._network.ports)}",)
         self._servers[server.addresses[0]] = (life, server)
 
@@ -108,7 +108,7 @@ class Directory:
         on_bytes: Callable[[int], None],
         **_options: object,
     ) -> Fetched:
-        """Stands in for the function of that name: any donor will do. Raises StateError when all have refused or stalled."""
+        """Test double for ``fetch_state``. Try the donors in random order, and raise StateError if none serves ``head``."""
         world = self._world
         for donor in world.random.sample(donors, len(donors)):
             state = self._acquire(reader, donor, head, cancel)

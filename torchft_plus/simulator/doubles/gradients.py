@@ -11,7 +11,7 @@ from torchft_plus.simulator.world import World
 
 
 class Gradients:
-    """Stands in for ``GradientReducer``. While there are faults, what it posts is sometimes stale or not finite."""
+    """Test double for ``GradientReducer``. During the fault phase, it sometimes posts stale or non-finite gradients."""
 
     def __init__(self, world: World, dropped: set[tuple[str, int]]) -> None:
         self._world = world
@@ -22,7 +22,7 @@ class Gradients:
         self.own: Gradient | None = None
         self.begun_on: Seat | None = None
         self.operation: Operation | None = None
-        """Of the last posting."""
+        """The most recently posted operation."""
 
     def set_scale(self, exponent: int) -> None: ...
 

@@ -1,4 +1,4 @@
-"""The state of one rank as a hash, and the record of steps by which a joiner brings it up to date."""
+"""One rank's state as a hash, and the log of steps that a joiner replays to catch up."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HANG_SHARE = 0.15
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """Stands in for ``FetchReport``."""
+    """Test double for ``FetchReport``."""
 
     state: State
     donors_flips: list[frozenset[int]]
@@ -26,12 +26,12 @@ class Fetched:
 
 
 class Replica:
-    """Stands in for ``StateRegistry``. With an ``obstacle``, recorded steps do not bring it up to date."""
+    """Test double for ``StateRegistry``. With ``obstacle``, the state cannot catch up by replaying recorded steps."""
 
     def __init__(self, life: Life, state: State, obstacle: bool) -> None:
         self.content, self.positions, self.flips = state.content, dict(state.positions), state.flips
         self.updates = 0
-        """Optimizer steps that have ended here. One during a fetch tears what has arrived."""
+        """Number of completed optimizer steps. A step during a fetch corrupts the fetched state."""
         self.on_manifest: Callable[[], None] = lambda: None
         self._manifest: tuple[Head, State] | None = None
         self._changed = Condition(life)
@@ -47,20 +47,20 @@ class Replica:
         return []
 
     def wait_for_manifest(self, head: Head, timeout_ms: int) -> None:
-        """Donors know of no tensors that move outside of steps."""
+        """Return at once: simulated donors have no tensors that change outside of steps."""
 
     def snapshot(self) -> State:
-        """What this rank holds."""
+        """Return this rank's current state."""
         return State(self.content, tuple(sorted(self.positions.items())), self.flips)
 
     def first_byte(self, head: Head, state: State) -> None:
-        """The manifest is here, and a fetch writes into the live tensors from now on."""
+        """Record the arrival of the manifest. From now on, the fetch writes into the live tensors."""
         self.content, self._manifest = TORN, (head, state)
         self._changed.notify_all()
         self.on_manifest()
 
     def load_positions(self, head: Head | None, timeout_ms: int) -> bool:
-        """Take the data positions of ``head``, if its manifest comes in time."""
+        """Load the data positions of ``head``. Return False if its manifest does not arrive in time."""
         came = self._changed.wait_for(lambda: self._manifest and self._manifest[0] == head, timeout_ms / 1000)
         if came and self._manifest:
             self.positions = dict(self._manifest[1].positions)
@@ -68,7 +68,7 @@ class Replica:
 
 
 class CatchUp:
-    """Stands in for the class of that name. The "optimizer" of a recorded step is the tuple of its gradients."""
+    """Test double for ``CatchUp``. The "optimizer" of a recorded step is the tuple of its gradients."""
 
     def __init__(self, life: Life, replica: Replica, on_hang: Callable[[], None]) -> None:
         self._life, self._replica, self._on_hang, self.max_bytes = life, replica, on_hang, 1
@@ -121,7 +121,7 @@ class CatchUp:
         return not self._steps and not self.abandoned
 
     def _maybe_fail(self) -> None:
-        """The replay of a step gives another state than the real step did, or never ends."""
+        """Randomly make the replay of a step hang or produce an incorrect state."""
         world = self._life.world
         chance = world.settings.wrong_replay_chance
         if not chance or world.calm or not world.chance(chance):

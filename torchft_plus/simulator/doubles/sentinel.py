@@ -1,4 +1,4 @@
-"""What a simulated rank knows of its own state, as the sentinel would: digests of slices, and bits that have flipped."""
+"""Simulated divergence detection: digests of state slices, which depend on the flipped bits."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ LATE_CHANCE = 0.1
 
 
 class Sentinel:
-    """Stands in for the class of that name. A flip is a number; the slice that it lies in follows from it."""
+    """Test double for ``Sentinel``. A bit flip is an integer, which also determines its slice."""
 
     def __init__(self, life: Life, replica: Replica) -> None:
         self._world, self._replica = life.world, replica
-        self._said: deque[pb.SliceDigest] = deque(maxlen=KEPT_DIGESTS)
+        self._digests: deque[pb.SliceDigest] = deque(maxlen=KEPT_DIGESTS)
         self._late: list[pb.SliceDigest] = []
         self._inspect: pb.SliceDigest | None = None
 
     def step_begins(self, head: Head, slices: int) -> None:
-        """The state is that of the rank's head; a digest may come too late for the next block."""
+        """Digest one slice of the state at ``head``. The digest sometimes arrives too late for the next block."""
         self._take_late()
-        if not slices or not head.step or (self._said and self._said[-1].step == head.step):
+        if not slices or not head.step or (self._digests and self._digests[-1].step == head.step):
             return
         slice_ = slice_of(head.step, slices)
         digest = pb.SliceDigest(
@@ -41,14 +41,14 @@ class Sentinel:
             digest=_digest(self._replica.content, self._flips_in(slice_, slices)),
             filled=slices,
         )
-        (self._late if self._world.chance(LATE_CHANCE) else self._said).append(digest)
+        (self._late if self._world.chance(LATE_CHANCE) else self._digests).append(digest)
 
     def fill(self, report: pb.RankPosted) -> None:
-        """Put this rank's evidence into what it posts; the leader leaves them out while the group is catching up."""
+        """Add this rank's digests to its report. The leader omits them while the group is catching up."""
         report.digest_slices = self._world.settings.slices
         inspect = self._inspect
         if inspect is None:
-            report.evidence.digests.extend(self._said)
+            report.evidence.digests.extend(self._digests)
             return
         report.evidence.options = 1
         if inspect.slices:
@@ -57,27 +57,27 @@ class Sentinel:
             report.evidence.parts.extend([1, _digest(self._replica.content, flips)])
 
     def retry(self, command: pb.RetryCommand) -> None:
-        """The round is repeated."""
+        """Prepare for a retry of the round, which may inspect a slice."""
         self._inspect = None
         if command.HasField("inspect"):
             self._inspect = command.inspect
-            self._said.clear()
+            self._digests.clear()
             self._late.clear()
 
     def before_update(self) -> None:
-        """A step was committed."""
+        """End the inspection after a committed step."""
         self._inspect = None
 
     def reset(self) -> None:
-        """The group lacks the state from now on."""
-        self._said.clear()
+        """Drop all digests, because the group is no longer in sync."""
+        self._digests.clear()
         self._late.clear()
         self._inspect = None
 
     def close(self) -> None: ...
 
     def _take_late(self) -> None:
-        self._said.extend(self._late)
+        self._digests.extend(self._late)
         self._late.clear()
 
     def _flips_in(self, slice_: int, slices: int) -> set[int]:
@@ -85,7 +85,7 @@ class Sentinel:
 
 
 class WholeDigest:
-    """Stands in for the class of that name."""
+    """Test double for ``WholeDigest``."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -108,5 +108,5 @@ def _digest(content: str, flips: set[int]) -> int:
 
 
 def state_digest(state: State) -> str:
-    """What a donor's manifest says."""
+    """Return the digest that a donor puts in its manifest."""
     return f"{_digest(state.content, set(state.flips)):x}"

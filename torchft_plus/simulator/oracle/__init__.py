@@ -1,1 +1,1 @@
-"""The oracles check the promises after every event. They see everything, and no production code sees them."""
+"""Oracles that check the promises after every event. They see all state and are invisible to production code."""

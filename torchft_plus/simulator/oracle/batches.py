@@ -8,13 +8,13 @@ from torchft_plus.simulator.world import World
 
 
 def check_batch(world: World, outcome: StepOutcome, result: tuple[Gradient, ...]) -> None:
-    """No shard is in the sum twice, no group has too many, and with top-ups none is missing that had room."""
+    """Check that no shard is counted twice, no group exceeds its limit, and top-ups fill the available capacity."""
     policy, names = world.settings.batch, [name for gradient in result for name, _ in gradient.batches]
     what, most = f"{outcome.head} commits {result}", policy.max_micro_batches or policy.shards
     if not len(set(names)) == len(names) == outcome.micro_batches:
-        world.fail("P13", f"it counts {outcome.micro_batches} different micro-batches, and {what}")
+        world.fail("P13", f"expected {outcome.micro_batches} distinct micro-batches, but {what}")
     if any(len(gradient.batches) > most for gradient in result):
-        world.fail("P13", f"no group is to compute more than {most}, and {what}")
-    room = most * min(len(result), policy.active_groups or len(result))
-    if policy.top_up and len(outcome.positions) < min(policy.shards, room):
-        world.fail("P13", f"a batch has {policy.shards} micro-batches, and {what}")
+        world.fail("P13", f"the limit is {most} micro-batches per group, but {what}")
+    capacity = most * min(len(result), policy.active_groups or len(result))
+    if policy.top_up and len(outcome.positions) < min(policy.shards, capacity):
+        world.fail("P13", f"a full batch has {policy.shards} micro-batches, but {what}")

@@ -1,4 +1,4 @@
-"""Checks the promises about data on what the ranks apply."""
+"""Checks the steps that ranks apply against the promises about data."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ SHELL_ENDS = (
     "a collective of the group has lost",
     "this group failed to recover",
 )
-"""The sentences with which faults may end a training thread without its leader's command."""
+"""Prefixes of the errors with which a fault may stop a training thread without a command from its leader."""
 
 
 class StepOracle:
-    """Knows what each committed step consists of, and compares every rank with that."""
+    """Records the contents of each committed step and checks every rank against them."""
 
     def __init__(self, world: World, quorums: Mapping[int, Quorum]) -> None:
         self.world = world
         self.calm_steps = 0
-        """Steps in a row to which all groups have contributed since the last fault."""
+        """Consecutive steps to which all groups have contributed since the last fault."""
         self.committed_batches = 0
         self.lost_gradients = 0
-        """Computed by a group that lives, and refused."""
+        """Number of gradients that a live group computed for a step that was then refused."""
         self.dropped: set[tuple[str, int]] = set()
         """Positions after batches whose gradients were not finite."""
         self.replaced: set[Head] = set()
-        """Steps for which a rank has posted something other than what its script was shown."""
+        """Steps for which a rank posted a different result than its script had seen."""
         self.miscomputing: set[Process] = set()
         self._quorums = quorums
         self._positions: dict[Key, dict[str, int]] = {}
@@ -47,9 +47,9 @@ class StepOracle:
         self._torchft_ids: dict[str, int] = {}
 
     def stands(self, rank: RankView) -> None:
-        """An in-sync rank stands at its head: equal heads have equal contents (P1).
+        """Check that in-sync ranks with equal heads have equal contents (P1).
 
-        Only a group that does not present itself to the Lighthouse as a holder may have replayed wrongly (M15).
+        An incorrect replay is allowed only in a group that does not report itself to the Lighthouse as a holder (M15).
         """
         head, own, leader = rank.core.head, rank.replica.content, rank.group.core
         if own.startswith(WRONG):
@@ -67,30 +67,32 @@ class StepOracle:
         operation: Operation | None,
         seen: set[float],
     ) -> tuple[Gradient, ...]:
-        """A step has ended on a rank; returns the gradients that were committed.
+        """Check the outcome of a step on one rank, and return the committed gradients.
 
         Args:
-            own: what the rank has computed.
-            operation: that of its last posting.
+            own: the gradient that the rank computed.
+            operation: the rank's most recently posted operation.
             seen: see ``Script.seen``.
         """
         rank.outcomes += 1
         how = (outcome.applied, outcome.refused, outcome.head)
         if how != (other := self._outcomes.setdefault((rank.group.process, rank.outcomes), how)):
-            self.world.fail("M7", f"{rank.name} ended a step as {how}, another rank as {other}")
+            self.world.fail("M7", f"{rank.name} ended a step as {how}, but another rank as {other}")
         if outcome.refused:
             self.lost_gradients += own is not None
             if own is not None and self.world.settings.only_deaths and not rank.replayed:
-                self.world.fail("P3", f"{rank.name} lives, and its gradient {own} is lost at {outcome.head}")
+                self.world.fail(
+                    "P3", f"{rank.name} is alive, but its gradient {own} is lost at {outcome.head}"
+                )
             return ()
         if operation is None or operation.result is None:
-            self.world.fail("M7", f"{rank.name} is told to commit {outcome.head} without having its data")
+            self.world.fail("M7", f"{rank.name} commits {outcome.head} without the reduced gradients")
         self._check_data(rank, outcome, operation.result, seen)
         self._compare(rank, outcome, operation.result)
         return operation.result
 
     def leaves(self, rank: RankView, waited_ms: int) -> None:
-        """F35: the first rank of a group that leaves was let go, or has waited in vain for an answer."""
+        """Check that the first rank to leave a group was released by the Lighthouse, or timed out waiting for that."""
         core = rank.group.core
         if (
             core is not None
@@ -99,20 +101,20 @@ class StepOracle:
             and waited_ms < self.world.settings.timeouts.shutdown_ms
         ):
             self.world.fail(
-                "F35", f"{rank.name} leaves at {rank.core.head} before the Lighthouse has let it go"
+                "F35", f"{rank.name} leaves at {rank.core.head} before the Lighthouse has released it"
             )
 
     def gave_up(self, rank: RankView, reason: str | None) -> None:
-        """A training thread ends by an exception."""
+        """Check that the exception that stopped a training thread is an expected one."""
         if "in the audit" in (reason or ""):
             self.world.hit("an audit ends a group")
             if rank.group.process not in self.miscomputing:
-                self.world.fail("M14", f"{rank.name} computes right, and ends: {reason}")
+                self.world.fail("M14", f"{rank.name} computed correctly but failed the audit: {reason}")
         if reason is not None and not rank.core.ended and not reason.startswith(SHELL_ENDS):
-            self.world.fail("shell", f"{rank.name} ends: {reason}")
+            self.world.fail("shell", f"{rank.name} stopped unexpectedly: {reason}")
 
     def torchft_answered(self, caller: torchft_pb2.QuorumMember, quorum: torchft_pb2.Quorum) -> None:
-        """What torchft's managers rely on: the caller is in it, an id names one list, and a failed commit brings a new id."""
+        """Check what torchft's managers rely on: a quorum includes the caller, an id is unique, and a failure changes the id."""
         name, names = caller.replica_id, [member.replica_id for member in quorum.participants]
         self.world.trace(name, "at step {} is in quorum {} of {}", caller.step, quorum.quorum_id, names)
         if caller not in quorum.participants or len(names) < self.world.settings.lighthouse.min_replicas:
@@ -132,23 +134,23 @@ class StepOracle:
     ) -> None:
         what = f"{rank.name} commits {outcome.head} with weight {outcome.total_weight} from {result}"
         if any(gradient.computed_at.startswith(WRONG) for gradient in result):
-            self.world.fail("M15", f"a gradient of a wrongly replayed state counts: {what}")
+            self.world.fail("M15", f"a gradient of a wrongly replayed state is committed: {what}")
         if not outcome.catching_up and rank.replica.content.startswith(WRONG):
             self.world.fail("M15", f"a wrongly replayed state is kept: {what}")
         if any(gradient.flaw for gradient in result):
-            self.world.fail("M1", f"a flaw that one rank knows of binds all, and {what}")
+            self.world.fail("M1", f"a stale or non-finite gradient is committed: {what}")
         if (
             outcome.skipped
             and outcome.total_weight
             and not (outcome.replaced and outcome.head in self.replaced)
         ):
-            self.world.fail("P10", f"it is skipped for no reason: {what}")
+            self.world.fail("P10", f"a step is skipped for no reason: {what}")
         if outcome.applied and not 0 < sum(len(one.batches) for one in result) == outcome.total_weight:
             self.world.fail("P1", what)
         if len({(gradient.computed_at, gradient.fragment) for gradient in result}) > 1:
             self.world.fail("P1", f"gradients of different states or parts are averaged: {what}")
         if outcome.applied and seen and seen != {sum(map(number_of, result))}:
-            self.world.fail("P1", f"its script has seen other results, and {what}")
+            self.world.fail("P1", f"the script saw a result other than the committed one: {what}")
 
     def _compare(self, rank: RankView, outcome: StepOutcome, result: tuple[Gradient, ...]) -> None:
         key, contributions = key_of(outcome.head), tuple(batch for one in result for batch in one.batches)
@@ -171,19 +173,20 @@ class StepOracle:
         self.calm_steps = self.calm_steps + 1 if full else 0
 
     def _check_accounts(self, outcome: StepOutcome, contributions: tuple[tuple[str, int], ...]) -> None:
-        """P10: each batch of each replica is committed once, in order."""
+        """Check that each batch of each replica is committed once, in order (P10)."""
         moved = {replica_id: batch + 1 for replica_id, batch in contributions}
         moved.update(outcome.positions.items() & self.dropped)
         if outcome.applied and moved != outcome.positions:
             self.world.fail(
-                "P10", f"step {outcome.head} commits {contributions}, its positions say {outcome.positions}"
+                "P10",
+                f"step {outcome.head} commits {contributions}, but its positions are {outcome.positions}",
             )
         quorum = self._quorums[outcome.head.quorum_id]
         previous = outcome.head.step - 1
         key = self._parent(quorum, outcome.head)
         before = self._positions.get(key) if previous else {}
         if before is None:
-            self.world.fail("P10", f"step {outcome.head} was committed before the step on which it stands")
+            self.world.fail("P10", f"step {outcome.head} was committed before its parent step")
         for replica_id, position in outcome.positions.items():
             if before.get(replica_id, 0) != position - 1:
                 self.world.fail(

@@ -1,4 +1,4 @@
-"""What the oracles see of the simulated processes."""
+"""The oracles' views of the simulated processes."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ class RankView:
     replica: Replica
     outcomes: int = 0
     replayed: bool = False
-    """Its running step is the first after a replay."""
+    """True if the current step is the first after a replay."""
     unheeded_commits: int = 0
     """Commits since a bit flipped here, in which at least two other groups that are in sync took part."""
 
 
 @dataclass(eq=False)
 class GroupView:
-    """One life of a replica group."""
+    """One incarnation of a replica group."""
 
     process: Process
     leader: Life
@@ -38,41 +38,41 @@ class GroupView:
     core: StepCore | None = None
     ranks: dict[int, RankView] = field(default_factory=dict[int, RankView])
     ended: str | None = None
-    """Why the first of its processes has ended."""
+    """The exit reason of the group's first process to exit."""
     hung: bool = False
-    """One of its training threads stands still for ever."""
+    """True if one of the group's training threads hangs forever."""
     stranded: bool = False
-    """The Lighthouse lost its store, and a second run was founded without this group."""
+    """True if the Lighthouse lost its store and started a second run without this group."""
     declared_dead: bool = False
-    """Its exit was reported while it lived."""
+    """True if the group's exit was reported while it was still running."""
 
     @property
     def alive(self) -> bool:
-        """True while its leader lives."""
+        """True while the group's leader is running."""
         return self.leader.alive
 
 
 @dataclass(eq=False)
 class LighthouseView:
-    """The job in one life of a Lighthouse."""
+    """The job in one Lighthouse process."""
 
     job: Job
     core: QuorumCore
     started_ms: int
 
     def replaced(self, process: Process) -> bool:
-        """True if a newer process of the same name was accepted here."""
+        """Return True if this Lighthouse accepted a newer process with the same replica id."""
         reason = self.core.gone_because(process) or ""
         return "replaced by" in reason or "another incarnation" in reason
 
     def released(self, process: Process) -> bool:
-        """True if ``process`` was let go in good order: what it holds is its own affair now."""
+        """Return True if ``process`` left gracefully, so that its state no longer counts."""
         return "left in good order" in (self.core.gone_because(process) or "")
 
     def counts(self, process: Process) -> bool:
-        """True if ``process`` is here and gives up the last quorum."""
+        """Return True if ``process`` is present and has asked for a new quorum."""
         return any(view.process == process and view.asked for view in self.core.view(0).peers)
 
     def connected(self, process: Process) -> bool:
-        """True if ``process`` has an open session here."""
+        """Return True if ``process`` has an open session with this Lighthouse."""
         return any(key[0] == process for key in self.job.sessions)
