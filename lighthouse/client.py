@@ -70,7 +70,7 @@ class _Stream:
     async def close(self) -> None:
         """End the stream and its thread."""
         self._to_send.put(None)
-        self._channel.close()  # It cancels whichever call is under way.
+        self._channel.close()  # Closing cancels any call in progress.
         try:
             await self._ended.wait()
         finally:
@@ -87,7 +87,8 @@ class _Stream:
                 login.check(call)
                 self._loop.call_soon_threadsafe(self._received.put_nowait, data)
             error: Exception = ConnectionError(call.details() or "the Lighthouse ended the stream")
-        except (grpc.RpcError, Unproved, ValueError) as failure:  # The last one: the channel was closed.
+        except (grpc.RpcError, Unproved, ValueError) as failure:
+            # A ValueError means that the channel was closed.
             error = failure
         self._loop.call_soon_threadsafe(self._received.put_nowait, error)
         self._loop.call_soon_threadsafe(self._ended.set)

@@ -18,7 +18,7 @@ from lighthouse.common.security import (
 )
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
-"""How every HTTP/2 client begins; the server answers with its settings."""
+"""The HTTP/2 client preface. The server answers with its settings."""
 _TRIES = 3
 _PAUSE_S = 0.1
 

@@ -92,7 +92,7 @@ def _split(words: list[str]) -> tuple[list[str], list[str]]:
     awaits_value = False
     for place, word in enumerate(words):
         is_override = re.match(r"--[\w-]+\.", word) is not None
-        # After a flag without a value comes the file, unless another word can be that.
+        # A .toml word after a flag is the run file, not the flag's value, unless there is another .toml word.
         is_file = word.endswith(".toml") and not any(
             one.endswith(".toml") for one in (*own, *words[place + 1 :])
         )

@@ -23,7 +23,7 @@ class Response:
     """A client's answer to a challenge."""
 
     text: str
-    """The text to send: ASCII without spaces."""
+    """The encoded answer: ASCII without spaces."""
     expected_proof: str
 
     def is_proved_by(self, proof: str) -> bool:

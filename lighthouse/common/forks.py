@@ -33,7 +33,7 @@ def _drop() -> None:
 def _peer_port(descriptor: int) -> int | None:
     with contextlib.suppress(OSError):
         if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-            # With SOCK_NONBLOCK Python leaves the flags alone, which the parent shares.
+            # With SOCK_NONBLOCK, Python does not change the descriptor's flags, which the parent shares.
             kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
             with socket.socket(type=kind, fileno=os.dup(descriptor)) as copy:
                 if copy.family in (socket.AF_INET, socket.AF_INET6):

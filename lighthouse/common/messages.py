@@ -134,7 +134,7 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class QuorumRequest:
-    """The sender has fenced, and wants to be in the next quorum, or out of it if it is ``leaving``."""
+    """A quorum request. The sender has fenced, and asks to be in the next quorum, or out of it if ``leaving``."""
 
     position: Position
     leaving: bool = False

@@ -162,7 +162,7 @@ def fill_context(context: ssl.SSLContext, tls: Tls) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(tls.authority)
-    context.load_cert_chain(tls.certificate, tls.key, password=lambda: "")  # never ask a terminal
+    context.load_cert_chain(tls.certificate, tls.key, password=lambda: "")  # Never prompt for a password.
     return context
 
 

@@ -270,7 +270,7 @@ def decode_down(data: bytes) -> SessionDown:
 
 
 def quorum_out(quorum: Quorum) -> pb.Quorum:
-    """Quorum to protobuf."""
+    """Convert a quorum to protobuf."""
     return pb.Quorum(
         id=quorum.id,
         members=map(_member_out, quorum.members),
@@ -281,7 +281,7 @@ def quorum_out(quorum: Quorum) -> pb.Quorum:
 
 
 def quorum_in(quorum: pb.Quorum, field: str = "quorum") -> Quorum:
-    """Quorum from protobuf, checked; raises WireError."""
+    """Convert and validate a quorum from protobuf. Raises WireError."""
     members = _members_in(quorum.members, f"{field}.members")
     if len({m.process.replica_id for m in members}) != len(members):
         raise WireError(f"{field}.members names a replica_id twice: every member needs its own")
@@ -329,7 +329,7 @@ def _parse(kind: Callable[[], M], data: bytes) -> M:
 
 
 def process_out(process: Process) -> pb.Process:
-    """Process to protobuf."""
+    """Convert a process to protobuf."""
     return pb.Process(replica_id=process.replica_id, incarnation=process.incarnation)
 
 
@@ -367,7 +367,7 @@ def _progress_out(progress: Progress) -> pb.Progress:
 
 
 def position_out(position: Position) -> pb.Position:
-    """Position to protobuf."""
+    """Convert a position to protobuf."""
     voted = position.voted
     return pb.Position(
         fenced_id=position.fenced_id,

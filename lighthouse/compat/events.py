@@ -10,7 +10,7 @@ import re
 from typing import Any
 
 RENAMED_KINDS = {"level": "in_sync", "behind": "catching_up"}
-"""The kinds of 5e2441e that have another name today."""
+"""Event kinds of release 5e2441e that have since been renamed."""
 
 _LEFT = ("it left in good order", "the run has ended while it was busy")
 _TOTAL_LOSS = ("total loss", "the last run has ended")

@@ -13,7 +13,7 @@ EVERYBODY = ""
 
 
 class Blame:
-    """Counts quorums of the same members without a commit, and chooses whom to evict and for how long."""
+    """Counts quorums of the same members without a commit, and chooses which member to evict and for how long."""
 
     def __init__(self, first_delay_ms: int) -> None:
         self._first_delay_ms = first_delay_ms
@@ -125,7 +125,7 @@ class Blame:
         del self._unprobed[replica_id]
 
     def readmissions_ms(self) -> Iterable[int]:
-        """When the delay of each evicted group is over."""
+        """Return the time at which each evicted group's delay ends."""
         return self._out_until_ms.values()
 
     def evidence(self, replica_id: str) -> str:

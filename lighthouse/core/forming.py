@@ -54,7 +54,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What the decision depends on besides the roster."""
+    """The inputs of the decision other than the roster."""
 
     config: CoreConfig
     first_request_ms: int

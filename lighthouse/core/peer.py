@@ -43,7 +43,7 @@ _CONNECTED = (Liveness.OPENING, Liveness.PRESENT)
 
 @dataclass(slots=True, eq=False)
 class Peer:
-    """The one accepted process of a replica_id."""
+    """The process that currently holds a replica_id."""
 
     process: Process
     address: str

@@ -329,7 +329,8 @@ class QuorumCore:
         accepted = [
             (self._admission.resolve(new), new.request)
             for new in list(roster.pending.values())
-            if new.process not in roster.gone  # Accepting one refuses those of another protocol.
+            # Accepting a process can refuse others that use another protocol version.
+            if new.process not in roster.gone
         ]
         for peer, request in accepted:
             if peer is not None:

@@ -179,7 +179,7 @@ class Absences:
             self._left_out = dict.fromkeys(missing, event)
 
     def _fail_left_out(self) -> None:
-        """The others have committed a step without these groups, and no event has explained it."""
+        """The other groups have committed a step without these groups, and no event explains why."""
         left_out, self._left_out = self._left_out, {}
         for group, quorum in left_out.items():
             is_leaving = group in self._leaving or group in self._ending or group in self._orders

@@ -104,7 +104,7 @@ class Charts:
 
     def add(self, event: Event) -> None:
         """Process one event."""
-        if not self._has_begun:  # A Lighthouse may have run for long before the job's first event.
+        if not self._has_begun:  # A Lighthouse may have been running long before the job's first event.
             self.began = self._committed_at = event.time
             self._has_begun = event.replica_id != "lighthouse"
         self.latest = max(self.latest, event.time)
@@ -152,7 +152,7 @@ class Charts:
         seconds = sum(point.seconds for point in self.recent)
         if len(self._delays) < RECENT_STEPS // 2 or not seconds:
             return {}
-        # One long step does not make a group slow, so it is the median that counts.
+        # Use the median, because one long step does not make a group slow.
         step_s, replicas = seconds / len(self.recent), self._progress.replicas
         names = {
             name for name, _ in self._delays if name in replicas and replicas[name].state is Activity.TRAINING

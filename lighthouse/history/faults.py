@@ -12,7 +12,7 @@ from lighthouse.history.event import Event
 
 @dataclass(frozen=True, slots=True)
 class FaultKind:
-    """What a key of ``[[chaos]]`` does to its target."""
+    """Describes the fault that one key of ``[[chaos]]`` injects."""
 
     participle: str
     """For the summary, as in "replica_1 killed"."""

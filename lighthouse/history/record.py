@@ -88,7 +88,7 @@ class RunRecord:
         """Process one event."""
         if event.replica_id in ("launcher", "lighthouse"):
             self._writers.add(event.replica_id)
-        if event.replica_id != "lighthouse":  # It may run long before and after the job.
+        if event.replica_id != "lighthouse":  # The Lighthouse may run long before and after the job.
             self._began = event.time if self._began is None else self._began
             self.seconds = max(self.seconds, event.time - self._began)
         self.absences.add(event)

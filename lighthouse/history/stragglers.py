@@ -10,7 +10,10 @@ SLOW_SHARE = 0.1
 _NOISE_S = 0.02
 """A shorter wait may be one time slice of a busy machine."""
 _STREAKS = ((5, 0.4), (20, SLOW_SHARE))
-"""Slow steps count if there are this many in a row, and the wait is this share of them. Load alone changes who is last."""
+"""Slow steps count only if this many are consecutive and the wait is this share of their time.
+
+Machine load alone changes which group is last.
+"""
 _LEAST_S, _ALWAYS_S, _RUN_SHARE = 2.0, 60.0, 0.05
 _LONG_WAIT_S, _KEPT = 1.0, 1_000
 _RECOVERY_S, _WARM_UP_STEPS = 60.0, 5

@@ -90,7 +90,7 @@ class Summary:
     rolled_back_step_count: int = 0
     """Committed steps that total losses have undone, as far as that is known."""
     stragglers: dict[str, float] = field(default_factory=dict[str, float])
-    """The groups that kept the others waiting, each with those seconds."""
+    """The groups that kept the others waiting, each with the waiting time in seconds."""
     missed_faults: list[str] = field(default_factory=list[str])
     """One message for each ``[[chaos]]`` entry that never fired, and each injected fault that had no effect."""
     reservations: list[str] = field(default_factory=list[str])

@@ -56,7 +56,7 @@ class Failure:
     replica_id: str
     what: str
     step: int
-    """Last step that was committed before it."""
+    """The last step that was committed before the failure."""
     time: float
     injected: bool
     failed_again: bool = False

@@ -133,7 +133,8 @@ class _Page:
 
     async def action(self, request: web.Request) -> web.Response:
         self._require(request, Right.WRITE)
-        if request.content_type != "application/json":  # Another site's form cannot send this type.
+        # An HTML form on another site cannot send this content type.
+        if request.content_type != "application/json":
             raise web.HTTPUnsupportedMediaType(text="Send the action as application/json.")
         try:
             body = await request.json()

@@ -364,7 +364,7 @@ class LighthouseDaemon:
         for task in (reader, writer):
             task.add_done_callback(
                 _retrieve_exception
-            )  # a broken stream may cancel this call, too, while it collects them
+            )  # A broken stream may cancel this call too, while it awaits the tasks.
         try:
             self._handle(job, Connected(*key, opening.hello))
             job.answer(session)
@@ -417,7 +417,7 @@ class LighthouseDaemon:
         return replace(opening, hello=replace(opening.hello, protocol=protocol)), early
 
     async def _refuse(self, job: Job, opening: wire.Open, reason: str, context: Context) -> None:
-        """End a trainer whose version does not fit. The core never sees it."""
+        """Refuse a trainer with an incompatible version, without involving the core."""
         job.log("decided", f"{opening.process} was rejected: {reason}", {})
         if opening.hello.protocol == UNVERSIONED and not self._legacy.has_met(opening.process):
             # Only this code makes it exit with status 2. If it has ever been connected, it calls again instead.

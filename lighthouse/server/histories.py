@@ -75,7 +75,7 @@ class JobHistory:
                 self._hold(replace(event, time=min(event.time + sender.clock.offset_s, time.time())))
 
     def fold(self) -> bool:
-        """Fold some of the events that have waited long enough. Returns whether more may be due."""
+        """Add a batch of the events that are due to the history. Return True if more may be due."""
         until_s = time.time() - HOLD_S
         for _ in range(FOLDED_AT_ONCE):
             if not self._waiting or self._waiting[0][0] > until_s:
@@ -107,7 +107,7 @@ class JobHistory:
 
 
 async def fold_forever(histories: Callable[[], Mapping[str, JobHistory]]) -> None:
-    """Fold the events of all jobs as they become due, and send a trace of each recovery."""
+    """Add each job's events to its history as they become due, and send a trace of each recovery."""
     traces = Traces()
     try:
         while True:

@@ -98,7 +98,7 @@ class Session:
 
 
 class Job:
-    """Gives events to the core of one job and carries out what it decides, in order."""
+    """Passes events to the core of one job, and executes the core's effects in order."""
 
     def __init__(self, job_id: str, core: Core, storage: Storage, events: EventLog) -> None:
         self.job_id = job_id
@@ -110,7 +110,7 @@ class Job:
         self._encoded: tuple[Down, bytes] | None = None
         self._unanswered: list[Session] = []
         self.unsettled = False
-        """Events were noted on which the core has not decided yet: ``settle`` is due."""
+        """True if the core has received events but not decided on them yet, so ``settle`` is due."""
         self.settle_cpu_s = 0.0
         """CPU time of the last ``settle``."""
 
@@ -119,7 +119,7 @@ class Job:
         self.carry_out(self.core.start())
 
     def handle(self, event: Event, now_ms: int) -> None:
-        """Take an event and decide; raises Superseded, StorageError."""
+        """Process an event and execute its effects. Raises Superseded or StorageError."""
         self.carry_out(self.core.handle(event, now_ms))
 
     def note(self, event: Event, now_ms: int) -> None:
@@ -139,7 +139,7 @@ class Job:
             session.put(HEARTBEAT_ANSWER)
 
     def settle(self, now_ms: int) -> None:
-        """Decide on what was noted; raises Superseded, StorageError."""
+        """Decide on the events passed to ``note``. Raises Superseded or StorageError."""
         self.unsettled = False
         self.carry_out(self.core.tick(now_ms))
         for session in self._unanswered:
@@ -147,7 +147,7 @@ class Job:
         self._unanswered.clear()
 
     def tick(self, now_ms: int) -> None:
-        """Let time pass, if something is due; raises Superseded, StorageError."""
+        """Advance the core's time if a deadline is due. Raises Superseded or StorageError."""
         deadline_ms = self.core.deadline_ms()
         if deadline_ms is not None and deadline_ms <= now_ms:
             self.carry_out(self.core.tick(now_ms))
@@ -162,7 +162,7 @@ class Job:
             raise self._superseded()
 
     def carry_out(self, effects: Sequence[Effect | Reply]) -> None:
-        """Do what the core decided, in order; raises Superseded, StorageError."""
+        """Execute the core's effects in order. Raises Superseded or StorageError."""
         for effect in effects:
             match effect:
                 case Store():

@@ -109,7 +109,8 @@ class SharedStorage:
             if (None if before is None else before.epoch) != expected_epoch:
                 return False
             if not self._registers.put(key, value, version):
-                raise ApiError("another write changed the record")  # It may be an earlier attempt of ours.
+                # The write may come from an earlier attempt of this Lighthouse.
+                raise ApiError("another write changed the record")
             return True
 
         return self._retrying(attempt)

@@ -59,12 +59,12 @@ from lighthouse.torchft.interface import (
 )
 
 INCARNATION = "-"
-"""torchft's replica_id is new at every start, so that a process needs no other name."""
+"""A constant suffices, because torchft's replica_id is already unique to each start."""
 UNKNOWN_ADDRESS = "unknown:1"
 """A placeholder for the core. Other replicas get the address that the replica sent."""
 
 WAITING, TRAINING = "reduce", "train"
-"""Phases of the core's ``Progress``: in the first one the replica waits for others."""
+"""Phases of the core's ``Progress``. In the first, the replica is waiting for other replicas."""
 
 
 @dataclass(slots=True, eq=False)
@@ -144,7 +144,7 @@ class TorchftCore:
         return self._core.knows(process)
 
     def handle(self, event: Event | TorchftEvent, now_ms: int) -> list[Effect | Reply]:
-        """Take an event; returns what to do, in order."""
+        """Process an event, and return the effects to execute, in order."""
         return self.tick(now_ms) if self.note(event, now_ms) else []
 
     def note(self, event: Event | TorchftEvent, now_ms: int) -> bool:
@@ -253,7 +253,7 @@ class TorchftCore:
         known = address if is_address(address) else UNKNOWN_ADDRESS
         hello = Hello(self._position(replica, 0), known, size, protocol=UNVERSIONED)
         self._core.note(Connected(replica.process, replica.session, hello), now_ms)
-        self._send(replica, Heartbeat(replica.progress), now_ms)  # its connection is in use
+        self._send(replica, Heartbeat(replica.progress), now_ms)  # The replica's connection is in use.
 
     def _disconnect(self, replica: Replica, now_ms: int) -> None:
         replica.connected = replica.asked = False
@@ -303,7 +303,8 @@ class TorchftCore:
                 replica.revoked, replica.asked = True, False
             case Send(message=QuorumFormed()):
                 replica.revoked = False
-                if replica.asked:  # Otherwise the standing quorum is repeated to a replica that came back.
+                # Otherwise the current quorum would be resent to a replica that has reconnected.
+                if replica.asked:
                     self._answer(now_ms)
             case Send(message=Retired(reason)):
                 replica.retired = reason
@@ -340,7 +341,7 @@ class TorchftCore:
         self._effects.append(Answer(tickets, self._last_id(), participants))
         for replica in members:
             replica.asked = False
-            self._send(replica, Heartbeat(replica.progress), now_ms)  # it trains now
+            self._send(replica, Heartbeat(replica.progress), now_ms)  # The replica is training now.
 
     def _end(self, replica: Replica, reason: str) -> None:
         if replica.ticket is not None:

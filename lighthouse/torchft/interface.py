@@ -33,7 +33,7 @@ class Participant:
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A call of Quorum is open and waits for an answer; ``ticket`` names the call."""
+    """A Quorum call is waiting for its reply. ``ticket`` identifies the call."""
 
     ticket: int
     participant: Participant
@@ -41,14 +41,14 @@ class Asked:
 
 @dataclass(frozen=True, slots=True)
 class Withdrawn:
-    """The call has ended without an answer: its deadline is over, or its connection broke."""
+    """A Quorum call ended without a reply, because its deadline expired or its connection broke."""
 
     ticket: int
 
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReceived:
-    """A heartbeat came; ``number`` grows with every one."""
+    """A heartbeat arrived. ``number`` increases with each heartbeat."""
 
     replica_id: str
     number: int

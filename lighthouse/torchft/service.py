@@ -46,7 +46,7 @@ class TorchftJob(Job):
         self._torchft = core
         self._calls: dict[int, asyncio.Future[bytes]] = {}
         self._created: tuple[int, float] = (0, 0.0)
-        """Id of the newest quorum, and when it was first answered with (Unix time)."""
+        """The id of the newest quorum, and the Unix time at which it was first sent."""
 
     def note_torchft(self, event: TorchftEvent, now_ms: int) -> None:
         """Record an event from torchft's managers, and defer the decision to ``settle``."""
@@ -122,7 +122,7 @@ class TorchftService:
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     async def quorum(self, data: bytes, context: Context) -> bytes:
-        """Answers with the quorum of the caller's next step, when there is one."""
+        """Reply with the quorum for the caller's next step, once it has formed."""
         try:
             participant = question_in(data)
         except wire.WireError as error:
@@ -138,12 +138,12 @@ class TorchftService:
         except CallRefused as error:
             return await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
         finally:
-            if not call.done():  # its deadline is over, or its connection broke
+            if not call.done():  # The call's deadline expired, or its connection broke.
                 call.cancel()
                 self._handle(job, Withdrawn(ticket))
 
     async def heartbeat(self, data: bytes, context: Context) -> bytes:
-        """Answers after ``hold_ms``."""
+        """Reply to a heartbeat after ``hold_ms``."""
         try:
             replica_id = heartbeat_in(data)
         except wire.WireError as error:

@@ -11,7 +11,7 @@ MAX_DATA_CHARS = 65_536
 
 
 def question_in(data: bytes) -> Participant:
-    """The requester of a Quorum call; raises WireError."""
+    """Parse and validate the requester of a Quorum call. Raises WireError."""
     try:
         request = pb.LighthouseQuorumRequest.FromString(data)
     except wire.DecodeError as error:
@@ -36,7 +36,7 @@ def question_in(data: bytes) -> Participant:
 
 
 def heartbeat_in(data: bytes) -> str:
-    """The replica_id of a heartbeat; raises WireError."""
+    """Parse and validate the replica_id of a heartbeat. Raises WireError."""
     try:
         replica_id = pb.LighthouseHeartbeatRequest.FromString(data).replica_id
     except wire.DecodeError as error:
@@ -45,7 +45,7 @@ def heartbeat_in(data: bytes) -> str:
 
 
 def answer_out(quorum_id: int, participants: tuple[Participant, ...], created_s: float) -> bytes:
-    """A quorum, as the response to all of its members; ``created_s`` is Unix time."""
+    """Serialize a quorum as the response to all of its members. ``created_s`` is Unix time."""
     quorum = pb.Quorum(quorum_id=quorum_id)
     quorum.created.FromNanoseconds(int(created_s * 1e9))
     for one in participants:

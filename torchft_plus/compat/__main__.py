@@ -51,7 +51,7 @@ def main() -> int:
 def _change_environment(flag: str) -> int:
     from torchft_plus.compat import (
         environment,
-    )  # It imports the Lighthouse's server, which scripts do not need.
+    )  # Imported late, because it imports the Lighthouse's server, which scripts do not need.
 
     verb, change = (
         ("wrote", environment.install) if flag == "--install" else ("removed", environment.uninstall)

@@ -32,7 +32,7 @@ class _Loader(Loader):
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        module.__spec__ = self._spec  # The import system has replaced it with the alias's spec.
+        module.__spec__ = self._spec  # The import system has overwritten the module's spec with the alias's.
 
 
 class _Finder(MetaPathFinder):
@@ -63,5 +63,5 @@ def install() -> None:
             "torchft is imported already: import torchft_plus.compat.install before anything that uses it"
         )
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
-        # It must come first: Python's own finder would load a second copy of each submodule.
+        # This finder must come first. Python's own finder would load a second copy of each submodule.
         sys.meta_path.insert(0, _Finder())

@@ -80,7 +80,7 @@ def resolve_options(arguments: Mapping[str, Any], environment: Mapping[str, str]
             values[key] = override_value(environment[variable], field.type, variable)
             load_table(
                 Options, {key: values[key]}, f"{variable}: Manager"
-            )  # So that an error names the variable.
+            )  # This makes an error name the variable.
     return load_table(Options, values, "Manager")
 
 

@@ -21,7 +21,7 @@ class RestartOptions:
     standby_memory: Literal["full", "none"] | None = None
     """Whether a standby builds and warms up its model ("full"), or waits before it allocates one ("none")."""
     max_restarts: int = number(3, 0)
-    """Give a group up after this many consecutive restarts in which it contributed to no new step."""
+    """Stop restarting a group after this many consecutive restarts in which it contributed to no new step."""
     max_failed_audits: int = number(2, 1)
     """A host whose group has failed this many audits is excluded permanently."""
     restart_delay_ms: int = number(100, 0)
@@ -38,7 +38,7 @@ class RestartOptions:
     spare_hosts: int = number(0, 0, most=MAX_HOSTS)
     """Number of hosts that are kept free as replacements. On one machine, each is another slice of the GPUs."""
     host_wait_s: float = number(1800.0, 0, above=True)
-    """Seconds that a group waits for its lost host, or for a spare, before it is given up."""
+    """Seconds that a group waits for its lost host, or for a spare, before the launcher abandons the group."""
 
 
 def check_restarts(options: RestartOptions, replicas: int, ranks: int, has_hosts: bool) -> None:

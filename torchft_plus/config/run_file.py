@@ -122,7 +122,7 @@ class Launch(OldLaunch):
     zygote: bool = True
     """Fork ranks from a process that has done their imports, if they run in the launcher's own interpreter."""
     preload: tuple[str, ...] | None = None
-    """What the zygote imports; by default torch and this package, and torchtitan for its trainer."""
+    """The modules that the zygote imports. Defaults to torch, this package and, for a torchtitan run, torchtitan."""
 
     @property
     def runs_titan(self) -> bool:
@@ -141,7 +141,7 @@ class Launch(OldLaunch):
 
     @property
     def ranks_per_host(self) -> int:
-        """What torchrun calls the local world size."""
+        """The number of a group's ranks on each host (torchrun's local world size)."""
         return self.ranks_per_replica // self.cluster.hosts_per_replica
 
 
@@ -150,7 +150,7 @@ class LighthouseTable:
     """``[lighthouse]``: the Lighthouse that the launcher starts."""
 
     bind: str = ""
-    """By default any port, on loopback for a local run and otherwise on all interfaces."""
+    """The address to listen on. Defaults to any port, on loopback for a local run and otherwise on all interfaces."""
     http_bind: Literal["off"] | str = ""
     """The address of its dashboard and metrics, or "off". Defaults to the port after that of ``bind``."""
     min_replicas: int = number(0, 0)
@@ -179,7 +179,7 @@ class SecurityTable:
         """Read the files and return the credentials. Environment variables override the table. Raises ConfigError."""
         table: dict[str, str] = {f.name: getattr(self, f.name) for f in fields(self)}
         for key in ("token_file", "tls_cert", "tls_key", "tls_ca"):
-            # A rank gets its token and certificates by variables, and may lack those that the paths name.
+            # A rank gets its token and certificates from the environment, and may be unable to expand these paths.
             is_overridden = environment.get(VARIABLES[key]) or (
                 key == "token_file" and environment.get(TOKEN_VARIABLE)
             )
@@ -196,7 +196,7 @@ TABLES: dict[str, Any] = {
     "lighthouse": LighthouseTable,
     "security": SecurityTable,
 }
-"""The tables of ours that the command line can override."""
+"""The torchft_plus tables that the command line can override."""
 
 
 def _misspelt(name: str) -> str:
@@ -325,7 +325,7 @@ class RunFile:
         for name, table in document.items():
             if near := _misspelt(name):
                 raise ConfigError(f"[{name}] is not a known table; did you mean [{near}]?")
-            # Beside a config function, fields of torchtitan 0.3's config such as dump_folder stand outside of tables.
+            # With a config function, fields of torchtitan 0.3's config such as dump_folder are top-level keys.
             if name not in OWN_TABLES and not isinstance(table, Mapping | list) and "run" not in document:
                 raise ConfigError(f"{name} is outside every table: put it under the [section] it belongs to.")
         entries: Any = document.get("chaos", [])

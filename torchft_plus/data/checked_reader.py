@@ -146,7 +146,7 @@ class CheckedReader:
             self._add_check(*saved["check"])
 
     def states(self, position: int, newest: bool = False) -> Mapping[str, ReaderState]:
-        """See ``Reader``. With ``newest`` the reference is shared although none is due."""
+        """See ``Reader``. With ``newest``, the reference is shared even if none is due."""
         check = self._settle(position)
         if check is None:
             return self._states
@@ -193,7 +193,8 @@ class CheckedReader:
 
     def _add_check(self, position: int, digest: int) -> None:
         if self._checks.get(position, digest) != digest:
-            self._batches, self._places = None, []  # This process has read something else there.
+            # This process has read a different batch at that position.
+            self._batches, self._places = None, []
         self._checks = {**self._checks, position: digest}
 
     def _settle(self, position: int) -> tuple[int, int] | None:
@@ -230,7 +231,7 @@ class CheckedReader:
         if check is not None and check[0] <= reference.position:
             check = None
         self._keep_from = position - self._lag - CHECK_EVERY - self._note_every
-        # Without a state, only reading through all earlier epochs leaves a loader as it was.
+        # Without a saved state, the only way to restore the loader is to read through all earlier epochs.
         nearest = reference if self._saver is not None else _BEGINNING
         if self._batches is None or not nearest.position <= self.position <= position:
             self._open(nearest)

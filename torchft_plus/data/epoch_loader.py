@@ -151,7 +151,7 @@ class EpochDataLoader:
         self._loop_epoch = 0
         """The epoch that the script's loop is in, or is about to begin."""
         self._counts_epochs = True
-        """The script has not named its epochs, so iterations are counted from 0."""
+        """The script does not set the epoch, so iterations are counted from 0."""
         self._draw: _Draw | None = None
         """The draw of the running step."""
         self._ended: _Draw | None = None

@@ -21,7 +21,7 @@ class Part:
     start: int
     """Position of its first sample."""
     end: int
-    """Position after its last one."""
+    """Position after its last sample."""
     ends_epoch: bool
 
 

@@ -113,7 +113,7 @@ class _Stream:
         self._reader = reader
 
     def read(self, position: int) -> Iterator[Read]:
-        """See ``Source``; one batch is read ahead, to know whether it is the last."""
+        """See ``Source``. Reads one batch ahead, to detect the last batch."""
         reader = self._reader
         reader.adopt(self._manager.reader_states)
         reader.seek(position)

@@ -66,7 +66,10 @@ class Elastic(ABC):
 
     @abstractmethod
     def boundary(self) -> None:
-        """A unit has ended at ``now_s``; ``finish_s`` is that of the next one, which may be delayed or joined."""
+        """Handle the end of a unit at ``now_s``.
+
+        ``finish_s`` is the end of the next unit, which may be delayed or joined.
+        """
 
     @abstractmethod
     def happened(self, kind: str, group: int, at_s: float) -> None:
@@ -84,7 +87,7 @@ class Elastic(ABC):
         heapq.heappush(self._events, (at_s, self._number, kind, group))
 
     def contribute(self, group: int) -> None:
-        """``group`` has the state: its gradient counts from the next unit on."""
+        """Mark ``group`` as in sync. Its gradient counts from the next unit on."""
         self._note_time()
         self.contributors.add(group)
 

@@ -1,4 +1,4 @@
-"""What a run committed, lost and waited for, counted in whole steps."""
+"""Accounts for a run's committed steps, lost steps and waiting time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Account:
     total_losses: int
     """How often all groups lost the state, so that the run resumed from a checkpoint."""
     seconds_with: tuple[float, ...]
-    """Index k: time with k contributing groups."""
+    """The time spent with k contributing groups, indexed by k."""
 
 
 @dataclass(slots=True)

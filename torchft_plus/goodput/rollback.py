@@ -23,7 +23,7 @@ from torchft_plus.goodput.ledger import Account, Ledger, whole
 from torchft_plus.goodput.scenario import Scenario
 
 _SNAPSHOT_SHARE = 0.01
-"""A single controller takes snapshots as often as this share of its time allows."""
+"""The share of its time that a single controller may spend on snapshots."""
 
 
 @dataclass(frozen=True, slots=True)

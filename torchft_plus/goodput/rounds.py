@@ -47,10 +47,10 @@ def measure(replicas: int, trials: int, seed: int) -> Recovery:
 
 
 class _Trial:
-    """One death and one return."""
+    """Simulates one group's death and return."""
 
     def __init__(self, replicas: int, seed: int) -> None:
-        # The production shell imports torch, for which --help and a refusal should not wait.
+        # Imported late, so that --help and usage errors do not wait for torch.
         from torchft_plus.simulator.simulation import Simulation
 
         settings = Settings(seed).but(
@@ -74,7 +74,7 @@ class _Trial:
         self._commits_ms: list[int] = []
 
     def run(self, silent: bool) -> tuple[float, float]:
-        """Seconds of the death's recovery, and of the longest gap at the return."""
+        """Return the recovery time after the death and the longest gap during the return, in seconds."""
         with self._simulation.running():
             return self._play(silent)
 

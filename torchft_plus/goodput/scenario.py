@@ -100,7 +100,7 @@ class Scenario:
 
     @property
     def transfer_s(self) -> float:
-        """How long one group reads a state."""
+        """The time that one group needs to read the state."""
         return self.state_gb * 8 / self.bandwidth_gbps
 
     @property

@@ -54,7 +54,7 @@ class Job:
         self._optimizers: list[torch.optim.Optimizer] = []
         self._stop_requested = False
         self.up_to_date = False
-        """This group held the state after its last step, so what it has decided since then counts."""
+        """True if this group held the state after its last step, so that its decisions since then are valid."""
         self._held = HeldValues()
         self._get_decisions: Callable[[], object] = lambda: None
         self._set_decisions: Callable[[Any], object] = lambda _: None

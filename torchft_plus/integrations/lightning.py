@@ -34,7 +34,7 @@ _UNSUPPORTED_CALLBACKS = {
     "StochasticWeightAveraging",
     "WeightAveraging",
 }
-"""They change weights or steps outside the optimizer, or save in the middle of a step."""
+"""These callbacks change weights or steps outside the optimizer, or save in the middle of a step."""
 
 _DDPStrategy: Any = DDPStrategy
 
@@ -296,7 +296,7 @@ class _TrainingLoader:
         return not self._is_over()
 
     def undo_step(self) -> None:
-        """Take back a refused step, which Lightning is about to count."""
+        """Undo the count of a refused step, which Lightning is about to add."""
         self._count(self._loader.batches_done)
         loop = self._trainer.fit_loop.epoch_loop
         loop.batch_progress.is_last_batch = False

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 _STATE_FILE = "trainer_state.json"
 """Trainer writes this file last, so a checkpoint is complete if it can be parsed."""
 _Base: Any = object
-"""Stands for the trainer that follows the mixin."""
+"""A placeholder for the trainer class that follows the mixin in the MRO."""
 
 
 class FaultTolerantMixin(_Base):

@@ -42,7 +42,7 @@ class Incarnation:
     made_to_leave: bool = False
     """An operator or an injected fault made it exit, so status 0 does not mean that the work is done."""
     stop_requested: bool = False
-    """It was asked to exit because the run is over."""
+    """True if the incarnation was asked to exit because the run is over."""
     failed: bool = False
     """A rank failed, or a host was lost."""
     doomed: bool = False

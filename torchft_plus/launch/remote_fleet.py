@@ -25,7 +25,7 @@ from torchft_plus.pb import host_pb2 as pb
 
 ADDRESS_FILE = "launcher.address"
 _OWNER_FILE = "launcher.id"
-"""Tells launchers apart that have the same address, as behind a Kubernetes Service."""
+"""Distinguishes launchers that share an address, for example behind a Kubernetes Service."""
 OWN_LOGS = ("launcher", "lighthouse")
 _FIRST_DELAY_S, _LONGEST_DELAY_S = 1.0, 60.0
 _LEAVE_S = 5.0
@@ -238,7 +238,7 @@ class RemoteFleet:
         events: list[Event] = []
         if report.HasField("hello"):
             return events
-        # An adopting launcher receives only what its predecessor had not, so the first gap is no loss.
+        # After an adoption, lines that the previous launcher received are not resent, so the first gap is not a loss.
         if (dropped := report.first_line - agent.lines_taken) > 0 and (agent.lines_taken or not self._adopts):
             events.append(
                 Event("agent", 0, time.time(), "dropped", fields={"lines": dropped, "unseen": dropped})

@@ -88,7 +88,7 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
         except LighthouseRefused as error:
             raise ConfigError(f"{error}.") from error
         except LighthouseUnreachable:
-            pass  # It may start later. The groups wait for it.
+            pass  # The Lighthouse may start later. The groups wait for it.
         if not (security.guarded or run.launch.is_local):
             raise ConfigError(
                 "without a token, anyone who reaches the launcher could pose as a host: give it and the Lighthouse the same"

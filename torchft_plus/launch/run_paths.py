@@ -14,7 +14,7 @@ from torchft_plus.launch.program import entry_point, takes_code
 
 def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
     """Expand what a host needs to start its ranks: ``launch.env`` and ``launch.command``. Raises ConfigError."""
-    # Each rank has its own values of these, so those of this process would be wrong.
+    # These variables differ between ranks, so this process's values would be wrong.
     environment = {name: value for name, value in environment.items() if name not in SET_BY_LAUNCHER}
     paths = Expander(environment)
     env = {
@@ -29,7 +29,8 @@ def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
         for place, word in enumerate(command[1:], 1):
             if (kind, place) == ("script", script_place):
                 command[place] = paths.path(word, "launch.command")
-            elif kind != "unknown" or not takes_code(command[place - 1]):  # After a script, -c is its own.
+            elif kind != "unknown" or not takes_code(command[place - 1]):
+                # A -c after a script is an argument of that script.
                 command[place] = paths.if_path(word, "launch.command")
     launch = replace(run.launch, env=env, command=tuple(command))
     return replace(run, launch=launch, warnings=(*run.warnings, *paths.warnings))

@@ -221,7 +221,7 @@ class Supervisor:
         return summary
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if number != signal.SIGHUP or not self._signals:  # A terminal that closes sends it twice.
+        if number != signal.SIGHUP or not self._signals:  # A closing terminal sends SIGHUP twice.
             self._signals.append(number)
 
     # --- the loop -------------------------------------------------------------------------------------------
@@ -270,7 +270,8 @@ class Supervisor:
 
     def _stop_by_signal(self, now_s: float) -> None:
         name = signal.Signals(self._signals[0]).name
-        if name == "SIGTERM" and self._run.launch.cluster.backend == "kubernetes":  # Its pod is being moved.
+        # The launcher's pod is being moved.
+        if name == "SIGTERM" and self._run.launch.cluster.backend == "kubernetes":
             self._end, self._leaves_ranks = (
                 End(False, "SIGTERM: the groups keep training until the next launcher adopts them."),
                 True,

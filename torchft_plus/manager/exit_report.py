@@ -1,7 +1,7 @@
 """Logs the event ``crashed`` when a training process ends with a traceback or a non-zero status.
 
 A script often leaves the quorum gracefully before it fails, for example by ``finally: manager.shutdown()``. Only the end of
-the process shows that, and without a launcher nobody else sees it.
+the process shows that, and without a launcher no other process observes it.
 
 Python does not tell exit handlers the exit status, so ``sys.exit`` is wrapped. That happens on import, because
 ``sys.exit(main())`` looks the function up before a Manager exists. Until one does, the wrapper changes nothing. Our

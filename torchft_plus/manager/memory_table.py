@@ -1,4 +1,4 @@
-"""What fault tolerance adds to the memory of a rank, for the log. docs/gpus.md explains the rows."""
+"""Formats the memory overhead of fault tolerance on one rank for the log. docs/gpus.md explains the rows."""
 
 from __future__ import annotations
 

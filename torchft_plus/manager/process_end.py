@@ -76,7 +76,7 @@ def handle_sigterm(handler: Callable[[int, FrameType | None], Any]) -> None:
 
 
 def release_sigterm() -> None:
-    """Undo ``handle_sigterm``. Main thread only."""
+    """Undo ``handle_sigterm``. Call only from the main thread."""
     for number in _LEAVE_SIGNALS:
         if signal.getsignal(number) in _sigterm:
             signal.signal(number, signal.SIG_DFL)

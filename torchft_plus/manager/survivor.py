@@ -154,7 +154,7 @@ def _release() -> None:
     _clear_sharding_prop_cache()
     gc.collect()
     if torch.cuda.is_initialized():
-        torch.cuda.synchronize()  # It raises a sticky error, which ends the process.
+        torch.cuda.synchronize()  # This raises any sticky device error, which terminates the process.
         torch.cuda.empty_cache()
 
 

@@ -1,1 +1,1 @@
-"""What the launcher and a rank's process share: standbys, injected faults and the heap of a zygote."""
+"""Code shared by the launcher and the rank processes: standbys, fault injection and the zygote's heap."""

@@ -187,10 +187,11 @@ class CompressedReduction:
 
     def _compute(self, stage: Callable[[], None]) -> None:
         try:
-            become_helper("codec")  # What is launched on that stream waits for nothing that could hang.
+            become_helper("codec")  # Work on that stream depends on nothing that could hang.
             with torch.no_grad():
                 stage()
-        except Exception as error:  # out of memory, say: abort, because the peers are waiting for this member
+        except Exception as error:
+            # For example, out of memory. Abort, because the peers are waiting for this member.
             logger.exception("a compressed reduction failed")
             self._fail(error)
 

@@ -30,7 +30,7 @@ _KNOWN_LAYOUTS = (
     "torch.nn.modules._functions",
     "torchft_plus.communicators",
 )
-"""What these modules exchange says nothing about plain parameters."""
+"""Communication inside these modules is no evidence about the layout of plain parameters."""
 _DTENSOR = "torch.distributed.tensor"
 MAX_METRICS = 64
 """A vector of at most this many numbers without a graph is treated as losses and counts."""
@@ -82,7 +82,7 @@ def _is_exchange(name: str, arguments: tuple[Any, ...], ignored: tuple[str, ...]
         frame = frame.f_back
     tensors = [one for one in tree_leaves(arguments) if isinstance(one, torch.Tensor)]
     if name.startswith("scatter") and not any(one.requires_grad for one in tensors):
-        return False  # One rank deals out the batch.
+        return False  # One rank scatters the batch.
     return name.startswith(_MOVES_DATA) or any(map(_is_activation, tensors))
 
 

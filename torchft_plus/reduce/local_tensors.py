@@ -1,4 +1,4 @@
-"""The part of a tensor that lives on this rank, and gradients made from it."""
+"""Helpers for this rank's local shard of a tensor, and for building gradients from local shards."""
 
 from __future__ import annotations
 

@@ -32,15 +32,15 @@ class Held(NamedTuple):
     """Dtype and shape."""
     digest: str
     varied: bool
-    """Its elements differ. Constants (zero biases) are equal on all ranks whatever they are meant to be."""
+    """True if its elements are not all equal. Constants such as zero biases match across ranks in any layout."""
     trained: bool
-    """It is a parameter of a wrapped model or of an optimizer."""
+    """True for a parameter of a wrapped model or of an optimizer."""
     frozen: bool
 
 
 @dataclass(frozen=True, slots=True)
 class RankReport:
-    """What a rank reports to the other ranks of its group."""
+    """A rank's report to the other ranks of its group."""
 
     tensors: dict[str, Held]
     """Plain tensors that the script has not declared rank-local, and that torch's DDP does not keep equal."""
@@ -48,7 +48,7 @@ class RankReport:
     sharded: bool
     """The model also has DTensors."""
     declared: bool
-    """The script has said which tensors are rank-local."""
+    """True if the script has declared which tensors are rank-local."""
     beside_ddp: bool = False
     """Other parameters of the model are under torch's DDP."""
 
@@ -58,7 +58,7 @@ class Start(Enum):
 
     EQUAL = "equal"
     UNSEEDED = "unseeded"
-    """They differ as copies of one model do that were initialized from different seeds."""
+    """The parameters differ like copies of one model that were initialized with different seeds."""
     OTHER_VALUES = "other values"
     OTHER_SHAPES = "other shapes"
     PARTLY_SHARED = "partly shared"
@@ -95,7 +95,7 @@ def common(reports: Sequence[RankReport]) -> list[str]:
 
 
 def differing(reports: Sequence[RankReport]) -> list[str]:
-    """Those of ``common`` whose values are not the same on all ranks."""
+    """Return the names in ``common`` whose values differ between ranks."""
     return [name for name in common(reports) if len({one.tensors[name].digest for one in reports}) > 1]
 
 

@@ -64,9 +64,9 @@ class RecordedOperations:
         self._waiting = 0
         """Number of threads that are waiting for a result."""
         self._looked_after = False
-        """The repeater knows that there may be a wait."""
+        """True once the repeater has been notified that a caller may wait."""
         self._known = False
-        """The repeater knows that there are operations at all."""
+        """True once the repeater has been notified that the step has operations."""
         self._predecessor: AttachedReduction | None = None
         self._repeater: Repeater | None = None
         self._streams: dict[torch.device, Streams] = {}

@@ -61,7 +61,7 @@ class RecordedWork(Work):
 
     A broken communicator never causes an exception: the vote decides the step. A result that the caller has seen (was
     *shown*) is final, or else no group commits the step. To that end a failed operation is retried under the next
-    quorum before ``wait`` returns. If this step yields no result, say because this group has fallen behind, the tensor
+    quorum before ``wait`` returns. If this step yields no result, e.g. because this group has fallen behind, the tensor
     keeps its input.
     """
 

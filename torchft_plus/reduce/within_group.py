@@ -77,7 +77,7 @@ class WithinGroup:
 
     @torch.no_grad()
     def copy_from_first(self, tensor: torch.Tensor) -> None:
-        """Give ``tensor`` the bits that it has on rank 0."""
+        """Overwrite ``tensor`` with its exact value on rank 0."""
         flat = tensor.detach().clone(memory_format=torch.contiguous_format).reshape(-1)
         data = flat.view(torch.uint8)
         if self._rank:

@@ -109,7 +109,7 @@ class FragmentReduction:
         self._current.inputs_changed()
 
     def held_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """As ``reduced_parameters``."""
+        """Return the same parameters as ``reduced_parameters``."""
         return self.reduced_parameters()
 
     def reduced_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:

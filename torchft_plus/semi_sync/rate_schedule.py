@@ -99,7 +99,7 @@ class RateSchedule:
                     [round(outcome.scalars[f"{self._prefix}{kind}{index}"] / ranks) for index in range(count)]
                     for kind in ("position", "stride")
                 )
-        # The script may not have made the schedulers yet that the other groups have.
+        # The other groups may have schedulers that this script has not created yet.
         if outcome.catching_up or (self._returning and len(self._targets) != len(self.schedulers)):
             return
         if self._returning and ranks:
@@ -115,7 +115,8 @@ class RateSchedule:
             in_step: a step is just ending, so the script will step the schedulers before the next one.
         """
         self._returning = True
-        if len(self._targets) < len(self.schedulers):  # The other groups have not made theirs yet.
+        # The other groups have not created their schedulers yet.
+        if len(self._targets) < len(self.schedulers):
             self._targets, self._strides = self._positions(), [0] * len(self.schedulers)
             self._saved = self._own_saved = self._capture()
         if len(self._targets) != len(self.schedulers):

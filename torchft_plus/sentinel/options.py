@@ -26,7 +26,7 @@ def option_text(value: object) -> str:
     if isinstance(value, list | tuple):
         return "(" + ", ".join(option_text(item) for item in cast("list[object]", value)) + ")"
     if isinstance(value, torch.Tensor):
-        return "a tensor"  # its bits are in the digest of the state
+        return "a tensor"  # The tensor's value is covered by the state digest.
     return type(value).__qualname__
 
 

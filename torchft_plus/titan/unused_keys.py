@@ -61,7 +61,7 @@ def drop_unused(tables: Tables, version: tuple[int, int], fault_tolerant: bool) 
         reason = "a restarted group would lack the precomputed scales, so the forward pass computes them"
         found.append((f"quantize.linear.float8.{_PRECOMPUTE}", reason))
     if version >= (0, 3):
-        tables.get("job", {}).pop("description", None)  # It is a comment, which 0.2 only logs.
+        tables.get("job", {}).pop("description", None)  # This key is only a description, which 0.2 logs.
         unused = _UNUSED_SINCE_0_3 | (_UNUSED_SINCE_0_4 if version >= (0, 4) else {})
         for (name, key), (default, reason) in unused.items():
             if tables.get(name, {}).pop(key, default) != default:

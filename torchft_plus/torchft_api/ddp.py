@@ -159,7 +159,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         self._depth = 0
         """Number of forwards in progress."""
         self._last_synchronised = True
-        """What ``require_backward_grad_sync`` was in the last forward."""
+        """The value of ``require_backward_grad_sync`` in the last forward."""
         self._task = -1
         self._stays_local = False
         """Whether the graph task ``_task`` leaves the step open."""

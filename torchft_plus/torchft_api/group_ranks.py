@@ -54,7 +54,7 @@ from torchft_plus.torchft_api.step_notes import UnsupportedLoopError, against_fi
 logger = logging.getLogger(__name__)
 
 Buffers = Literal["averaged", "copied", "local"]
-"""What happens to a model's buffers within the group: they start from rank 0's values unless they are local."""
+"""The treatment of a model's buffers within the group: they start from rank 0's values unless they are local."""
 _DECLARE = (
     "before the first step call manager.set_rank_local([...]) with the modules or parameters that differ between the ranks "
     "on purpose, or with [] if there are none; all others are then copied from rank 0 and averaged"
@@ -72,9 +72,9 @@ class _Member:
 
     name: str
     parameter: Parameter
-    """As the model holds it."""
+    """The parameter object that the model holds."""
     shared: Parameter
-    """What the groups share: the parameter itself, or DiLoCo's global copy of it."""
+    """The tensor that the groups share: the parameter itself, or DiLoCo's global copy of it."""
     wrapped: bool
     """An attached reduction averages its gradient between the groups."""
     trained: bool
@@ -177,7 +177,7 @@ class GroupRanks:
     # --- each step -------------------------------------------------------------------------------------------------------
 
     def step_begins(self, at_boundary: bool, state_replaced: bool) -> None:
-        """Digest what is due, if the state is that of a boundary."""
+        """Compute the digests that are due, if the state is at a step boundary."""
         if self._group is None:
             return
         if state_replaced:
@@ -393,7 +393,7 @@ class GroupRanks:
     def _copy_from_first(self, group: WithinGroup, tensors: Mapping[str, torch.Tensor]) -> None:
         names = rank_layout.differing(self._reports)
         if self._start is Start.EQUAL and self._local is None:
-            # Nothing suggests that the script relies on a copy, so only what is about to be averaged gets one.
+            # The script does not appear to rely on a copy, so copy only the tensors that are about to be averaged.
             averaged = {place.name for place in self._buffers}
             names = [name for name in names if name in averaged]
         if names and self._has_gradients():

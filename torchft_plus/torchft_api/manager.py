@@ -405,7 +405,7 @@ class Manager(NativeManager):
         """Return whether this group is the writer. The answer is the same on all its ranks, as a sharded save needs.
 
         Each committed step elects one group that holds the state. The answer holds until the next step finishes, or
-        for good after ``shutdown``. Before the first step, the writer is the group whose replica id ends in the index 0.
+        permanently after ``shutdown``. Before the first step, the writer is the group whose replica id ends in the index 0.
         """
         if self._writer_group is None:
             return re.search(r"(?<!\d)0+$", self.replica_id()) is not None

@@ -119,7 +119,7 @@ class ScriptState:
             if any(hasattr(one, "reshard") for one in module.modules()):
                 if current_task() != -1:
                     continue  # Within a backward, FSDP2 holds gathered parameters in place of the shards.
-                reshard_all()  # It also does after an evaluation.
+                reshard_all()  # FSDP2 also holds them after an evaluation.
             parameters = [(name, one) for name, one in module.named_parameters() if local_part(one).numel()]
             if parameters and len(state.missing(parameters)) == len(parameters):
                 state.register_module(self.unused_name("model"), module, local_buffers)

@@ -28,7 +28,7 @@ class StepVotes:
         """Whether ``zero_grad`` has requested a step that has not begun. The next call that needs a step opens it."""
         self._votes = 0
         self._vote_is_valid = False
-        """The last vote can still be followed."""
+        """True while an optimizer may still act on the last vote."""
         self._followed: dict[int, int] = {}
 
     def opens(self, opened_by: OpenedBy) -> None:

@@ -178,7 +178,8 @@ class KubernetesBackend(Backend):
                 # A pod may still run if it was only deleted, or if the kubelet did not see it exit.
                 is_seen = uid in exits and exits[uid].get("reason") != "ContainerStatusUnknown"
                 self._losses.put(Loss(host, _describe(pod, exits.get(uid)), is_seen and host not in running))
-        for uid in unreported:  # These failed at their start, which says nothing about their predecessors.
+        # These pods failed at startup, which does not prove that their predecessors have exited.
+        for uid in unreported:
             self._losses.put(Loss(_host_of(by_uid[uid]), _describe(by_uid[uid], exits[uid]), False))
         self._running |= running
         self._seen_ended = set(exits)

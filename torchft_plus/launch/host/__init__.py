@@ -1,1 +1,1 @@
-"""What runs on each host: the agent, and the processes that it starts and watches."""
+"""The agent that runs on each host, and the processes that it starts and monitors."""

@@ -110,7 +110,7 @@ class _Service:
         self._security: Security = run.security.resolve(environment)
         self._hello = pb.HostHello(host=host, session=uuid.uuid4().hex, machine=_machine(), pid=os.getpid())
         self._follower = EventFollower(folder / "events")
-        self._follower.read_lines()  # These are an earlier agent's.
+        self._follower.read_lines()  # These belong to an earlier agent.
         self._events = EventLog(folder / "events" / "agent.jsonl", f"agent {host}", environment)
         self._agent = HostAgent(run, folder, environment, self._events)
         self._address_file = folder / "lighthouse.address"

@@ -47,7 +47,7 @@ def reap_orphans() -> None:
     with contextlib.suppress(ChildProcessError):
         while (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
             if ended.si_pid in _owned:
-                return  # Its owner reaps it soon, and the next call sees those behind it.
+                return  # The process's owner reaps it soon, and the next call sees the remaining ones.
             os.waitpid(ended.si_pid, 0)
 
 

@@ -116,7 +116,7 @@ def _become_rank(launcher_pid: int, variables: dict[str, str], link: int, stdin:
     if not prctl.die_with(launcher_pid):
         os._exit(1)
     with socket.socket(fileno=link) as launcher:
-        # A launcher that has given up waiting has started this rank cold, and closed the link.
+        # If the launcher has timed out, it has started this rank without the zygote and closed the link.
         try:
             launcher.send(str(os.getpid()).encode())
             is_wanted = launcher.recv(1)

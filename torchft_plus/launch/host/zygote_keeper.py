@@ -102,7 +102,7 @@ class ZygoteKeeper:
                 link.settimeout(FORK_DEADLINE_S)
                 pid = int(link.recv(32))
                 link.send(b"!")
-            except (OSError, ValueError):  # It is dead or frozen.
+            except (OSError, ValueError):  # The zygote is dead or frozen.
                 self._kill()
                 return None
         return pid

@@ -43,7 +43,7 @@ class Budget:
         return [time_ms + offset_ms for time_ms in self._times_ms]
 
     def restore(self, times_ms: list[int], offset_ms: int) -> None:
-        """Undo ``save``."""
+        """Restore the state that ``save`` returned."""
         self._times_ms = deque(time_ms - offset_ms for time_ms in times_ms)
 
     def describe(self) -> str:

@@ -1,4 +1,4 @@
-"""The restart policy: which replica groups to start, kill, move and give up, and when the run is over.
+"""The restart policy: which replica groups to start, kill, move and abandon, and when the run is over.
 
 This is a pure core: events and the time go in, effects come out, and ``supervisor`` carries them out. A failure escalates
 through these levels as their budgets run out, and each escalation is logged with its reason (docs/operations.md):
@@ -244,7 +244,7 @@ class RestartPolicy:
             if not self._ending:
                 self._stop(f"The run ends: {ENDS_THE_RUN[event.status]}.")
         if self._may_promote(group) and not self._limits.standby_needs_memory and self._is_harmless(group):
-            # A large process takes seconds to disappear, and a standby needs nothing of it.
+            # A large process takes seconds to exit, and a standby need not wait for that.
             self._begin_incarnation(group)
 
     def _group_gone(self, group: SupervisedGroup, injected: bool) -> None:
@@ -262,7 +262,7 @@ class RestartPolicy:
             group.incarnation.progressed = group.has_trained = True
             group.failures, group.moved, group.refused = 0, False, False
             if self._ending:
-                self._grant_grace(group)  # It may have more data than the group that finished first.
+                self._grant_grace(group)  # The group may have more data than the one that finished first.
             else:
                 self._start_standby(group)
 

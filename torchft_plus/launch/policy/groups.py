@@ -1,4 +1,4 @@
-"""What the restart policy knows about one replica group. Pure."""
+"""The restart policy's state for one replica group. Pure."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ ENDED = (Phase.FINISHED, Phase.STOPPED, Phase.GIVEN_UP)
 
 @dataclass(slots=True)
 class SupervisedIncarnation:
-    """What the policy knows about one incarnation of a group."""
+    """The policy's state for one incarnation of a group."""
 
     progressed: bool = False
     unwinding: bool = False
     """Whether it has taken over ranks of the previous incarnation that have not all unwound yet."""
     drained: bool = False
     not_reproducible: bool = False
-    """It contributes one step before it ends with status 80, so no budget would ever stop the restarts."""
+    """Such a group contributes one step before it exits with status 80, so no budget would ever stop the restarts."""
     busy_until_ms: int = 0
     """The end of the run does not cut a save or a validation short before this time."""
     ended_ranks: dict[int, bool] = field(default_factory=dict[int, bool])

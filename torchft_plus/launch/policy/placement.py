@@ -51,7 +51,7 @@ class Placement:
         return {"hosts": hosts, "groups": groups, "spares": self._spares.names}
 
     def restore(self, saved: Snapshot, offset_ms: int) -> None:
-        """Undo ``save``. Hosts that were added since become spares."""
+        """Restore the state that ``save`` returned. Hosts that were added since become spares."""
         for name, fields in saved["hosts"].items():
             restore_fields(self.hosts[name], fields, offset_ms)
             self.hosts[name].state = HostState.LOST if fields["lost"] else HostState.EXPECTED

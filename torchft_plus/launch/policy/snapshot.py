@@ -28,7 +28,7 @@ def save_fields(record: Any, offset_ms: int) -> Snapshot:
 
 
 def restore_fields(record: Any, saved: Snapshot, offset_ms: int) -> None:
-    """Undo ``save_fields``. A field that is missing in ``saved`` keeps its value."""
+    """Restore the fields that ``save_fields`` returned. A field that is missing in ``saved`` keeps its value."""
     for name in save_fields(record, 0).keys() & saved.keys():
         value, budget = saved[name], getattr(record, name)
         if isinstance(budget, Budget):

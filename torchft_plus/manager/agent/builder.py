@@ -196,7 +196,7 @@ class CommunicatorBuilder:
             # The store's host may have died between the quorum and now: an ordinary fault of this quorum.
             failure = f"store at {command.store_address.partition('/')[0]}: {error}"
         if failure and cancelled.is_set():
-            return  # Its quorum has ended, so this is not a fault.
+            return  # The build's quorum has ended, so this is not a fault.
         if failure:
             logger.warning(
                 "could not build the communicator of quorum %d: %s", quorum_number(command.quorum_id), failure

@@ -1,4 +1,4 @@
-"""Writes the step core's events to the Python log, as sentences."""
+"""Writes the step core's events to the Python log as readable messages."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ class LeaderAgent(Agent):
     """The agent of group rank 0."""
 
     tree = DEFAULT_SHAPE
-    """How the leaders of a quorum are connected; it has to be the same in all groups."""
+    """The topology that connects a quorum's leaders. It must be the same in all groups."""
 
     def __init__(
         self,

@@ -152,7 +152,7 @@ class FrameConnection(asyncio.Protocol):
         self.send_raw(message.SerializeToString())
 
     def send_raw(self, frame: bytes) -> None:
-        """As ``send``, for the bytes of a frame."""
+        """Like ``send``, for a frame that is already serialized."""
         if self._transport is not None and not self._closed:
             self._transport.write(len(frame).to_bytes(HEADER_BYTES) + frame)
 

@@ -1,4 +1,4 @@
-"""One attempt at a step: this group's progress, the messages from other groups, and who is late. Pure."""
+"""One attempt at a step: this group's progress, the messages from other groups, and which groups are late. Pure."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ RankEffect = pb.RankFrame | pb.Command | Begin | Post | Serve
 
 
 class RankPhase(Enum):
-    """Where the training thread is."""
+    """The training thread's phase within a step."""
 
     BETWEEN_STEPS = auto()
     COMPUTING = auto()

@@ -27,7 +27,7 @@ class Verification(NamedTuple):
 
 
 def verify(blocks: Sequence[pb.ControlBlock]) -> Verification:
-    """Accept each member in question whose digests equal those of one holder, on every group rank.
+    """Accept each member under check whose digests equal those of one holder, on every group rank.
 
     A member on trial is a holder itself, so it also passes if there is nothing to compare.
     """

@@ -12,7 +12,7 @@ from torchft_plus.pb import peer_pb2 as pb
 @with_old_names
 @dataclass(frozen=True, slots=True)
 class StepPlan:
-    """How to run the step that starts."""
+    """Describes how to run the step that is starting."""
 
     step: int
     """The step's number if it is committed; the first step is 1."""

@@ -88,7 +88,7 @@ class StepData:
             self.batches += outcome.contributors
 
     def get_values(self) -> dict[str, Any]:
-        """What a joiner receives."""
+        """Return the values that a joiner receives."""
         return {"batches": self.batches, "positions": dict(sorted(self.positions.items()))}
 
     def set_values(self, values: dict[str, Any]) -> None:

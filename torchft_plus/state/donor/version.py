@@ -153,7 +153,7 @@ class Version:
             self.pin.released.setdefault(reader, RangeSet())
 
     def release(self, reader: str, start: int, end: int) -> None:
-        """``reader`` has verified data bytes ``[start, end)`` and will not ask for them again."""
+        """Record that ``reader`` has verified data bytes ``[start, end)`` and will not request them again."""
         if self.pin is not None and reader in self.pin.released:
             self.pin.released[reader].add(start, end)
 

@@ -38,7 +38,7 @@ class Piece:
     """Bytes that were looked up under the lock and are sent without it."""
 
     live: bool
-    """Some of the memory is that of the training tensors."""
+    """True if some of the memory belongs to the live training tensors."""
     spans: tuple[Span, ...]
     written: tuple[torch.Event, ...] = ()
     """Events that complete once the accelerators have written the bytes."""

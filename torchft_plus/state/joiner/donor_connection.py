@@ -40,7 +40,7 @@ _log = logging.getLogger(__name__)
 
 
 class DonorRefusal(StateError):
-    """The donor answered with an error; ``status`` is that of HTTP."""
+    """The donor answered with an error. ``status`` is the HTTP status code."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)

@@ -45,8 +45,7 @@ class FetchReport:
     notes: tuple[str, ...]
     """One message for each problem during the fetch."""
     plan: LoadPlan
-    """For ``StateRegistry.apply_tensors`` or ``CatchUp.replay``; ``plan.manifest.values`` for
-    ``apply_values``."""
+    """Pass it to ``StateRegistry.apply_tensors`` or ``CatchUp.replay``, and ``plan.manifest.values`` to ``apply_values``."""
 
 
 def fetch_state(
@@ -225,7 +224,7 @@ class _Fetch:
                 self._load.stripes.stop()
             for connection in self._open:
                 connection.abort()
-        for thread in self._threads:  # This also reaches those that are started meanwhile.
+        for thread in self._threads:  # This also joins threads that start in the meantime.
             thread.join()
 
     def _guard(self, target: Callable[[str], None], address: str) -> None:

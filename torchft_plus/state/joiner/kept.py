@@ -28,7 +28,7 @@ def keep(registry: StateRegistry, head: Head) -> None:
 
 
 def forget() -> None:
-    """Free what was kept."""
+    """Free the retained state."""
     _kept.clear()
 
 

@@ -1,4 +1,4 @@
-"""What the ``state_dict()`` of a module holds besides its parameters and buffers."""
+"""The entries of a module's ``state_dict()`` other than its parameters and buffers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What can be registered as state: one class per kind."""
+"""The sources that can be registered as state, one class per kind."""
 
 from __future__ import annotations
 

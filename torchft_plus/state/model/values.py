@@ -112,7 +112,7 @@ _GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.Ra
 
 @dataclass(slots=True)
 class Scope:
-    """What the state of one owner may refer to, besides plain values."""
+    """The objects that one owner's state may refer to, besides plain values."""
 
     packages: frozenset[str] = frozenset()
     """Installed packages whose objects may be rebuilt."""
@@ -449,7 +449,7 @@ class _Decoder:
     def __init__(self, decode_tensor: DecodeTensor | None, scope: Scope, objects: dict[str, Any]) -> None:
         self._decode_tensor, self._scope = decode_tensor, scope
         self._unused = objects
-        """The receiver's own objects that nothing has been decoded into."""
+        """The receiver's own objects that have not been used as a decoding target yet."""
         self._decoded: dict[str, Any] = {}
 
     def decode(self, value: Json, path: str, depth: int) -> Any:

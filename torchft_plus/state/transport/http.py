@@ -212,7 +212,7 @@ class Views:
 
     @property
     def done(self) -> bool:
-        """Nothing is left."""
+        """True if all bytes have been consumed."""
         return self._index >= len(self._views)
 
     def advance(self, count: int) -> list[memoryview]:

@@ -48,7 +48,7 @@ class Stripes:
 
     @property
     def complete(self) -> bool:
-        """Every piece is verified."""
+        """True if every piece is verified."""
         return self._left == 0
 
     @property
@@ -134,7 +134,7 @@ class Stripes:
             self._changed.notify_all()
 
     def stop(self) -> None:
-        """Hand out nothing more."""
+        """Stop handing out stripes."""
         with self._changed:
             self._stopped = True
             self._changed.notify_all()

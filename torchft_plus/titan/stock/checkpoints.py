@@ -55,7 +55,8 @@ class StockCheckpoints:
         return now - self._unfinished_since.setdefault(path, now) > self._write_timeout_s
 
     def _is_complete(self, path: str) -> bool:
-        if hasattr(self._checkpointer, "_is_valid_checkpoint"):  # Each manager of 0.4 has its own marks.
+        # Each checkpoint manager of 0.4 has its own completion markers.
+        if hasattr(self._checkpointer, "_is_valid_checkpoint"):
             return self._checkpointer._is_valid_checkpoint(path)
         files, folder = url_to_fs(path)
         return any(files.isfile(f"{folder}/{mark}") for mark in _MARKS)
