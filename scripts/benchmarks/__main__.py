@@ -1,6 +1,6 @@
-"""Measure this repository beside plain torch and torchft, in one run.
+"""Benchmark this repository against plain torch and torchft, in one run.
 
-torchft is measured in an environment of its own: .venv-torchft, made at need, or the one that --torchft-python or
+torchft runs in a separate environment: .venv-torchft, which is created on demand, or the one that --torchft-python or
 $TORCHFT_PYTHON names.
 """
 
@@ -32,22 +32,26 @@ def parse(arguments: list[str]) -> Namespace:
         part.add_argument("--out", type=Path, default=ROOT / "outputs", help="folder for JSON and Markdown")
         part.set_defaults(systems=[])
         if torchft:
-            part.add_argument("--torchft-python", help="Python of an environment that has torchft 0.2.0")
+            part.add_argument(
+                "--torchft-python", help="the Python interpreter of an environment with torchft 0.2.0"
+            )
         return part
 
     for name, listing in BENCHES.items():
         part = command(name, listing.purpose, listing.torchft)
         if listing.torchft:
-            option(part, "--systems", list(SYSTEMS), "to measure")
-            option(part, "--seed", 0, "of the order of blocks, the victims and the moments")
+            option(part, "--systems", list(SYSTEMS), "systems to measure")
+            option(part, "--seed", 0, "seed for the order of blocks, and for the targets and times of kills")
         listing.bench.add_options(part)
-    part = command("all", "one after the other: about two hours on two idle cores.", torchft=True)
+    part = command(
+        "all", "run all benchmarks in turn, which takes about two hours on two idle cores.", torchft=True
+    )
     absent = ", ".join(name for name, listing in BENCHES.items() if not listing.by_default)
     part.add_argument("--only", nargs="+", choices=BENCHES, help=f"default: all but {absent}")
     part.add_argument(
-        "--quick", action="store_true", help="only see that all run; writes into quick/ of --out"
+        "--quick", action="store_true", help="only check that every benchmark runs; writes to quick/ in --out"
     )
-    part.add_argument("--docs", action="store_true", help="make docs/benchmarks.md in the end")
+    part.add_argument("--docs", action="store_true", help="update docs/benchmarks.md afterwards")
     part = command(
         "report", "update docs/benchmarks.md, its plots and its stored results from --out.", torchft=False
     )
@@ -55,7 +59,7 @@ def parse(arguments: list[str]) -> Namespace:
     options = parser.parse_args(arguments)
     if options.command == "all" and options.quick:
         if options.docs:
-            parser.error("all: --quick makes no figures for docs/: leave out --docs")
+            parser.error("all: --quick produces no figures for docs/: leave out --docs")
         options.out /= "quick"
     return options
 

@@ -1,4 +1,4 @@
-"""``bench absence``: what it costs a healthy group that another returns with a slow data reader, or saves for long."""
+"""``bench absence``: the cost to a healthy group when another restarts with a slow data reader, or saves slowly."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ Line = dict[str, Any]
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--rounds", 3, "returns, and saves")
-    option(parser, "--position", 10_000, "of the reader at the first kill")
+    option(parser, "--rounds", 3, "number of restarts, and of saves")
+    option(parser, "--position", 10_000, "the reader's position at the first kill")
 
 
 def measure(options: Namespace) -> Result:
@@ -59,7 +59,7 @@ def _until_it_is_back(survivor: Worker) -> list[Line]:
     lines: list[Line] = []
     while [line["groups"] for line in lines[-3:]] != [1, 2, 2]:
         if len(lines) >= MAX_STEPS:
-            raise ChildFailed(f"the other group is not back after {MAX_STEPS} steps")
+            raise ChildFailed(f"the other group has not recovered after {MAX_STEPS} steps")
         lines.append(survivor.receive())
     return lines
 
@@ -95,7 +95,9 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    f"two groups; a batch takes {1000 * READ_S:.0f} ms to read, and a wait of {1000 * COMPUTE_S:.0f} ms stands for a device,"
-    " which a group that is behind leaves out as TorchTitan's does. The first life runs up to the position without these waits.",
-    f"save: one group is busy for 3 x timeout_ms ({TIMEOUT_MS}). batches read: by the new life until it is back.",
+    f"Two groups. Reading a batch takes {1000 * READ_S:.0f} ms. A sleep of {1000 * COMPUTE_S:.0f} ms simulates the "
+    "device, and a group that is catching up skips it, as under TorchTitan. The first incarnation runs up to the "
+    "position without these delays.",
+    f"save: one group is busy for 3 x timeout_ms ({TIMEOUT_MS}). batches read: by the restarted process until it has "
+    "recovered.",
 ]

@@ -1,4 +1,4 @@
-"""``bench batch``: how long a step of a constant batch takes with a group away, with a hot spare, and with an audit."""
+"""``bench batch``: the step time of a constant batch with a group down, with a hot spare, and with an audit."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MICRO_BATCH_S = 0.1
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--steps", 30, f"before the kill, and after it; a multiple of {AUDIT_EVERY}")
+    option(parser, "--steps", 30, f"steps before the kill, and again after it; a multiple of {AUDIT_EVERY}")
 
 
 def measure(options: Namespace) -> Result:
@@ -55,5 +55,5 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    f"{GROUPS} groups share {SHARDS} micro-batches. A wait of {MICRO_BATCH_S} s in each stands for a device."
+    f"{GROUPS} groups share {SHARDS} micro-batches. A sleep of {MICRO_BATCH_S} s in each simulates the device."
 ]

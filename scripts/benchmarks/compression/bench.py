@@ -1,4 +1,4 @@
-"""``bench compression``: what a sync of gradients costs on the wire in fp32, bf16, int8 and fp8, and how much each errs."""
+"""``bench compression``: the traffic, time and error of a gradient sync in fp32, bf16, int8 and fp8."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ MEBI = 1024 * 1024
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--rounds", 20, "syncs of each mode")
+    option(parser, "--rounds", 20, "syncs per mode")
     option(parser, "--sizes", [2, 4], "numbers of groups")
     option(parser, "--modes", ["fp32", "bf16", "int8", "fp8"], "codecs")
-    option(parser, "--width", 384, "of the model")
-    option(parser, "--layers", 3, "of the model")
+    option(parser, "--width", 384, "width of the model")
+    option(parser, "--layers", 3, "number of layers of the model")
 
 
 def measure(options: Namespace) -> Result:
@@ -78,9 +78,13 @@ def _bytes(members: list[dict[str, Any]], mode: str) -> float:
 
 
 NOTES = [
-    "gradients of one batch of a small language model, another batch on each group; one thread a process, all on this machine.",
-    "received: by the kernel on the connections of the communicator (TCP_INFO), flags and gloo's own headers included.",
-    "time: of the slowest group, from posting to averaged gradients; over loopback it is the CPU's, not the network's.",
-    "relative error: norm of the error by norm of the exact average (fp64); largest: of all elements, by the largest magnitude.",
-    "the results of all groups are compared bit for bit.",
+    "Each group reduces the gradients of a different batch of a small language model. All processes run on this machine, "
+    "with one thread each.",
+    "received: bytes that the kernel counted on the communicator's connections (TCP_INFO), including flags and gloo's "
+    "headers.",
+    "time: from posting to averaged gradients, on the slowest group. Over loopback this measures the CPU, not the "
+    "network.",
+    "relative error: the norm of the error divided by the norm of the exact (fp64) average. largest: the largest error "
+    "of any element, divided by the largest magnitude.",
+    "The results of all groups are compared bit for bit.",
 ]

@@ -1,4 +1,4 @@
-"""``bench convergence``: does it matter for the loss that groups die? The same tokens, with and without kills."""
+"""``bench convergence``: the loss after the same number of tokens, with and without kills."""
 
 from __future__ import annotations
 
@@ -71,11 +71,11 @@ class Run:
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--seed", 1, "the first one")
-    option(parser, "--seeds", 3, "how many")
+    option(parser, "--seed", 1, "the first seed")
+    option(parser, "--seeds", 3, "number of seeds")
     option(parser, "--modes", list(MODES), "how the groups train")
-    option(parser, "--batches", 4000, "of all groups together")
-    option(parser, "--step-s", STEP_S, "least time of a step")
+    option(parser, "--batches", 4000, "total batches of all groups")
+    option(parser, "--step-s", STEP_S, "minimum step time in seconds")
     option(parser, "--kill-every", 12.0, "seconds between kills")
     parser.add_argument("--quick", action="store_true", help="one seed and a twentieth of the tokens")
 
@@ -126,7 +126,9 @@ class _Job:
         ended: float | None = None
         while ended is None or (time.monotonic() < ended + END_S and self._in_sync):
             if time.monotonic() > began + RUN_DEADLINE_S:
-                raise ChildFailed(f"the run takes longer than {RUN_DEADLINE_S:g} s, see {self._stage.folder}")
+                raise ChildFailed(
+                    f"the run did not finish within {RUN_DEADLINE_S:g} s, see {self._stage.folder}"
+                )
             if self._take() and ended is None:
                 ended = time.monotonic()
                 self._result.seconds = ended - began
@@ -265,10 +267,13 @@ def _at(losses: dict[Any, float], at: int) -> float:
 
 
 NOTES = [
-    f"{GROUPS} groups of one process; a transformer of 2 layers on made-up text (titan/assets.py), bytes as tokens. An inner step"
-    f" takes at least {STEP_S * 1000:.0f} ms; DiLoCo synchronises every {SYNC_EVERY}.",
-    "the same tokens: a run ends when all groups together have committed the budget, so smaller batches take more steps.",
-    "loss: of the parameters that all groups share (DiLoCo: right after a sync), always on the same 64 pieces of held-out text.",
-    "kills: SIGKILL of a random group that trains; it is started again at once, fetches the state from the others and goes on.",
-    "inner steps lost: computed by processes that were not killed, and counted in no commit.",
+    f"{GROUPS} single-process groups train a 2-layer transformer on generated text (titan/assets.py), with bytes as "
+    f"tokens. An inner step takes at least {STEP_S * 1000:.0f} ms. DiLoCo synchronises every {SYNC_EVERY} steps.",
+    "the same tokens: a run ends when the groups together have committed the token budget, so smaller batches take more "
+    "steps.",
+    "loss: measured with the shared parameters (for DiLoCo, right after a sync), always on the same 64 pieces of "
+    "held-out text.",
+    "kills: SIGKILL of a random training group. It is restarted immediately, fetches the state from the others and "
+    "continues.",
+    "inner steps lost: steps that surviving processes computed but never committed.",
 ]

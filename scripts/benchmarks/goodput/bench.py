@@ -1,6 +1,6 @@
-"""``bench goodput``: tokens committed per second while a group is killed every 20 s, and what single faults cost.
+"""``bench goodput``: tokens committed per second while a group is killed every 20 s, and the cost of single faults.
 
-Each row is one job of three groups on this machine: first undisturbed, then with kills, by the same schedule for all rows.
+Each row is one job of three groups on this machine. It runs first undisturbed, then with the same kills as all other rows.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ POLL_S = 0.05
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--seconds", 300.0, "with kills")
+    option(parser, "--seconds", 300.0, "duration of the phase with kills")
     option(parser, "--kill-every", 20.0, "seconds between kills")
-    option(parser, "--undisturbed-seconds", 60.0, "before the kills")
+    option(parser, "--undisturbed-seconds", 60.0, "duration of the phase before the kills")
     option(parser, "--rows", [*ROWS, *LAUNCHED], "jobs to run")
-    option(parser, "--scenarios", list(scenarios.SCENARIOS), "single faults")
-    parser.add_argument("--quick", action="store_true", help="20 s with a kill every 8; scenarios of 10 s")
+    option(parser, "--scenarios", list(scenarios.SCENARIOS), "single-fault scenarios to run")
+    parser.add_argument("--quick", action="store_true", help="20 s with a kill every 8 s; scenarios of 10 s")
 
 
 def measure(options: Namespace) -> Result:
@@ -238,33 +238,39 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    f"three groups of one process, an MLP with AdamW, a state of {WORKLOAD.state_bytes / 1e6:.0f} MB; a batch is"
-    f" {WORKLOAD.batch} rows of made-up data, and each row counts as a token. {WORKLOAD.device_time_s * 1000:.0f} ms of each"
-    " step are a wait that stands for the accelerator, so that two cores serve three groups and a restart. min_replicas is 1.",
-    "tokens: of committed steps only, a step as many batches as gradients are in it. Steps that were refused do not count, nor"
-    " do those that were rolled back to a checkpoint until they are done again.",
-    "share, raw: tokens/s with kills, of the same job's tokens/s before the first kill.",
-    "share, corrected: of what the groups that were there could have committed: undisturbed rate x (1 - absent group-seconds /"
-    " all group-seconds). A group is absent from its SIGKILL to its first commit after that; whom the bench did not kill is"
-    " never absent, so a system that lets healthy groups end or wait gets nothing for those. Restart only: absent until the new"
-    " process has done its imports and built its model; joining, fetching and waiting are then the system's.",
-    "ready s, in sync s: from the SIGKILL until the new process has built its model, and until its first commit; median (worst).",
-    "the rows named launcher are torchft_plus under `torchft-plus run`, which restarts by its zygote or by a standby.",
-    "the two corrections forgive a slow system its own slow victims; raw tokens/s is the figure to rank by.",
-    "batches lost: computed by groups that trained, and counted in no commit; of checkpoint-restart those that were rolled back."
-    " The one that a killed or ended process was computing is not in it.",
-    "own deaths: processes that ended without being killed by the bench; they are started again at once. torchrun ends and"
-    " starts the healthy ranks with every kill: that is its way.",
-    "all lost: nobody was left who had the state. torchft then begins from step 0; what it had committed counts all the same, as"
-    " though it had been restored from a checkpoint that cost nothing: in favour of torchft.",
-    "the killed process is started again at once, by the bench, which reports the exit to our Lighthouse as our launcher does"
-    " (torchft knows no such report). In checkpoint-restart torchrun does it (monitor interval 0.1 s).",
-    f"checkpoint-restart: torchrun --standalone, three ranks of plain DDP over gloo; a copy of the state each {CHECKPOINT_EVERY}"
-    " steps, written by a thread beside training, to a file in the page cache (no fsync): as cheap as it gets here; on a"
-    " cluster it is dearer. Its undisturbed rate includes its checkpoints. TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1, as with the"
-    " default of torch 2.13 a restart over gloo finds the addresses of dead ranks in torchrun's store, and hangs.",
-    "CPU ms a batch: of the whole job, its Lighthouse and its restarts, undisturbed / with kills. Others' cores: CPU that the job"
-    " did not use, likewise; where that is much, tokens/s says little, and the CPU of a batch a little more.",
-    "one machine: a restart takes CPU from the survivors in every row (three at a time under torchrun), which a cluster would not"
-    " see; no scheduler has to find a new node; gloo, no accelerator. One run a row: no spread.",
+    f"Three single-process groups train an MLP with AdamW, with a state of {WORKLOAD.state_bytes / 1e6:.0f} MB. A batch "
+    f"is {WORKLOAD.batch} rows of synthetic data, and each row counts as a token. A sleep of "
+    f"{WORKLOAD.device_time_s * 1000:.0f} ms per step simulates the accelerator, so that two cores suffice for three "
+    "groups and a restart. min_replicas is 1.",
+    "tokens: only committed steps count, with one batch per contributed gradient. Refused steps do not count, and steps "
+    "that were rolled back to a checkpoint count only once they are repeated.",
+    "share, raw: tokens/s with kills, divided by the same job's tokens/s before the first kill.",
+    "share, corrected: relative to what the available groups could have committed, which is the undisturbed rate x (1 - "
+    "absent group-seconds / all group-seconds). A group is absent from its SIGKILL to its next commit. Groups that the "
+    "benchmark did not kill are never absent, so a system gets no credit for healthy groups that exit or wait. Restart "
+    "only: a group is absent only until the new process has finished its imports and built its model, so joining, "
+    "fetching and waiting are charged to the system.",
+    "ready s, in sync s: from the SIGKILL until the new process has built its model, and until its first commit; median "
+    "(worst).",
+    "The rows named launcher run torchft_plus under `torchft-plus run`, which restarts a group from its zygote or a "
+    "standby.",
+    "Both corrections excuse a system's own slow restarts, so rank the systems by raw tokens/s.",
+    "batches lost: batches that training groups computed but never committed; for checkpoint-restart, those that were "
+    "rolled back. The batch in progress in a killed or terminated process is not counted.",
+    "own deaths: processes that exited without being killed by the benchmark. They are restarted immediately. By design, "
+    "torchrun restarts the healthy ranks after every kill.",
+    "all lost: no remaining group had the state. torchft then restarts from step 0. Its earlier commits still count, as "
+    "if restored from a free checkpoint, which favours torchft.",
+    "The benchmark restarts a killed process immediately, and reports the exit to our Lighthouse as our launcher does "
+    "(torchft has no such report). In checkpoint-restart, torchrun restarts it (monitor interval 0.1 s).",
+    f"checkpoint-restart: torchrun --standalone with three ranks of plain DDP over gloo. Every {CHECKPOINT_EVERY} steps a "
+    "background thread writes a copy of the state to a file in the page cache (no fsync), which is cheaper than on a "
+    "cluster. The undisturbed rate includes these checkpoints. TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 is set, because with "
+    "the default of torch 2.13 a restart over gloo finds the addresses of dead ranks in torchrun's store and hangs.",
+    "CPU ms a batch: CPU time of the whole job, including its Lighthouse and restarts, undisturbed / with kills. Others' "
+    "cores: CPU used by other processes, in the same two phases. If that is high, tokens/s is unreliable, and CPU per "
+    "batch is only slightly better.",
+    "On one machine, a restart takes CPU from the survivors in every row (three restarts at a time under torchrun), "
+    "which would not happen on a cluster. No scheduler has to find a new node. The runs use gloo and no accelerator. "
+    "Each row is a single run, so there is no spread.",
 ]

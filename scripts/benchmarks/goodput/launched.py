@@ -91,7 +91,7 @@ class LaunchedGroups(Job):
     def _is_back(self, name: str, pid: int, time_s: float) -> None:
         if name in self._training:
             self.own_deaths += 1
-            self.deaths.append(f"{name} was started again without a kill, see {self._launcher.log}")
+            self.deaths.append(f"{name} was restarted without a kill, see {self._launcher.log}")
         self._training[name] = pid
         for absence in self.absences:
             if absence.replica_id == name and absence.in_sync is None:

@@ -53,9 +53,9 @@ def _make(python: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     for command in commands:
         if subprocess.run(command, check=False, env=environment).returncode != 0:
-            raise RuntimeError(f"{FOLDER.name} could not be made: {' '.join(command)} failed, see above")
+            raise RuntimeError(f"{FOLDER.name} could not be created: {' '.join(command)} failed, see above")
     if not _has_torchft(str(python)):
-        raise RuntimeError(f"torchft was installed into {FOLDER.name}, and cannot be imported there")
+        raise RuntimeError(f"torchft was installed into {FOLDER.name}, but cannot be imported there")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""``bench lighthouse``: what a Lighthouse costs, and how fast it is, with up to thousands of replica groups.
+"""``bench lighthouse``: the resource use and latency of a Lighthouse with up to thousands of replica groups.
 
 Members are light clients in one process (``light_members``); torchft's Lighthouse gets members that speak with torchft's own
 client (``torchft_members``). Rounds of both are the same: all ask at once, and the round ends when everybody has the answer.
@@ -59,9 +59,9 @@ class Load:
 
 def add_options(parser: ArgumentParser) -> None:
     option(parser, "--groups", [16, 128, 512, 1024, 4096], "numbers of groups")
-    option(parser, "--rest", 20.0, "seconds at rest")
-    option(parser, "--rounds", 100, "with up to 128 groups")
-    option(parser, "--losses", 100, "of each kind with up to 128 groups")
+    option(parser, "--rest", 20.0, "seconds to measure a Lighthouse without quorum changes")
+    option(parser, "--rounds", 100, "number of rounds, for up to 128 groups")
+    option(parser, "--losses", 100, "number of losses of each kind, for up to 128 groups")
 
 
 def measure(options: Namespace) -> Result:
@@ -194,14 +194,16 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    f"at rest: every member sends a heartbeat each {Timeouts().heartbeat_interval_ms} ms (torchft's: 100 ms), the defaults; ours"
-    " carry a new step, phase and counter each.",
-    "our members: one process, one connection each, HTTP/2 by hand; of what comes down only the first copy of a quorum is parsed.",
-    "torchft's members: its LighthouseClient, two connections and threads each; its round includes what this Python client costs"
-    " (client CPU), its server's CPU does not.",
-    "loss, exit reported: the stream breaks and a launcher's report follows at once; stream broken only: reconnect_grace (100 ms)"
-    " is part of it. torchft: heartbeats end; it has nothing else to notice by.",
-    "join: from the connection of the replacement until everybody has the quorum with it, everyone asking at once.",
-    "p99 of fewer than 100 values is near their maximum.",
-    "server and members share the machine's cores; a round and a loss of thousands of groups measure both.",
+    f"at rest: every member sends a heartbeat at the default interval, {Timeouts().heartbeat_interval_ms} ms (torchft: "
+    "100 ms). Each of ours carries a new step, phase and counter.",
+    "Our members run in one process, with one connection each and a minimal HTTP/2 client. Of the Lighthouse's messages, "
+    "they parse only the first copy of each quorum.",
+    "torchft's members use its LighthouseClient, with two connections and threads each. Its round time includes the cost "
+    "of this Python client (client CPU), but its server CPU does not.",
+    "loss, exit reported: the stream breaks, and a launcher's report follows immediately. stream broken only: includes "
+    "reconnect_grace (100 ms). torchft: the heartbeats stop, which is its only way to detect a loss.",
+    "join: from the replacement's connection until all members have the quorum that includes it. All members request the "
+    "quorum at once.",
+    "With fewer than 100 values, the p99 is close to the maximum.",
+    "The server and the members share the machine's cores, so with thousands of groups, rounds and losses measure both.",
 ]

@@ -1,4 +1,4 @@
-"""``bench overhead``: what a step costs with nobody failing, as a ratio to plain torch DDP over gloo.
+"""``bench overhead``: the step time without failures, relative to plain torch DDP over gloo.
 
 Two processes a system (replica groups of one rank), each system in its own environment and beside its own plain DDP. Blocks of
 all modes of both systems alternate in shuffled order, so that what the machine does meanwhile hits all alike; a ratio is made
@@ -66,8 +66,8 @@ class Pair:
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--rounds", 40, "blocks of each mode")
-    option(parser, "--workloads", list(WORKLOADS), "what is trained")
+    option(parser, "--rounds", 40, "blocks of steps per mode")
+    option(parser, "--workloads", list(WORKLOADS), "workloads to train")
     parser.add_argument("--before", metavar="COMMIT", help="measure this commit too")
 
 
@@ -189,13 +189,14 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    "ratio: step time to plain DDP in the same two processes, paired by round; a block is the mean of its steps,"
-    " its first step is not counted.",
-    "95 % interval: where the median lies by order statistics; the A/A row shows what noise alone does.",
-    "all processes keep freed memory (MALLOC_TRIM_THRESHOLD_ and others): otherwise the heap's layout, which is chance,"
-    " decides over up to 15 ms a step in any mode.",
-    "CPU: all threads of a training process; heartbeats and agents included, Lighthouses not.",
-    "the sentinel's own time is the training thread's processor time in it, options of the optimizers included: the noise of"
-    " steps is many times as large.",
-    "torchft's logs are switched off (RUST_LOG=error), which helps it.",
+    "ratio: step time divided by that of plain DDP in the same two processes, paired by round. A block's time is the "
+    "mean of its steps, excluding the first.",
+    "95 % interval: the confidence interval of the median, from order statistics. The A/A row shows the effect of noise "
+    "alone.",
+    "All processes keep freed memory (MALLOC_TRIM_THRESHOLD_ and others). Otherwise the random layout of the heap "
+    "changes a step by up to 15 ms in any mode.",
+    "CPU: all threads of a training process, including heartbeats and agents, but not the Lighthouses.",
+    "The sentinel's own time is the CPU time that the training thread spends in it, including the optimizers' options. "
+    "The noise in step times is many times larger.",
+    "torchft's logs are switched off (RUST_LOG=error), which favours it.",
 ]

@@ -69,7 +69,7 @@ def managed_calls(system: System, tensor: torch.Tensor) -> Step:
         manager.start_quorum()
         manager.allreduce(tensor).wait()
         if not manager.should_commit():
-            raise RuntimeError("a step was not committed: the measurement is void")
+            raise RuntimeError("a step was not committed: the measurement is invalid")
 
     return step
 

@@ -1,7 +1,7 @@
-"""``bench recovery``: what the SIGKILL of one of three replica groups costs the others.
+"""``bench recovery``: the cost to the survivors when one of three replica groups is killed.
 
 Each variant runs three groups of one rank with steps of about 40 ms. A random one is killed at a random moment; when the
-survivors have gone on, it is started again; when all three step together, the next one is killed.
+survivors have resumed, it is restarted; when all three step together, the next one is killed.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Kill:
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--kills", 10, "of each variant")
+    option(parser, "--kills", 10, "kills per variant")
     option(parser, "--variants", list(VARIANTS), "systems and their settings")
 
 
@@ -83,7 +83,7 @@ def _kill(groups: Groups, chance: random.Random) -> Kill:
         lambda: all(
             len(journal.commits(one, killed)) >= AFTER_COMMITS for one in filter(groups.alive, survivors)
         ),
-        f"the survivors of {victim} to go on, see {groups.stage.folder}",
+        f"the survivors of {victim} to resume, see {groups.stage.folder}",
     )
     left = list(filter(groups.alive, survivors))
     normal = {one: journal.normal_step_s(one, killed) for one in survivors}
@@ -137,14 +137,15 @@ def _span(values: list[float | None]) -> str:
 
 
 NOTES = [
-    "stall: longest gap between two commits of a survivor around the kill, minus its normal step; worst survivor of"
-    " each kill; median [least..most].",
-    "steps lost: passes of a survivor through its loop that were not committed: their batch was computed in vain.",
-    "rejoin stall: the same gap while the killed group comes back. Start to commit: from its start to its first"
-    " commit with all.",
-    "steps that differ: committed steps after which two groups held different parameters (CRC-32), of those that"
-    " could be compared.",
-    "torchft's DDP often takes its survivors with it; the same with one manager.allreduce a step shows what those that"
-    " live wait. Tuned: heartbeat_timeout 1000, tick 20, join_timeout 10000, heartbeats each 50 ms, process group 5 s.",
-    "the killed group is started again only when the survivors have gone on, in every variant.",
+    "stall: the longest gap between two commits of a survivor around the kill, minus its normal step time, for the worst "
+    "survivor of each kill; median [min..max].",
+    "steps lost: iterations of a survivor's loop that were computed but not committed.",
+    "rejoin stall: the same gap while the killed group rejoins. Start to commit: from its restart to its first commit "
+    "with all groups.",
+    "steps that differ: among the committed steps that could be compared, those after which two groups held different "
+    "parameters (CRC-32).",
+    "With torchft's DDP, a kill often crashes the survivors too. The variant with one manager.allreduce per step shows "
+    "how long survivors wait when they do not crash. Tuned: heartbeat_timeout 1000, tick 20, join_timeout 10000, "
+    "heartbeats every 50 ms, process group timeout 5 s.",
+    "In every variant, the killed group is restarted only after the survivors have resumed.",
 ]

@@ -1,4 +1,4 @@
-"""``bench restart``: how long a killed group is away with a cold start, a zygote and a standby, and what memory that takes."""
+"""``bench restart``: a killed group's downtime and the memory used, with a cold start, a zygote and a standby."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ MOMENTS = ("program up", "in a quorum", "state fetched", "joiner's first commit"
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--kills", 10, "for each row")
+    option(parser, "--kills", 10, "kills per row")
     option(
         parser,
         "--programs",
         ["demo", "plain", *SHARDED],
         "TorchTitan's demo, the README's script, two FSDP groups",
     )
-    option(parser, "--starts", list(STARTS), "how a group comes back")
+    option(parser, "--starts", list(STARTS), "ways to restart a group")
     parser.add_argument("--before", metavar="COMMIT", help="measure this commit too, with its defaults")
 
 
@@ -213,11 +213,14 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    f"{GROUPS} groups of one rank under the launcher. Each is killed in turn, when all train and their standbys are ready.",
-    "fsdp: 2 groups of 2 ranks, of which the second is killed. With the start `rank` the first keeps its process, and its shard"
-    " too if the other group has waited.",
-    "all processes share this machine's cores, so a start competes with the steps of the survivors.",
-    "survivors' longest step: from the kill until the group has contributed again. Building the next standby comes after that.",
-    "torchft and torchrun do not run these programs. `bench goodput` has the same seconds for them, beside ours on one program.",
-    "memory: of ranks, standbys, zygote and Lighthouse together, each shared page counted once (PSS).",
+    f"{GROUPS} single-rank groups run under the launcher. Each is killed in turn, once all are training and their "
+    "standbys are ready.",
+    "fsdp: 2 groups of 2 ranks, of which the second rank is killed. With the start `rank`, the first rank keeps its "
+    "process, and also its shard if the other group has waited.",
+    "All processes share this machine's cores, so a restart competes with the survivors' steps.",
+    "survivors' longest step: measured from the kill until the group has contributed again. The next standby is built "
+    "after that.",
+    "torchft and torchrun do not run these programs. `bench goodput` compares their restart times with ours on one "
+    "program.",
+    "memory: the total of ranks, standbys, zygote and Lighthouse, with each shared page counted once (PSS).",
 ]

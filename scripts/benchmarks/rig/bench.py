@@ -1,4 +1,4 @@
-"""``bench rig``: the NCCL path on torch's CUDA build over fake GPUs, where only the host's part of a time is true."""
+"""``bench rig``: the NCCL path on torch's CUDA build over fake GPUs, where only host-side times are meaningful."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ON_RIG = (sys.executable, "-m", "fake_cuda")
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--kills", 10, "of each backend")
+    option(parser, "--kills", 10, "kills per backend")
     parser.add_argument("--before", metavar="COMMIT", help="measure the host's time of this commit too")
 
 
@@ -62,7 +62,8 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    "the fake NCCL builds a communicator in milliseconds, and a real one in seconds: the gap shows what we add to that.",
-    "the step has a communicator that does nothing; the time includes"
-    " the rig's kernels on tiny tensors. Waits and launches are counts, and hold for a real GPU.",
+    "The fake NCCL builds a communicator in milliseconds, while a real one takes seconds. The gap shows what "
+    "torchft_plus adds to that.",
+    "The step uses a no-op communicator, and its time includes the fake GPU's kernels on tiny tensors. Waits and "
+    "launches are counts, which also hold for a real GPU.",
 ]

@@ -1,4 +1,4 @@
-"""``bench state``: transfer of the state of a replica group to one that joins, and what those who train feel of it."""
+"""``bench state``: state transfer to a joining group, and its effect on the groups that keep training."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ PARTS = {"transfer": transfer, "steps": steps, "faults": faults}
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--parts", list(PARTS), "to measure")
-    option(parser, "--sizes-mb", [64, 512, 2048], "of the transfers")
-    option(parser, "--repeats", 9, "of each transfer")
-    option(parser, "--joins", 3, "of each variant of steps, half of that on a free link")
-    option(parser, "--faults", 5, "of each kind")
-    option(parser, "--fault-mb", 512, "size of the state with faults")
-    option(parser, "--stopped-s", 10.0, "of the deaf reader")
+    option(parser, "--parts", list(PARTS), "parts to measure")
+    option(parser, "--sizes-mb", [64, 512, 2048], "transfer sizes in MB")
+    option(parser, "--repeats", 9, "repetitions of each transfer")
+    option(parser, "--joins", 3, "joins per variant of the part steps; half as many on an unthrottled link")
+    option(parser, "--faults", 5, "faults of each kind")
+    option(parser, "--fault-mb", 512, "state size in MB for the part faults")
+    option(parser, "--stopped-s", 10.0, "seconds for which the stalled reader stops reading")
 
 
 def measure(options: Namespace) -> Result:
@@ -40,19 +40,19 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    "transfer: between two processes over loopback, until the state is complete in the receiver's own, warm tensors;"
-    " torchft's HTTPTransport cannot do that: the time of its copy into them is not counted.",
-    "ours has checksums on both sides (xxh3); torchft and the raw copy have none.",
-    "what a transport allocates is memory that the process did not have yet, as in a process that joins.",
-    "CPU s/GB: donor and receiver together; it says more than GB/s when others use the machine.",
-    "memory: how far the resident memory rose above what it was before the transfer, as a multiple of the state.",
-    "steps: of the two groups that train, each step of which a part lies between the moment when the third one asks to be let"
-    " in and its first commit as one of three; throttled: the donors' sockets send so fast that the download takes about 20"
-    " steps (kernel pacing). *two groups* and *three groups* are 30 steps before that, and 30 after all are in sync. Where groups"
-    " share few cores, three of them take longer than two also when nobody fetches.",
-    "steps, compute: *cpu* is a model that computes on the cores that all groups share (and 30 ms of wait). *device* is an"
-    " emulation of a device of each group's own: a wait of 100 ms, which takes no CPU, stands for its computing. Gradients (of"
-    " one row), reduction, vote, optimizer, download, copies and catch-up are real, and on the shared cores.",
-    "steps: one step of each join has the change of the quorum, and copies what readers still need. With more than 20 steps"
-    " meanwhile that is less than one in twenty, so the p95 hardly sees it: look at the worst step, too.",
+    "transfer: between two processes over loopback, until the state is complete in the receiver's preallocated, warm "
+    "tensors. torchft's HTTPTransport cannot receive in place, and the time to copy into those tensors is not counted.",
+    "Our transfer computes checksums on both sides (xxh3). torchft and the raw copy have none.",
+    "Memory that a transport allocates is new to the process, as it is in a joining process.",
+    "CPU s/GB: the total of donor and receiver. On a shared machine it is more reliable than GB/s.",
+    "memory: the increase in resident memory during the transfer, as a multiple of the state's size.",
+    "steps: all steps of the two training groups that overlap the time from the third group's request to join until its "
+    "first commit as one of three. throttled: kernel pacing limits the donors' sockets so that the download takes about "
+    "20 steps. *two groups* and *three groups* are the 30 steps before the join and the 30 after all are in sync. On few "
+    "shared cores, three groups are slower than two even without a fetch.",
+    "steps, compute: with *cpu*, the model computes on the cores that all groups share (plus a sleep of 30 ms). With "
+    "*device*, a sleep of 100 ms that uses no CPU simulates a separate device for each group. Gradients (of one row), "
+    "reduction, vote, optimizer, download, copies and catch-up are real, and run on the shared cores.",
+    "steps: one step of each join includes the quorum change, and copies what readers still need. If a join lasts more "
+    "than 20 steps, the p95 hardly reflects that step, so check the worst step too.",
 ]

@@ -53,10 +53,12 @@ def failures(result: Result) -> list[str]:
     said: list[str] = []
     for what in ("kills", "flips"):
         said += [
-            f"{what}: run {run} gave wrong bytes" for run, one in enumerate(result[what]) if not one["right"]
+            f"{what}: run {run} received wrong bytes"
+            for run, one in enumerate(result[what])
+            if not one["right"]
         ]
     said += [
-        f"flips: run {run} did not tell of the damage"
+        f"flips: run {run} did not report the corruption"
         for run, one in enumerate(result["flips"])
         if not any("damaged" in note for note in one["notes"])
     ]

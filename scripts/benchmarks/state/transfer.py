@@ -54,7 +54,7 @@ class Pair:
         self.donor.send(ended=True)
         gave = self.donor.receive()
         if not got["right"]:
-            raise RuntimeError(f"{TITLES[mode]} gave another state than the donor has")
+            raise RuntimeError(f"{TITLES[mode]} delivered a state that differs from the donor's")
         cpu_s = got["cpu_s"] + gave["cpu_s"]
         return {
             "seconds": got["seconds"],

@@ -124,7 +124,7 @@ class Groups:
         end = time.monotonic() + EXIT_DEADLINE_S
         while parse_exiting(Path(f"/proc/{pid}/stat").read_bytes()) is None:
             if time.monotonic() > end:
-                raise ChildFailed(f"{replica_id} does not die of SIGKILL within {EXIT_DEADLINE_S:g} s")
+                raise ChildFailed(f"{replica_id} did not exit after SIGKILL within {EXIT_DEADLINE_S:g} s")
             time.sleep(EXIT_POLL_S)
         self._reporter.report(Process(replica_id, self._incarnations[replica_id]))
 

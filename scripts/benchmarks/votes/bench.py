@@ -1,4 +1,4 @@
-"""``bench votes``: what the control blocks and the vote of a step cost a leader, by the number of groups."""
+"""``bench votes``: a leader's cost for the control blocks and the vote of a step, by the number of groups."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    "a process for each leader with the real agent, core and mesh, and a real Lighthouse; no tensors and no training thread."
-    " Each block has two scalars, a data position and a digest. "
-    "A leader's figure is its median step. Up to 32 groups the median of three runs, above one run.",
-    "all leaders share this machine's cores, so the last two columns grow with the CPU of all, and are no latency of a cluster."
-    " The leader that is killed is rank 1, a relay.",
+    "Each leader is a process with the real agent, core and mesh, connected to a real Lighthouse. There are no tensors "
+    "and no training thread. Each block has two scalars, a data position and a digest. A leader's figure is its median "
+    "step. Results are the median of three runs for up to 32 groups, and a single run above that.",
+    "All leaders share this machine's cores, so the last two columns grow with their total CPU time and do not predict a "
+    "cluster's latency. The killed leader is rank 1, a relay.",
 ]

@@ -31,7 +31,7 @@ class Kill:
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--kills", 3, "of each system")
+    option(parser, "--kills", 3, "kills per system")
 
 
 def measure(options: Namespace) -> Result:
@@ -92,7 +92,8 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    f"two groups of one process, DiLoCo with sync_every = {SYNC_EVERY}, each system's own class and defaults. The victim is"
-    f" killed when it is to send its pseudo-gradient of sync {DIE_AT}, and does not come back.",
-    f"inner steps lost: those that the survivor took until {AFTER} syncs later, minus {SYNC_EVERY} for each sync.",
+    f"Two single-process groups run DiLoCo with sync_every = {SYNC_EVERY}, using each system's own class and defaults. "
+    f"One is killed just before it sends its pseudo-gradient for sync {DIE_AT}, and is not restarted.",
+    f"inner steps lost: the inner steps that the survivor took until {AFTER} syncs later, minus {SYNC_EVERY} for each "
+    "sync.",
 ]
