@@ -24,10 +24,10 @@ from torchft_plus.communicators.rendezvous import Rendezvous
 
 @dataclass(frozen=True, slots=True)
 class CommunicatorSpec:
-    """What a backend needs to build a communicator."""
+    """The parameters that a backend needs to build a communicator."""
 
     store: Store
-    """Already prefixed for this quorum and group rank."""
+    """The rendezvous store, already prefixed for this quorum and group rank."""
     rank: int
     world_size: int
     quorum_id: int

@@ -238,7 +238,7 @@ class GlooCommunicator(Communicator):
             unreachable = list(self._pending) if not len(self._group.sockets) else []
         self._group.disconnect()
         for operation in unreachable:
-            # Without connections to shut down, gloo ends them at its own timeout and keeps their tensors.
+            # If no connections can be shut down, gloo keeps the operations and their tensors until its own timeout.
             self._end(operation, self.error)
 
     def _end(self, operation: PostedOperation, failure: CommunicatorError | None) -> None:
@@ -262,7 +262,7 @@ def _watch(
     while not group.sockets.wait_broken(check_ms):
         if (communicator := communicator_reference()) is not None:
             communicator._check_deadline()  # pyright: ignore[reportPrivateUsage]
-        del communicator  # It must remain collectable while this thread waits.
+        del communicator  # Do not keep the communicator alive while this thread waits.
     group.disconnected.wait(_BROKEN_GRACE_S)
     communicator = communicator_reference()
     if communicator is not None and not group.disconnected.is_set():

@@ -14,7 +14,7 @@ VISIBLE = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 TORCH_DEFAULTS = {
     # After a timeout of any group, torch's monitor dumps its records and ends the process minutes later.
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
-    # It also ends a process whose watchdog is stalled, as it is while the device waits for a dead peer.
+    # torch's monitor also kills a process whose watchdog stalls, which happens while the device waits for a dead peer.
     "TORCH_NCCL_ENABLE_MONITORING": "0",
 }
 RCCL_DEFAULTS = {"RCCL_MSCCL_ENABLE": "0", "RCCL_MSCCLPP_ENABLE": "0"}

@@ -51,7 +51,7 @@ class Build:
         self._unused: list[Handle] = []
         """The old handles that the plan does not build on."""
         self._to_free = [one.handle for one in old]
-        """What a failed build frees, in order."""
+        """The handles to free if the build fails, in order."""
         self.in_library = False
         """True during a call that builds. On RCCL, it may never return if a peer dies."""
 

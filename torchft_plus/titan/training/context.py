@@ -1,4 +1,4 @@
-"""What the parts of a ``Session`` share."""
+"""State shared by the components of a ``Session``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a joiner must know about torchtitan's container of optimizers in order to replay its steps."""
+"""Describes torchtitan's optimizer container so that a joiner can replay its steps."""
 
 from __future__ import annotations
 
