@@ -115,7 +115,10 @@ class FaultTolerantMixin(_Stock):
     def init_distributed(self) -> Any:
         """See ``Session.groups_formed``."""
         parallel_dims = super().init_distributed()
-        self.ft_session.groups_formed(self.device, trains=self._trains, compiles=self._compiles)
+        # A user's trainer may use ``manager`` in any step, and a warm-up runs before there is one.
+        self.ft_session.groups_formed(
+            self.device, trains=self._trains, compiles=self._compiles, may_warm_up=are_stock([self])
+        )
         return parallel_dims
 
     def build_shares(self, build: Callable[..., Any], /, **named: Any) -> Any:

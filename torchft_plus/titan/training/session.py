@@ -76,13 +76,16 @@ class Session:
 
     # --- set-up ------------------------------------------------------------------------------------------------------
 
-    def groups_formed(self, device: torch.device, *, trains: bool, compiles: bool) -> None:
+    def groups_formed(
+        self, device: torch.device, *, trains: bool, compiles: bool, may_warm_up: bool = True
+    ) -> None:
         """Check whether peers hold the state. Call after the process groups are created and before the model is.
 
         Args:
             device: The device for collectives.
             trains: False if this process only writes a seed checkpoint.
             compiles: Whether the configuration asks for ``torch.compile``.
+            may_warm_up: False if the trainer's step may need the Manager. Only a waiting standby warms up then.
         """
         standby.wait_before_building()
         self.relies_on_peers = standby.was_one() or (
@@ -90,7 +93,7 @@ class Session:
         )
         # The other groups would wait for a joiner's first backward. On a GPU, attention is compiled in any case.
         slow_start = compiles or device.type != "cpu"
-        self._warms_up = standby.is_waiting() or (self.relies_on_peers and slow_start)
+        self._warms_up = standby.is_waiting() or (self.relies_on_peers and slow_start and may_warm_up)
 
     @property
     def needs_no_weights(self) -> bool:
