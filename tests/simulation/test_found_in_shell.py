@@ -10,7 +10,9 @@ import pytest
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.simulator.doubles.donors import Directory
+from torchft_plus.simulator.doubles.replica import CatchUp
 from torchft_plus.simulator.simulation import Simulation
+from torchft_plus.simulator.threads import sleep
 from torchft_plus.simulator.world import Settings
 
 
@@ -76,3 +78,25 @@ def test_a_standby_stands_in_the_quorum_that_drops_its_predecessor(ranks: int, r
     run.world.scheduler.after(2_000, lambda: run.launcher.groups["replica_1"].end("killed"))
     report = run.run()
     assert (report.quorums, report.lost_gradients, run.world.hits["a standby takes over"]) == (2, 0, 1)
+
+
+def test_a_rank_stuck_in_a_replay_exits_after_its_leader_shut_down_on_an_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise the group never ends and is never restarted. With an odd seed, scripts shut down in a ``finally``."""
+    settings = Settings(1).but(groups=2, ranks=2, faults=0, equal_start=False, transfer_ms=(400, 400))
+    run = Simulation(settings.but(expected_replicas=2, compute_ms=(20, 20)))
+    stuck = []
+
+    def hang_once(catch_up: CatchUp) -> None:
+        life = catch_up._life
+        if not stuck and life.name.endswith(".1"):
+            stuck.append(life)
+            (group,) = [one for one in run.cluster.quorums.groups if life.name.startswith(str(one.process))]
+            group.declared_dead = True
+            run.world.scheduler.after(50, run.launcher.report_exit, group.process)
+            sleep(life, 10**9)
+
+    monkeypatch.setattr(CatchUp, "_maybe_fail", hang_once)
+    assert run.run().incarnations == 3
+    assert not stuck[0].alive

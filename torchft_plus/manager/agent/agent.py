@@ -226,6 +226,8 @@ class RankAgent(Agent):
         super().__init__(settings, dispatcher, events, system, timeouts)
         self._store = store
         self._closing = False
+        self._failed = False
+        """Whether the leader has ended the group with an error."""
         self._link = RankLink(
             pb.RankHello(
                 job_id=settings.job_id,
@@ -243,6 +245,7 @@ class RankAgent(Agent):
     def _deliver(self, command: pb.Command) -> None:
         if command.WhichOneof("body") == "left":
             self._closing = True  # the leader may exit before this rank does
+        self._failed |= command.WhichOneof("body") == "fatal"
         self._dispatcher.deliver(command)
 
     def _report(self, frame: pb.RankFrame) -> None:
@@ -274,5 +277,10 @@ class RankAgent(Agent):
         self._link.close()
 
     def _lost(self, reason: str) -> None:
+        message = f"the leader (rank 0) was lost: {reason}"
         if not self._closing:
-            self.rank_lost(f"the leader (rank 0) was lost: {reason}")
+            self.rank_lost(message)
+        elif self._failed:
+            # The leader shut down after the error. A rank that is stuck never sees that error, and must still exit.
+            delay_s = self._timeouts.current.timeout_ms / 1000
+            asyncio.get_running_loop().call_later(delay_s, self.rank_lost, message)
