@@ -19,7 +19,7 @@ accelerator = Accelerator(
     project_config=ProjectConfiguration(folder, automatic_checkpoint_naming=True, total_limit=2),
 )
 torch.manual_seed(0)
-points = torch.randn(32_000, 16)
+points = torch.randn(8_000, 16)
 loader = DataLoader(TensorDataset(points, points.sum(dim=1, keepdim=True)), batch_size=8, shuffle=True)
 model = nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 1))
 model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters()), loader)
@@ -32,7 +32,7 @@ for epoch in loader.epochs(4):  # starts at the run's epoch
             accelerator.backward(loss)
             optimizer.step()
             optimizer.zero_grad()
-        if accelerator.sync_gradients and accelerator.completed_steps % 500 == 0:
+        if accelerator.sync_gradients and accelerator.completed_steps % 200 == 0:
             accelerator.print(f"epoch {epoch}, step {accelerator.completed_steps}: loss {loss.item():.4f}")
             accelerator.save_state()
 accelerator.end_training()

@@ -14,7 +14,7 @@ torch.manual_seed(0)
 model = GPT2LMHeadModel(
     GPT2Config(vocab_size=64, n_embd=32, n_layer=2, n_head=2, bos_token_id=0, eos_token_id=0)
 )
-rows = (torch.randint(64, (16_000, 1)) + torch.arange(16)) % 64
+rows = (torch.randint(64, (4_000, 1)) + torch.arange(16)) % 64
 data = [{"input_ids": row, "labels": row} for row in rows]
 
 arguments = TrainingArguments(
@@ -22,6 +22,7 @@ arguments = TrainingArguments(
     num_train_epochs=2,
     learning_rate=1e-3,
     logging_steps=100,
+    save_steps=200,
     save_total_limit=2,
     use_cpu=not torch.cuda.is_available(),
 )

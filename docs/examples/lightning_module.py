@@ -30,7 +30,7 @@ class Regression(lightning.LightningModule):
 
 
 lightning.seed_everything(0)
-points = torch.randn(16_000, 16)
+points = torch.randn(4_000, 16)
 loader = DataLoader(TensorDataset(points, points.sum(dim=1, keepdim=True)), batch_size=8, shuffle=True)
 trainer = lightning.Trainer(
     strategy=FaultTolerantStrategy(),

@@ -12,7 +12,7 @@ import pytest
 from lighthouse.server.threaded import LighthouseServer
 
 ROOT = Path(__file__).parents[2]
-EXAMPLES = {"hf_trainer": 2000, "accelerate_loop": 4000, "lightning_module": 4000}
+EXAMPLES = {"hf_trainer": 500, "accelerate_loop": 1000, "lightning_module": 1000}
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.parametrize("example", EXAMPLES)]
 
 
