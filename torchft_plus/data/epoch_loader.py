@@ -373,13 +373,13 @@ class EpochDataLoader:
             self._manager.events.emit("warning", text=text)
         absent = max(0, self._groups - outcome.contributors)
         if absent != self._absent and self._logs:
-            logger.log(
-                logging.WARNING if absent else logging.INFO,
-                "from step %d on, the batches of %d of %d groups are skipped because those groups do not contribute",
-                outcome.head.step,
-                absent,
-                self._groups,
+            text = f"from step {outcome.head.step} on, " + (
+                f"the batches of {absent} of {self._groups} groups are skipped because those groups do not contribute"
+                if absent
+                else "no batches are skipped any more"
             )
+            logger.log(logging.WARNING if absent else logging.INFO, "%s", text)
+            self._manager.events.emit("warning", text=text)
         self._absent = absent
 
     def _too_many(self) -> DataLoopError:

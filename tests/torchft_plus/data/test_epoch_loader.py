@@ -146,3 +146,13 @@ def test_loaders_that_choose_their_own_batches_are_refused(manager):
             prepare(manager, loader)
     with pytest.raises(ValueError, match="give no batch"):
         EpochDataLoader(manager, Numbers(3), 4, drop_last=True)
+
+
+def test_the_skipped_batches_of_absent_groups_reach_the_report(manager, monkeypatch):
+    events = []
+    monkeypatch.setattr(type(manager.events), "emit", lambda _, kind, **fields: events.append((kind, fields)))
+    model, optimizer = training(manager)
+    for batch in EpochDataLoader(manager, Numbers(12), group=0, groups=3):
+        step(model, optimizer, batch)
+    (text,) = [fields["text"] for kind, fields in events if kind == "warning" and "skipped" in fields["text"]]
+    assert "step 1 " in text and "2 of 3 groups" in text
