@@ -134,15 +134,22 @@ def run(
         ConfigError: the run file or the machine is unfit. Nothing was started.
     """
     name = environment.get(RUN_VARIABLE) if "--launch.backend=kubernetes" in arguments else None
+    folders = [word.partition("=")[2] for word in arguments if word.startswith("--launch.folder=")]
+    adopts = bool(folders) and os.path.exists(Path(folders[-1], "events"))
     try:
         summary = supervise(load_for_launch(path, arguments), environment, console or standard_console())
     except ConfigError as error:
-        if name and isinstance(error, RunEnded):  # The last pod died between its verdict and its exit.
-            KubernetesRun(name).end()
-            return complain(error, error.exit_code)
-        if name:
+        if name and isinstance(error, RunEnded):
+            job = KubernetesRun(name)
+            is_own_verdict = not job.is_first_pod()  # A new Job must not report an earlier run's result.
+            job.end()
+            if is_own_verdict:  # The last pod died between its verdict and its exit.
+                return complain(error, error.exit_code)
+        elif name and not adopts:
+            # A launcher with a predecessor may fail for a temporary reason while the groups train.
             with contextlib.suppress(ConfigError):
-                KubernetesRun(name).end_if_first()
+                if (job := KubernetesRun(name)).is_first_pod():
+                    job.end()
         raise
     return ExitCode.NOT_FINISHED if summary is None else summary.exit_code
 

@@ -78,9 +78,11 @@ class KubernetesRun:
         _try("delete the run's JobSets", lambda: self.api.call("DELETE", self._job_sets))
         _try("end the launcher's Job", stop_retries)
 
-    def end_if_first(self) -> None:
-        """End the run if this is its first launcher. A later one may fail for a passing reason while the groups train."""
-        _try("read the launcher's Job", lambda: self._failed_pods() or self.end())
+    def is_first_pod(self) -> bool:
+        """Return whether this is the first pod of the launcher's Job, or False if the Job cannot be read."""
+        counts: list[int] = []
+        _try("read the launcher's Job", lambda: counts.append(self._failed_pods()))
+        return counts == [0]
 
     def _failed_pods(self) -> int:
         status = self.api.call("GET", self._job)[1].get("status", {})
