@@ -10,6 +10,9 @@ host:
     tolerations:
       - {key: node.kubernetes.io/unreachable, tolerationSeconds: 0}
       - {operator: Exists, effect: NoSchedule}
+      - {key: dedicated, value: gpu, effect: NoSchedule}
+      - {key: dedicated, value: gpu, effect: NoExecute}
+      - {key: dedicated, value: training, effect: NoSchedule}
     volumes:
       - {name: shm, emptyDir: {sizeLimit: 64Gi}}
       - {name: shared, nfs: {server: nfs.example.org, path: /export}}

@@ -117,7 +117,12 @@ def test_a_patch_merges_appends_and_deletes(render: Render) -> None:
     assert agent["resources"] == {"requests": {"cpu": "96"}} and sidecar["name"] == "exporter"
     assert {one["mountPath"] for one in agent["volumeMounts"]} >= {"/dev/shm", "/a", "/b"}
     assert {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": "64Gi"}} in hosts["volumes"]
-    assert [one.get("tolerationSeconds") for one in hosts["tolerations"]] == [0, 15, None]
+    assert [one.get("tolerationSeconds") for one in hosts["tolerations"]] == [0, 15, *[None] * 4]
+    assert [(one["value"], one["effect"]) for one in hosts["tolerations"][3:]] == [
+        ("gpu", "NoSchedule"),
+        ("gpu", "NoExecute"),
+        ("training", "NoSchedule"),
+    ]
     assert hosts["dnsPolicy"] == "ClusterFirstWithHostNet"
     assert {"port": "grpc"} in objects["NetworkPolicy"]["spec"]["ingress"][1]["ports"]
     lighthouse = objects["Deployment"]["spec"]["template"]["spec"]
@@ -144,6 +149,9 @@ def helm(values: dict[str, Any], folder: Path) -> subprocess.CompletedProcess[st
         ("outputs", {"dataClaim": "data"}, "inside a container"),
         ("/data/run", {}, "inside a container"),
         ("/data/run", {"dataClaim": "data"}, ""),
+        ("x", {"dataClaim": "d", "podPatches": [{"host": {"container": {"workingDir": "/data"}}}]}, ""),
+        ("x", {"dataClaim": "d", "podPatches": [{"host": {"container": {"workingDir": "/a"}}}]}, "inside a"),
+        ("x", {"runFile": "[checkpoint]\nenable = true\nload_only = true"}, ""),
         ("s3://bucket", {}, ""),
         ("s3://bucket", {"podPatches": [{"hosts": {}}]}, "unknown key"),
     ],

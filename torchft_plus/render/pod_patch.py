@@ -83,13 +83,20 @@ def _merge(base: Object, patch: Object, path: str) -> Object:
 def _merge_list(base: list[Any], patch: list[Any], path: str) -> list[Any]:
     merged = list(base)
     for item in patch:
-        identities = [_identity(one) for one in merged]
-        if (identity := _identity(item)) and identity in identities:
-            index = identities.index(identity)
+        index = next((place for place, one in enumerate(merged) if _is_same(one, item)), None)
+        if index is not None:
             merged[index] = _merge(merged[index], item, path)
         else:
             merged.append(item)
     return merged
+
+
+def _is_same(old: Any, item: Any) -> bool:
+    """Return whether ``item`` changes ``old``. Tolerations of one key are distinct if their effects or values differ."""
+    if not _identity(item) or _identity(item) != _identity(old):
+        return False
+    fields = ("effect", "value") if "key" in item else ()
+    return not any(item.get(name) and old.get(name) and item[name] != old[name] for name in fields)
 
 
 def _identity(item: object) -> object:

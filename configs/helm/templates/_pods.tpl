@@ -50,8 +50,12 @@ app.kubernetes.io/component: {{ last . }}
       {{- $found := false }}
       {{- range $old }}
         {{- if and $identity (not $found) (eq $identity (include "identity" .)) }}
-          {{- include "merge" (list . $item) }}
-          {{- $found = true }}
+          {{- $effects := and $item.effect .effect (ne (toJson $item.effect) (toJson .effect)) }}
+          {{- $values := and $item.value .value (ne (toJson $item.value) (toJson .value)) }}
+          {{- if not (and (hasKey $item "key") (or $effects $values)) }}
+            {{- include "merge" (list . $item) }}
+            {{- $found = true }}
+          {{- end }}
         {{- end }}
       {{- end }}
       {{- if not $found }}{{ $old = append $old $item }}{{ end }}

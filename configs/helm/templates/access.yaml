@@ -19,13 +19,18 @@ data:
 {{- end }}
 {{- $launch := $file.launch | default dict }}
 {{- $overridden := regexMatch "checkpoint|dump.folder|launch.(command|module)" (join " " .Values.arguments) }}
-{{- if and (dig "checkpoint" "enable" false $file) (not (or $overridden $file.run $launch.command $launch.module)) }}
+{{- $writes := and (dig "checkpoint" "enable" false $file) (not (dig "checkpoint" "load_only" false $file)) }}
+{{- if and $writes (not (or $overridden $file.run $launch.command $launch.module)) }}
   {{- $folder := dig "checkpoint" "folder" "checkpoint" $file }}
   {{- if not (regexMatch "^[/$]|://" $folder) }}
     {{- $folder = printf "%s/%s" (dig "job" "dump_folder" "outputs" $file) $folder }}
   {{- end }}
+  {{- $agent := first (include "hostPod" (list . 0) | fromJson).spec.containers }}
+  {{- if and $agent.workingDir (not (regexMatch "^[/$]|://" $folder)) }}
+    {{- $folder = printf "%s/%s" $agent.workingDir $folder }}
+  {{- end }}
   {{- $isMounted := or (contains "://" $folder) (hasPrefix "$" $folder) }}
-  {{- range (first (include "hostPod" (list . 0) | fromJson).spec.containers).volumeMounts }}
+  {{- range $agent.volumeMounts }}
     {{- $isOwn := has .name (list "run" "folder" "shm" "tls") }}
     {{- $isMounted = or $isMounted (and (not $isOwn) (hasPrefix (print (clean .mountPath) "/") (print (clean $folder) "/"))) }}
   {{- end }}
