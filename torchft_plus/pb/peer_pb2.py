@@ -4,172 +4,175 @@
 # source: torchft_plus/v1/peer.proto
 # Protobuf Python Version: 5.29.0
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 5, 29, 0, "", "torchft_plus/v1/peer.proto"
+    _runtime_version.Domain.PUBLIC,
+    5,
+    29,
+    0,
+    '',
+    'torchft_plus/v1/peer.proto'
 )
 # @@protoc_insertion_point(imports)
 
 _sym_db = _symbol_database.Default()
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x1atorchft_plus/v1/peer.proto\x12\x0ftorchft_plus.v1";\n\x08PeerHead\x12\x0c\n\x04step\x18\x01 \x01(\x04\x12\x11\n\tquorum_id\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\t"\x81\x04\n\tPeerFrame\x12+\n\x05hello\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.PeerHelloH\x00\x12.\n\x05\x62lock\x18\x02 \x01(\x0b\x32\x1d.torchft_plus.v1.ControlBlockH\x00\x12)\n\x04vote\x18\x03 \x01(\x0b\x32\x19.torchft_plus.v1.PeerVoteH\x00\x12-\n\x06\x66\x65nced\x18\x04 \x01(\x0b\x32\x1b.torchft_plus.v1.PeerFencedH\x00\x12/\n\x07waiting\x18\x06 \x01(\x0b\x32\x1c.torchft_plus.v1.PeerWaitingH\x00\x12\x36\n\nrendezvous\x18\x07 \x01(\x0b\x32 .torchft_plus.v1.RendezvousValueH\x00\x12-\n\x06hellos\x18\x08 \x01(\x0b\x32\x1b.torchft_plus.v1.PeerHellosH\x00\x12+\n\x05tally\x18\t \x01(\x0b\x32\x1a.torchft_plus.v1.PeerTallyH\x00\x12\x31\n\x08progress\x18\n \x01(\x0b\x32\x1d.torchft_plus.v1.PeerProgressH\x00\x12-\n\x06moving\x18\x0c \x01(\x0b\x32\x1b.torchft_plus.v1.PeerMovingH\x00\x12\x0e\n\x06origin\x18\x0b \x01(\rB\x06\n\x04\x62ody"\x91\x01\n\nPeerHellos\x12\x38\n\x07\x62y_rank\x18\x01 \x03(\x0b\x32\'.torchft_plus.v1.PeerHellos.ByRankEntry\x1aI\n\x0b\x42yRankEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.torchft_plus.v1.PeerHello:\x02\x38\x01"\xb1\x01\n\tPeerTally\x12\x0c\n\x04step\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\r\x12\x32\n\x07\x63ohorts\x18\x03 \x03(\x0b\x32!.torchft_plus.v1.PeerTally.Cohort\x1aS\n\x06\x43ohort\x12\x0e\n\x06\x63ommon\x18\x01 \x01(\x0c\x12,\n\x05total\x18\x02 \x01(\x0b\x32\x1d.torchft_plus.v1.ControlBlock\x12\x0b\n\x03own\x18\x03 \x01(\x0c"j\n\x0cPeerProgress\x12\x0c\n\x04step\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\r\x12\x0b\n\x03yes\x18\x03 \x01(\x0c\x12\x0f\n\x07watched\x18\x04 \x01(\x08\x12\x0e\n\x06posted\x18\x05 \x01(\x0c\x12\x0f\n\x07working\x18\x06 \x01(\x0c"\xdc\x01\n\tPeerHello\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x11\n\tquorum_id\x18\x02 \x01(\x04\x12\x12\n\nreplica_id\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\t\x12\x15\n\rstore_address\x18\x05 \x01(\t\x12\x17\n\x0fstate_addresses\x18\x06 \x03(\t\x12\x15\n\rlayout_digest\x18\x07 \x01(\t\x12\x0e\n\x06weight\x18\t \x01(\x01\x12\x16\n\x0e\x65xact_recovery\x18\n \x01(\x08\x12\x14\n\x0c\x61waits_trial\x18\x0b \x01(\x08"}\n\x0bSliceDigest\x12\x0c\n\x04step\x18\x01 \x01(\x04\x12\x11\n\tquorum_id\x18\x02 \x01(\x04\x12\r\n\x05slice\x18\x03 \x01(\r\x12\x0e\n\x06slices\x18\x04 \x01(\r\x12\x0e\n\x06layout\x18\x05 \x01(\x06\x12\x0e\n\x06\x64igest\x18\x06 \x01(\x06\x12\x0e\n\x06\x66illed\x18\x07 \x01(\r"\xe9\x01\n\x0cRankEvidence\x12-\n\x07\x64igests\x18\x01 \x03(\x0b\x32\x1c.torchft_plus.v1.SliceDigest\x12\x0f\n\x07options\x18\x02 \x01(\x06\x12\r\n\x05names\x18\x03 \x03(\t\x12\r\n\x05parts\x18\x04 \x03(\x06\x12\x46\n\roption_values\x18\x05 \x03(\x0b\x32/.torchft_plus.v1.RankEvidence.OptionValuesEntry\x1a\x33\n\x11OptionValuesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01"\x80\x07\n\x0c\x43ontrolBlock\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\r\x12\'\n\x04head\x18\x04 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\x0e\n\x06weight\x18\x05 \x01(\x01\x12\r\n\x05stale\x18\x06 \x01(\x08\x12\x0e\n\x06\x66inite\x18\x07 \x01(\x08\x12\x15\n\rchange_wanted\x18\x08 \x01(\x08\x12;\n\x07scalars\x18\t \x03(\x0b\x32*.torchft_plus.v1.ControlBlock.ScalarsEntry\x12?\n\tpositions\x18\n \x03(\x0b\x32,.torchft_plus.v1.ControlBlock.PositionsEntry\x12\x10\n\x08replaced\x18\x0b \x01(\x08\x12\x10\n\x08\x61\x62stains\x18\x0c \x01(\x08\x12/\n\x08\x65vidence\x18\r \x03(\x0b\x32\x1d.torchft_plus.v1.RankEvidence\x12\x15\n\rdigest_slices\x18\x0e \x01(\r\x12\r\n\x05warns\x18\x0f \x01(\x08\x12\x0e\n\x06warned\x18\x10 \x01(\x08\x12\x0e\n\x06healed\x18\x11 \x03(\t\x12\x10\n\x08inspects\x18\x12 \x01(\x08\x12\x1b\n\x13nonfinite_too_often\x18\x13 \x01(\x08\x12+\n\x08\x66\x65tching\x18\x14 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\x14\n\x0c\x66\x65tch_failed\x18\x15 \x01(\x08\x12\x33\n\rreader_states\x18\x16 \x03(\x0b\x32\x1c.torchft_plus.v1.ReaderState\x12\r\n\x05ranks\x18\x17 \x03(\r\x12\x10\n\x08heaviest\x18\x18 \x01(\x01\x12(\n\x04work\x18\x19 \x03(\x0b\x32\x1a.torchft_plus.v1.ShardWork\x12\x12\n\nunverified\x18\x1a \x01(\x08\x12,\n\x05state\x18\x1b \x03(\x0b\x32\x1d.torchft_plus.v1.StateDigests\x12\x10\n\x08returned\x18\x1c \x01(\x08\x12\x10\n\x08on_trial\x18\x1d \x01(\x08\x1a.\n\x0cScalarsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x1a\x30\n\x0ePositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01"\x1f\n\x0cStateDigests\x12\x0f\n\x07\x64igests\x18\x01 \x03(\x06"\x8d\x01\n\x0b\x42\x61tchPolicy\x12\x0e\n\x06shards\x18\x01 \x01(\r\x12\x0e\n\x06top_up\x18\x02 \x01(\x08\x12\x19\n\x11max_micro_batches\x18\x03 \x01(\r\x12\x15\n\ractive_groups\x18\x04 \x01(\r\x12\x13\n\x0b\x61udit_every\x18\x05 \x01(\x04\x12\x17\n\x0f\x61udit_tolerance\x18\x06 \x01(\x01"\x88\x01\n\tShardWork\x12\x14\n\x0creplica_rank\x18\x01 \x01(\r\x12\x0e\n\x06shards\x18\x02 \x03(\r\x12\x10\n\x08\x61\x62stains\x18\x03 \x01(\x08\x12\x0f\n\x07\x64ropped\x18\x04 \x01(\x08\x12\x32\n\x0c\x66ingerprints\x18\x05 \x03(\x0b\x32\x1c.torchft_plus.v1.Fingerprint";\n\x0b\x46ingerprint\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x06\x12\x0c\n\x04norm\x18\x02 \x01(\x01\x12\x0e\n\x06sketch\x18\x03 \x03(\x01"O\n\x0bReaderState\x12\x12\n\ngroup_rank\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08position\x18\x03 \x01(\x03\x12\x0c\n\x04json\x18\x04 \x01(\t"e\n\x0bPeerWaiting\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\r\x12\x12\n\noperations\x18\x04 \x01(\r\x12\x12\n\ngroup_rank\x18\x05 \x01(\r"\x1a\n\nPeerMoving\x12\x0c\n\x04step\x18\x01 \x01(\x04":\n\x08PeerVote\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\r"X\n\nPeerFenced\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0c\n\x04\x65nds\x18\x02 \x01(\t\x12\x11\n\tcondemned\x18\x03 \x03(\t\x12\x16\n\x0e\x65xact_recovery\x18\x04 \x01(\x08"l\n\x0fRendezvousValue\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\r\n\x05topic\x18\x02 \x01(\t\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x12\n\ngroup_rank\x18\x04 \x01(\r\x12\x14\n\x0creplica_rank\x18\x05 \x01(\r"y\n\tNcclOffer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06parent\x18\x02 \x01(\t\x12\x13\n\x0bparent_rank\x18\x03 \x01(\r\x12\x13\n\x0bparent_size\x18\x04 \x01(\r\x12\x12\n\ncan_shrink\x18\x05 \x01(\x08\x12\x10\n\x08\x63\x61n_grow\x18\x06 \x01(\x08"9\n\x07\x41ttempt\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\r"\xd3\x06\n\tRankFrame\x12+\n\x05hello\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.RankHelloH\x00\x12+\n\x05ready\x18\x02 \x01(\x0b\x32\x1a.torchft_plus.v1.RankReadyH\x00\x12-\n\x06posted\x18\x03 \x01(\x0b\x32\x1b.torchft_plus.v1.RankPostedH\x00\x12)\n\x04\x64one\x18\x04 \x01(\x0b\x32\x19.torchft_plus.v1.RankDoneH\x00\x12\x35\n\nconfigured\x18\x05 \x01(\x0b\x32\x1f.torchft_plus.v1.RankConfiguredH\x00\x12\x31\n\x08\x62oundary\x18\x06 \x01(\x0b\x32\x1d.torchft_plus.v1.RankBoundaryH\x00\x12\x38\n\x0c\x66\x65tch_failed\x18\x07 \x01(\x0b\x32 .torchft_plus.v1.RankFetchFailedH\x00\x12\x38\n\x0cleave_wanted\x18\x08 \x01(\x0b\x32 .torchft_plus.v1.RankLeaveWantedH\x00\x12\x33\n\theartbeat\x18\t \x01(\x0b\x32\x1e.torchft_plus.v1.RankHeartbeatH\x00\x12\'\n\x03\x62ye\x18\n \x01(\x0b\x32\x18.torchft_plus.v1.RankByeH\x00\x12)\n\x04poll\x18\x0b \x01(\x0b\x32\x19.torchft_plus.v1.RankPollH\x00\x12/\n\x07waiting\x18\x0c \x01(\x0b\x32\x1c.torchft_plus.v1.RankWaitingH\x00\x12)\n\x04\x62usy\x18\r \x01(\x0b\x32\x19.torchft_plus.v1.RankBusyH\x00\x12\x36\n\nrendezvous\x18\x0e \x01(\x0b\x32 .torchft_plus.v1.RendezvousValueH\x00\x12-\n\x06\x65vents\x18\x0f \x01(\x0b\x32\x1b.torchft_plus.v1.RankEventsH\x00\x12\x31\n\x08recovery\x18\x10 \x01(\x0b\x32\x1d.torchft_plus.v1.RankRecoveryH\x00\x12-\n\x06moving\x18\x11 \x01(\x0b\x32\x1b.torchft_plus.v1.RankMovingH\x00\x42\x06\n\x04\x62ody"\x1b\n\nRankEvents\x12\r\n\x05lines\x18\x01 \x03(\x0c"]\n\tRankHello\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x12\n\nreplica_id\x18\x02 \x01(\t\x12\x12\n\ngroup_rank\x18\x03 \x01(\r\x12\x18\n\x10group_world_size\x18\x04 \x01(\r"\x90\x01\n\tRankReady\x12\x16\n\x0einitial_digest\x18\x01 \x01(\t\x12\x15\n\rlayout_digest\x18\x02 \x01(\t\x12\x15\n\rstate_address\x18\x03 \x01(\t\x12\x10\n\x08windowed\x18\x04 \x01(\x08\x12+\n\x05\x62\x61tch\x18\x05 \x01(\x0b\x32\x1c.torchft_plus.v1.BatchPolicy"\x89\x05\n\nRankPosted\x12)\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x18.torchft_plus.v1.Attempt\x12\r\n\x05stale\x18\x02 \x01(\x08\x12\x0e\n\x06\x66inite\x18\x03 \x01(\x08\x12\x0e\n\x06weight\x18\x04 \x01(\x01\x12\x39\n\x07scalars\x18\x05 \x03(\x0b\x32(.torchft_plus.v1.RankPosted.ScalarsEntry\x12=\n\tpositions\x18\x06 \x03(\x0b\x32*.torchft_plus.v1.RankPosted.PositionsEntry\x12\x10\n\x08\x61\x62stains\x18\x07 \x01(\x08\x12\x10\n\x08replaced\x18\x08 \x01(\x08\x12\x0f\n\x07reposts\x18\t \x01(\r\x12/\n\x08\x65vidence\x18\n \x01(\x0b\x32\x1d.torchft_plus.v1.RankEvidence\x12\x15\n\rdigest_slices\x18\x0b \x01(\r\x12\r\n\x05warns\x18\x0c \x01(\x08\x12\x33\n\rreader_states\x18\r \x03(\x0b\x32\x1c.torchft_plus.v1.ReaderState\x12\x0e\n\x06shards\x18\x0e \x03(\r\x12\x31\n\x0b\x66ingerprint\x18\x0f \x01(\x0b\x32\x1c.torchft_plus.v1.Fingerprint\x12,\n\x05state\x18\x10 \x01(\x0b\x32\x1d.torchft_plus.v1.StateDigests\x12\x13\n\x0bstate_names\x18\x11 \x03(\t\x1a.\n\x0cScalarsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x1a\x30\n\x0ePositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01"Z\n\x0bRankWaiting\x12)\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x18.torchft_plus.v1.Attempt\x12\x12\n\noperations\x18\x02 \x01(\r\x12\x0c\n\x04over\x18\x03 \x01(\x08"Y\n\x08RankDone\x12)\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x18.torchft_plus.v1.Attempt\x12\x0f\n\x07\x66\x61ilure\x18\x02 \x01(\t\x12\x11\n\tpeer_rank\x18\x03 \x01(\x05"G\n\x0eRankConfigured\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x66\x61ilure\x18\x02 \x01(\t\x12\x11\n\tpeer_rank\x18\x03 \x01(\x05"k\n\x0cRankBoundary\x12\x0f\n\x07\x66\x65tched\x18\x01 \x01(\x08\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0c\n\x04step\x18\x03 \x01(\x04\x12\x0f\n\x07patient\x18\x04 \x01(\x08\x12\r\n\x05visit\x18\x05 \x01(\x04\x12\r\n\x05whole\x18\x06 \x01(\x08"\x87\x01\n\x0cRankRecovery\x12\x38\n\x08\x61\x63tivity\x18\x01 \x01(\x0e\x32&.torchft_plus.v1.RankRecovery.Activity"=\n\x08\x41\x63tivity\x12\x08\n\x04NONE\x10\x00\x12\x0b\n\x07WAITING\x10\x01\x12\x0b\n\x07LOADING\x10\x02\x12\r\n\tREPLAYING\x10\x03"a\n\x08RankPoll\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\r\n\x05ready\x18\x02 \x01(\x08\x12\x13\n\x0bleast_peers\x18\x03 \x01(\r\x12\x10\n\x08grace_ms\x18\x04 \x01(\r\x12\x10\n\x08to_leave\x18\x05 \x01(\x08"0\n\x0fRankFetchFailed\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x04"+\n\x08RankBusy\x12\x10\n\x08\x61\x63tivity\x18\x01 \x01(\t\x12\r\n\x05ready\x18\x02 \x01(\x08"1\n\nRankMoving\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x10\n\x08\x66\x65tching\x18\x02 \x01(\x08"\x11\n\x0fRankLeaveWanted"\x0f\n\rRankHeartbeat"\t\n\x07RankBye"\xd8\x06\n\x07\x43ommand\x12\x36\n\tconfigure\x18\x01 \x01(\x0b\x32!.torchft_plus.v1.ConfigureCommandH\x00\x12.\n\x05\x61\x62ort\x18\x02 \x01(\x0b\x32\x1d.torchft_plus.v1.AbortCommandH\x00\x12.\n\x05retry\x18\x03 \x01(\x0b\x32\x1d.torchft_plus.v1.RetryCommandH\x00\x12\x30\n\x06\x63ommit\x18\x04 \x01(\x0b\x32\x1e.torchft_plus.v1.CommitCommandH\x00\x12,\n\x04join\x18\x05 \x01(\x0b\x32\x1c.torchft_plus.v1.JoinCommandH\x00\x12\x34\n\x08\x62oundary\x18\x06 \x01(\x0b\x32 .torchft_plus.v1.BoundaryCommandH\x00\x12*\n\x03pin\x18\x07 \x01(\x0b\x32\x1b.torchft_plus.v1.PinCommandH\x00\x12,\n\x04left\x18\x08 \x01(\x0b\x32\x1c.torchft_plus.v1.LeftCommandH\x00\x12.\n\x05\x66\x61tal\x18\t \x01(\x0b\x32\x1d.torchft_plus.v1.FatalCommandH\x00\x12\x33\n\theartbeat\x18\n \x01(\x0b\x32\x1e.torchft_plus.v1.RankHeartbeatH\x00\x12\x30\n\x06\x64onors\x18\x0b \x01(\x0b\x32\x1e.torchft_plus.v1.DonorsCommandH\x00\x12,\n\x04poll\x18\x0c \x01(\x0b\x32\x1c.torchft_plus.v1.PollCommandH\x00\x12\x32\n\x07timeout\x18\x0e \x01(\x0b\x32\x1f.torchft_plus.v1.TimeoutCommandH\x00\x12\x36\n\nrendezvous\x18\x0f \x01(\x0b\x32 .torchft_plus.v1.RendezvousValueH\x00\x12,\n\x04save\x18\x10 \x01(\x0b\x32\x1c.torchft_plus.v1.SaveCommandH\x00\x12.\n\x05\x63heck\x18\x11 \x01(\x0b\x32\x1d.torchft_plus.v1.CheckCommandH\x00\x12.\n\x05renew\x18\x12 \x01(\x0b\x32\x1d.torchft_plus.v1.RenewCommandH\x00\x42\x06\n\x04\x62ody"\r\n\x0bSaveCommand"\xe6\x01\n\x10\x43onfigureCommand\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x14\n\x0creplica_rank\x18\x02 \x01(\r\x12\x1a\n\x12replica_world_size\x18\x03 \x01(\r\x12\x15\n\rstore_address\x18\x04 \x01(\t\x12\x0f\n\x07members\x18\x05 \x03(\t\x12\x14\n\x0c\x63ontributors\x18\x06 \x01(\r\x12\'\n\x04\x62\x61se\x18\x07 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\x16\n\x0escale_exponent\x18\x08 \x01(\x11\x12\x0e\n\x06shards\x18\t \x03(\r"1\n\x0c\x41\x62ortCommand\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t"\xcb\x01\n\x0cRetryCommand\x12)\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x18.torchft_plus.v1.Attempt\x12\x10\n\x08\x61\x62stains\x18\x02 \x01(\x08\x12\x16\n\x0escale_exponent\x18\x03 \x01(\x11\x12\x15\n\rkeep_recorded\x18\x04 \x01(\x08\x12-\n\x07inspect\x18\x05 \x01(\x0b\x32\x1c.torchft_plus.v1.SliceDigest\x12\x0e\n\x06top_up\x18\x06 \x03(\r\x12\x10\n\x08rejected\x18\x07 \x01(\x08"b\n\x0c\x43heckCommand\x12)\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x18.torchft_plus.v1.Attempt\x12\x13\n\x0bmax_digests\x18\x02 \x01(\r\x12\x12\n\nwith_names\x18\x03 \x01(\x08"\xb0\x04\n\rCommitCommand\x12\'\n\x04head\x18\x01 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\x0c\n\x04skip\x18\x02 \x01(\x08\x12\x14\n\x0ctotal_weight\x18\x03 \x01(\x01\x12\x14\n\x0c\x63ontributors\x18\x04 \x01(\r\x12\x13\n\x0b\x63ontributed\x18\x05 \x01(\x08\x12<\n\x07scalars\x18\x06 \x03(\x0b\x32+.torchft_plus.v1.CommitCommand.ScalarsEntry\x12@\n\tpositions\x18\x07 \x03(\x0b\x32-.torchft_plus.v1.CommitCommand.PositionsEntry\x12\x0f\n\x07leaving\x18\x08 \x01(\x08\x12\x0f\n\x07retries\x18\t \x01(\r\x12\x10\n\x08replaced\x18\n \x01(\x08\x12\x15\n\rdigest_slices\x18\x0b \x01(\r\x12\x33\n\rreader_states\x18\x0c \x03(\x0b\x32\x1c.torchft_plus.v1.ReaderState\x12\x15\n\rmicro_batches\x18\r \x01(\r\x12\x0e\n\x06shards\x18\x0e \x03(\r\x12\x0f\n\x07joiners\x18\x0f \x01(\x08\x12\r\n\x05trial\x18\x10 \x01(\x08\x1a.\n\x0cScalarsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x1a\x30\n\x0ePositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01"E\n\x0bJoinCommand\x12\'\n\x04head\x18\x01 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\r\n\x05\x65poch\x18\x02 \x01(\x04"K\n\rDonorsCommand\x12\'\n\x04head\x18\x01 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\x11\n\taddresses\x18\x02 \x03(\t"5\n\x0f\x42oundaryCommand\x12\x0e\n\x06replay\x18\x01 \x01(\x08\x12\x12\n\nunverified\x18\x02 \x01(\x08")\n\x0bPollCommand\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\x0b\n\x03\x64ue\x18\x02 \x01(\x08"R\n\nPinCommand\x12\'\n\x04head\x18\x01 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\n\n\x02on\x18\x02 \x01(\x08\x12\x0f\n\x07readers\x18\x03 \x01(\r"\\\n\x0eTimeoutCommand\x12\x12\n\ntimeout_ms\x18\x01 \x01(\x04\x12\x17\n\x0foutage_limit_ms\x18\x02 \x01(\x04\x12\x1d\n\x15heartbeat_override_ms\x18\x03 \x01(\x04"\x0e\n\x0cRenewCommand"\r\n\x0bLeftCommand".\n\x0c\x46\x61talCommand\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\rb\x06proto3'
-)
+
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atorchft_plus/v1/peer.proto\x12\x0ftorchft_plus.v1\";\n\x08PeerHead\x12\x0c\n\x04step\x18\x01 \x01(\x04\x12\x11\n\tquorum_id\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\t\"\x81\x04\n\tPeerFrame\x12+\n\x05hello\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.PeerHelloH\x00\x12.\n\x05\x62lock\x18\x02 \x01(\x0b\x32\x1d.torchft_plus.v1.ControlBlockH\x00\x12)\n\x04vote\x18\x03 \x01(\x0b\x32\x19.torchft_plus.v1.PeerVoteH\x00\x12-\n\x06\x66\x65nced\x18\x04 \x01(\x0b\x32\x1b.torchft_plus.v1.PeerFencedH\x00\x12/\n\x07waiting\x18\x06 \x01(\x0b\x32\x1c.torchft_plus.v1.PeerWaitingH\x00\x12\x36\n\nrendezvous\x18\x07 \x01(\x0b\x32 .torchft_plus.v1.RendezvousValueH\x00\x12-\n\x06hellos\x18\x08 \x01(\x0b\x32\x1b.torchft_plus.v1.PeerHellosH\x00\x12+\n\x05tally\x18\t \x01(\x0b\x32\x1a.torchft_plus.v1.PeerTallyH\x00\x12\x31\n\x08progress\x18\n \x01(\x0b\x32\x1d.torchft_plus.v1.PeerProgressH\x00\x12-\n\x06moving\x18\x0c \x01(\x0b\x32\x1b.torchft_plus.v1.PeerMovingH\x00\x12\x0e\n\x06origin\x18\x0b \x01(\rB\x06\n\x04\x62ody\"\x91\x01\n\nPeerHellos\x12\x38\n\x07\x62y_rank\x18\x01 \x03(\x0b\x32\'.torchft_plus.v1.PeerHellos.ByRankEntry\x1aI\n\x0b\x42yRankEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.torchft_plus.v1.PeerHello:\x02\x38\x01\"\xb1\x01\n\tPeerTally\x12\x0c\n\x04step\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\r\x12\x32\n\x07\x63ohorts\x18\x03 \x03(\x0b\x32!.torchft_plus.v1.PeerTally.Cohort\x1aS\n\x06\x43ohort\x12\x0e\n\x06\x63ommon\x18\x01 \x01(\x0c\x12,\n\x05total\x18\x02 \x01(\x0b\x32\x1d.torchft_plus.v1.ControlBlock\x12\x0b\n\x03own\x18\x03 \x01(\x0c\"j\n\x0cPeerProgress\x12\x0c\n\x04step\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\r\x12\x0b\n\x03yes\x18\x03 \x01(\x0c\x12\x0f\n\x07watched\x18\x04 \x01(\x08\x12\x0e\n\x06posted\x18\x05 \x01(\x0c\x12\x0f\n\x07working\x18\x06 \x01(\x0c\"\xdc\x01\n\tPeerHello\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x11\n\tquorum_id\x18\x02 \x01(\x04\x12\x12\n\nreplica_id\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\t\x12\x15\n\rstore_address\x18\x05 \x01(\t\x12\x17\n\x0fstate_addresses\x18\x06 \x03(\t\x12\x15\n\rlayout_digest\x18\x07 \x01(\t\x12\x0e\n\x06weight\x18\t \x01(\x01\x12\x16\n\x0e\x65xact_recovery\x18\n \x01(\x08\x12\x14\n\x0c\x61waits_trial\x18\x0b \x01(\x08\"}\n\x0bSliceDigest\x12\x0c\n\x04step\x18\x01 \x01(\x04\x12\x11\n\tquorum_id\x18\x02 \x01(\x04\x12\r\n\x05slice\x18\x03 \x01(\r\x12\x0e\n\x06slices\x18\x04 \x01(\r\x12\x0e\n\x06layout\x18\x05 \x01(\x06\x12\x0e\n\x06\x64igest\x18\x06 \x01(\x06\x12\x0e\n\x06\x66illed\x18\x07 \x01(\r\"\xe9\x01\n\x0cRankEvidence\x12-\n\x07\x64igests\x18\x01 \x03(\x0b\x32\x1c.torchft_plus.v1.SliceDigest\x12\x0f\n\x07options\x18\x02 \x01(\x06\x12\r\n\x05names\x18\x03 \x03(\t\x12\r\n\x05parts\x18\x04 \x03(\x06\x12\x46\n\roption_values\x18\x05 \x03(\x0b\x32/.torchft_plus.v1.RankEvidence.OptionValuesEntry\x1a\x33\n\x11OptionValuesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x80\x07\n\x0c\x43ontrolBlock\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\r\x12\'\n\x04head\x18\x04 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\x0e\n\x06weight\x18\x05 \x01(\x01\x12\r\n\x05stale\x18\x06 \x01(\x08\x12\x0e\n\x06\x66inite\x18\x07 \x01(\x08\x12\x15\n\rchange_wanted\x18\x08 \x01(\x08\x12;\n\x07scalars\x18\t \x03(\x0b\x32*.torchft_plus.v1.ControlBlock.ScalarsEntry\x12?\n\tpositions\x18\n \x03(\x0b\x32,.torchft_plus.v1.ControlBlock.PositionsEntry\x12\x10\n\x08replaced\x18\x0b \x01(\x08\x12\x10\n\x08\x61\x62stains\x18\x0c \x01(\x08\x12/\n\x08\x65vidence\x18\r \x03(\x0b\x32\x1d.torchft_plus.v1.RankEvidence\x12\x15\n\rdigest_slices\x18\x0e \x01(\r\x12\r\n\x05warns\x18\x0f \x01(\x08\x12\x0e\n\x06warned\x18\x10 \x01(\x08\x12\x0e\n\x06healed\x18\x11 \x03(\t\x12\x10\n\x08inspects\x18\x12 \x01(\x08\x12\x1b\n\x13nonfinite_too_often\x18\x13 \x01(\x08\x12+\n\x08\x66\x65tching\x18\x14 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\x14\n\x0c\x66\x65tch_failed\x18\x15 \x01(\x08\x12\x33\n\rreader_states\x18\x16 \x03(\x0b\x32\x1c.torchft_plus.v1.ReaderState\x12\r\n\x05ranks\x18\x17 \x03(\r\x12\x10\n\x08heaviest\x18\x18 \x01(\x01\x12(\n\x04work\x18\x19 \x03(\x0b\x32\x1a.torchft_plus.v1.ShardWork\x12\x12\n\nunverified\x18\x1a \x01(\x08\x12,\n\x05state\x18\x1b \x03(\x0b\x32\x1d.torchft_plus.v1.StateDigests\x12\x10\n\x08returned\x18\x1c \x01(\x08\x12\x10\n\x08on_trial\x18\x1d \x01(\x08\x1a.\n\x0cScalarsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x1a\x30\n\x0ePositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\x1f\n\x0cStateDigests\x12\x0f\n\x07\x64igests\x18\x01 \x03(\x06\"\x8d\x01\n\x0b\x42\x61tchPolicy\x12\x0e\n\x06shards\x18\x01 \x01(\r\x12\x0e\n\x06top_up\x18\x02 \x01(\x08\x12\x19\n\x11max_micro_batches\x18\x03 \x01(\r\x12\x15\n\ractive_groups\x18\x04 \x01(\r\x12\x13\n\x0b\x61udit_every\x18\x05 \x01(\x04\x12\x17\n\x0f\x61udit_tolerance\x18\x06 \x01(\x01\"\x88\x01\n\tShardWork\x12\x14\n\x0creplica_rank\x18\x01 \x01(\r\x12\x0e\n\x06shards\x18\x02 \x03(\r\x12\x10\n\x08\x61\x62stains\x18\x03 \x01(\x08\x12\x0f\n\x07\x64ropped\x18\x04 \x01(\x08\x12\x32\n\x0c\x66ingerprints\x18\x05 \x03(\x0b\x32\x1c.torchft_plus.v1.Fingerprint\";\n\x0b\x46ingerprint\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x06\x12\x0c\n\x04norm\x18\x02 \x01(\x01\x12\x0e\n\x06sketch\x18\x03 \x03(\x01\"O\n\x0bReaderState\x12\x12\n\ngroup_rank\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08position\x18\x03 \x01(\x03\x12\x0c\n\x04json\x18\x04 \x01(\t\"e\n\x0bPeerWaiting\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\r\x12\x12\n\noperations\x18\x04 \x01(\r\x12\x12\n\ngroup_rank\x18\x05 \x01(\r\"\x1a\n\nPeerMoving\x12\x0c\n\x04step\x18\x01 \x01(\x04\":\n\x08PeerVote\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\r\"X\n\nPeerFenced\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0c\n\x04\x65nds\x18\x02 \x01(\t\x12\x11\n\tcondemned\x18\x03 \x03(\t\x12\x16\n\x0e\x65xact_recovery\x18\x04 \x01(\x08\"l\n\x0fRendezvousValue\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\r\n\x05topic\x18\x02 \x01(\t\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x12\n\ngroup_rank\x18\x04 \x01(\r\x12\x14\n\x0creplica_rank\x18\x05 \x01(\r\"y\n\tNcclOffer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06parent\x18\x02 \x01(\t\x12\x13\n\x0bparent_rank\x18\x03 \x01(\r\x12\x13\n\x0bparent_size\x18\x04 \x01(\r\x12\x12\n\ncan_shrink\x18\x05 \x01(\x08\x12\x10\n\x08\x63\x61n_grow\x18\x06 \x01(\x08\"9\n\x07\x41ttempt\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\r\"\xd3\x06\n\tRankFrame\x12+\n\x05hello\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.RankHelloH\x00\x12+\n\x05ready\x18\x02 \x01(\x0b\x32\x1a.torchft_plus.v1.RankReadyH\x00\x12-\n\x06posted\x18\x03 \x01(\x0b\x32\x1b.torchft_plus.v1.RankPostedH\x00\x12)\n\x04\x64one\x18\x04 \x01(\x0b\x32\x19.torchft_plus.v1.RankDoneH\x00\x12\x35\n\nconfigured\x18\x05 \x01(\x0b\x32\x1f.torchft_plus.v1.RankConfiguredH\x00\x12\x31\n\x08\x62oundary\x18\x06 \x01(\x0b\x32\x1d.torchft_plus.v1.RankBoundaryH\x00\x12\x38\n\x0c\x66\x65tch_failed\x18\x07 \x01(\x0b\x32 .torchft_plus.v1.RankFetchFailedH\x00\x12\x38\n\x0cleave_wanted\x18\x08 \x01(\x0b\x32 .torchft_plus.v1.RankLeaveWantedH\x00\x12\x33\n\theartbeat\x18\t \x01(\x0b\x32\x1e.torchft_plus.v1.RankHeartbeatH\x00\x12\'\n\x03\x62ye\x18\n \x01(\x0b\x32\x18.torchft_plus.v1.RankByeH\x00\x12)\n\x04poll\x18\x0b \x01(\x0b\x32\x19.torchft_plus.v1.RankPollH\x00\x12/\n\x07waiting\x18\x0c \x01(\x0b\x32\x1c.torchft_plus.v1.RankWaitingH\x00\x12)\n\x04\x62usy\x18\r \x01(\x0b\x32\x19.torchft_plus.v1.RankBusyH\x00\x12\x36\n\nrendezvous\x18\x0e \x01(\x0b\x32 .torchft_plus.v1.RendezvousValueH\x00\x12-\n\x06\x65vents\x18\x0f \x01(\x0b\x32\x1b.torchft_plus.v1.RankEventsH\x00\x12\x31\n\x08recovery\x18\x10 \x01(\x0b\x32\x1d.torchft_plus.v1.RankRecoveryH\x00\x12-\n\x06moving\x18\x11 \x01(\x0b\x32\x1b.torchft_plus.v1.RankMovingH\x00\x42\x06\n\x04\x62ody\"\x1b\n\nRankEvents\x12\r\n\x05lines\x18\x01 \x03(\x0c\"]\n\tRankHello\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x12\n\nreplica_id\x18\x02 \x01(\t\x12\x12\n\ngroup_rank\x18\x03 \x01(\r\x12\x18\n\x10group_world_size\x18\x04 \x01(\r\"\x90\x01\n\tRankReady\x12\x16\n\x0einitial_digest\x18\x01 \x01(\t\x12\x15\n\rlayout_digest\x18\x02 \x01(\t\x12\x15\n\rstate_address\x18\x03 \x01(\t\x12\x10\n\x08windowed\x18\x04 \x01(\x08\x12+\n\x05\x62\x61tch\x18\x05 \x01(\x0b\x32\x1c.torchft_plus.v1.BatchPolicy\"\x89\x05\n\nRankPosted\x12)\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x18.torchft_plus.v1.Attempt\x12\r\n\x05stale\x18\x02 \x01(\x08\x12\x0e\n\x06\x66inite\x18\x03 \x01(\x08\x12\x0e\n\x06weight\x18\x04 \x01(\x01\x12\x39\n\x07scalars\x18\x05 \x03(\x0b\x32(.torchft_plus.v1.RankPosted.ScalarsEntry\x12=\n\tpositions\x18\x06 \x03(\x0b\x32*.torchft_plus.v1.RankPosted.PositionsEntry\x12\x10\n\x08\x61\x62stains\x18\x07 \x01(\x08\x12\x10\n\x08replaced\x18\x08 \x01(\x08\x12\x0f\n\x07reposts\x18\t \x01(\r\x12/\n\x08\x65vidence\x18\n \x01(\x0b\x32\x1d.torchft_plus.v1.RankEvidence\x12\x15\n\rdigest_slices\x18\x0b \x01(\r\x12\r\n\x05warns\x18\x0c \x01(\x08\x12\x33\n\rreader_states\x18\r \x03(\x0b\x32\x1c.torchft_plus.v1.ReaderState\x12\x0e\n\x06shards\x18\x0e \x03(\r\x12\x31\n\x0b\x66ingerprint\x18\x0f \x01(\x0b\x32\x1c.torchft_plus.v1.Fingerprint\x12,\n\x05state\x18\x10 \x01(\x0b\x32\x1d.torchft_plus.v1.StateDigests\x12\x13\n\x0bstate_names\x18\x11 \x03(\t\x1a.\n\x0cScalarsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x1a\x30\n\x0ePositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"Z\n\x0bRankWaiting\x12)\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x18.torchft_plus.v1.Attempt\x12\x12\n\noperations\x18\x02 \x01(\r\x12\x0c\n\x04over\x18\x03 \x01(\x08\"Y\n\x08RankDone\x12)\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x18.torchft_plus.v1.Attempt\x12\x0f\n\x07\x66\x61ilure\x18\x02 \x01(\t\x12\x11\n\tpeer_rank\x18\x03 \x01(\x05\"G\n\x0eRankConfigured\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x66\x61ilure\x18\x02 \x01(\t\x12\x11\n\tpeer_rank\x18\x03 \x01(\x05\"k\n\x0cRankBoundary\x12\x0f\n\x07\x66\x65tched\x18\x01 \x01(\x08\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0c\n\x04step\x18\x03 \x01(\x04\x12\x0f\n\x07patient\x18\x04 \x01(\x08\x12\r\n\x05visit\x18\x05 \x01(\x04\x12\r\n\x05whole\x18\x06 \x01(\x08\"\x87\x01\n\x0cRankRecovery\x12\x38\n\x08\x61\x63tivity\x18\x01 \x01(\x0e\x32&.torchft_plus.v1.RankRecovery.Activity\"=\n\x08\x41\x63tivity\x12\x08\n\x04NONE\x10\x00\x12\x0b\n\x07WAITING\x10\x01\x12\x0b\n\x07LOADING\x10\x02\x12\r\n\tREPLAYING\x10\x03\"a\n\x08RankPoll\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\r\n\x05ready\x18\x02 \x01(\x08\x12\x13\n\x0bleast_peers\x18\x03 \x01(\r\x12\x10\n\x08grace_ms\x18\x04 \x01(\r\x12\x10\n\x08to_leave\x18\x05 \x01(\x08\"0\n\x0fRankFetchFailed\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\"+\n\x08RankBusy\x12\x10\n\x08\x61\x63tivity\x18\x01 \x01(\t\x12\r\n\x05ready\x18\x02 \x01(\x08\"1\n\nRankMoving\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x10\n\x08\x66\x65tching\x18\x02 \x01(\x08\"\x11\n\x0fRankLeaveWanted\"\x0f\n\rRankHeartbeat\"\t\n\x07RankBye\"\xd8\x06\n\x07\x43ommand\x12\x36\n\tconfigure\x18\x01 \x01(\x0b\x32!.torchft_plus.v1.ConfigureCommandH\x00\x12.\n\x05\x61\x62ort\x18\x02 \x01(\x0b\x32\x1d.torchft_plus.v1.AbortCommandH\x00\x12.\n\x05retry\x18\x03 \x01(\x0b\x32\x1d.torchft_plus.v1.RetryCommandH\x00\x12\x30\n\x06\x63ommit\x18\x04 \x01(\x0b\x32\x1e.torchft_plus.v1.CommitCommandH\x00\x12,\n\x04join\x18\x05 \x01(\x0b\x32\x1c.torchft_plus.v1.JoinCommandH\x00\x12\x34\n\x08\x62oundary\x18\x06 \x01(\x0b\x32 .torchft_plus.v1.BoundaryCommandH\x00\x12*\n\x03pin\x18\x07 \x01(\x0b\x32\x1b.torchft_plus.v1.PinCommandH\x00\x12,\n\x04left\x18\x08 \x01(\x0b\x32\x1c.torchft_plus.v1.LeftCommandH\x00\x12.\n\x05\x66\x61tal\x18\t \x01(\x0b\x32\x1d.torchft_plus.v1.FatalCommandH\x00\x12\x33\n\theartbeat\x18\n \x01(\x0b\x32\x1e.torchft_plus.v1.RankHeartbeatH\x00\x12\x30\n\x06\x64onors\x18\x0b \x01(\x0b\x32\x1e.torchft_plus.v1.DonorsCommandH\x00\x12,\n\x04poll\x18\x0c \x01(\x0b\x32\x1c.torchft_plus.v1.PollCommandH\x00\x12\x32\n\x07timeout\x18\x0e \x01(\x0b\x32\x1f.torchft_plus.v1.TimeoutCommandH\x00\x12\x36\n\nrendezvous\x18\x0f \x01(\x0b\x32 .torchft_plus.v1.RendezvousValueH\x00\x12,\n\x04save\x18\x10 \x01(\x0b\x32\x1c.torchft_plus.v1.SaveCommandH\x00\x12.\n\x05\x63heck\x18\x11 \x01(\x0b\x32\x1d.torchft_plus.v1.CheckCommandH\x00\x12.\n\x05renew\x18\x12 \x01(\x0b\x32\x1d.torchft_plus.v1.RenewCommandH\x00\x42\x06\n\x04\x62ody\"\r\n\x0bSaveCommand\"\xe6\x01\n\x10\x43onfigureCommand\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x14\n\x0creplica_rank\x18\x02 \x01(\r\x12\x1a\n\x12replica_world_size\x18\x03 \x01(\r\x12\x15\n\rstore_address\x18\x04 \x01(\t\x12\x0f\n\x07members\x18\x05 \x03(\t\x12\x14\n\x0c\x63ontributors\x18\x06 \x01(\r\x12\'\n\x04\x62\x61se\x18\x07 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\x16\n\x0escale_exponent\x18\x08 \x01(\x11\x12\x0e\n\x06shards\x18\t \x03(\r\"1\n\x0c\x41\x62ortCommand\x12\x11\n\tquorum_id\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\"\xcb\x01\n\x0cRetryCommand\x12)\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x18.torchft_plus.v1.Attempt\x12\x10\n\x08\x61\x62stains\x18\x02 \x01(\x08\x12\x16\n\x0escale_exponent\x18\x03 \x01(\x11\x12\x15\n\rkeep_recorded\x18\x04 \x01(\x08\x12-\n\x07inspect\x18\x05 \x01(\x0b\x32\x1c.torchft_plus.v1.SliceDigest\x12\x0e\n\x06top_up\x18\x06 \x03(\r\x12\x10\n\x08rejected\x18\x07 \x01(\x08\"b\n\x0c\x43heckCommand\x12)\n\x07\x61ttempt\x18\x01 \x01(\x0b\x32\x18.torchft_plus.v1.Attempt\x12\x13\n\x0bmax_digests\x18\x02 \x01(\r\x12\x12\n\nwith_names\x18\x03 \x01(\x08\"\xb0\x04\n\rCommitCommand\x12\'\n\x04head\x18\x01 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\x0c\n\x04skip\x18\x02 \x01(\x08\x12\x14\n\x0ctotal_weight\x18\x03 \x01(\x01\x12\x14\n\x0c\x63ontributors\x18\x04 \x01(\r\x12\x13\n\x0b\x63ontributed\x18\x05 \x01(\x08\x12<\n\x07scalars\x18\x06 \x03(\x0b\x32+.torchft_plus.v1.CommitCommand.ScalarsEntry\x12@\n\tpositions\x18\x07 \x03(\x0b\x32-.torchft_plus.v1.CommitCommand.PositionsEntry\x12\x0f\n\x07leaving\x18\x08 \x01(\x08\x12\x0f\n\x07retries\x18\t \x01(\r\x12\x10\n\x08replaced\x18\n \x01(\x08\x12\x15\n\rdigest_slices\x18\x0b \x01(\r\x12\x33\n\rreader_states\x18\x0c \x03(\x0b\x32\x1c.torchft_plus.v1.ReaderState\x12\x15\n\rmicro_batches\x18\r \x01(\r\x12\x0e\n\x06shards\x18\x0e \x03(\r\x12\x0f\n\x07joiners\x18\x0f \x01(\x08\x12\r\n\x05trial\x18\x10 \x01(\x08\x1a.\n\x0cScalarsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x1a\x30\n\x0ePositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"E\n\x0bJoinCommand\x12\'\n\x04head\x18\x01 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\"K\n\rDonorsCommand\x12\'\n\x04head\x18\x01 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\x11\n\taddresses\x18\x02 \x03(\t\"5\n\x0f\x42oundaryCommand\x12\x0e\n\x06replay\x18\x01 \x01(\x08\x12\x12\n\nunverified\x18\x02 \x01(\x08\")\n\x0bPollCommand\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\x0b\n\x03\x64ue\x18\x02 \x01(\x08\"R\n\nPinCommand\x12\'\n\x04head\x18\x01 \x01(\x0b\x32\x19.torchft_plus.v1.PeerHead\x12\n\n\x02on\x18\x02 \x01(\x08\x12\x0f\n\x07readers\x18\x03 \x01(\r\"\\\n\x0eTimeoutCommand\x12\x12\n\ntimeout_ms\x18\x01 \x01(\x04\x12\x17\n\x0foutage_limit_ms\x18\x02 \x01(\x04\x12\x1d\n\x15heartbeat_override_ms\x18\x03 \x01(\x04\"\x0e\n\x0cRenewCommand\"\r\n\x0bLeftCommand\".\n\x0c\x46\x61talCommand\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\rb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "torchft_plus.pb.peer_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'torchft_plus.pb.peer_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    DESCRIPTOR._loaded_options = None
-    _globals["_PEERHELLOS_BYRANKENTRY"]._loaded_options = None
-    _globals["_PEERHELLOS_BYRANKENTRY"]._serialized_options = b"8\001"
-    _globals["_RANKEVIDENCE_OPTIONVALUESENTRY"]._loaded_options = None
-    _globals["_RANKEVIDENCE_OPTIONVALUESENTRY"]._serialized_options = b"8\001"
-    _globals["_CONTROLBLOCK_SCALARSENTRY"]._loaded_options = None
-    _globals["_CONTROLBLOCK_SCALARSENTRY"]._serialized_options = b"8\001"
-    _globals["_CONTROLBLOCK_POSITIONSENTRY"]._loaded_options = None
-    _globals["_CONTROLBLOCK_POSITIONSENTRY"]._serialized_options = b"8\001"
-    _globals["_RANKPOSTED_SCALARSENTRY"]._loaded_options = None
-    _globals["_RANKPOSTED_SCALARSENTRY"]._serialized_options = b"8\001"
-    _globals["_RANKPOSTED_POSITIONSENTRY"]._loaded_options = None
-    _globals["_RANKPOSTED_POSITIONSENTRY"]._serialized_options = b"8\001"
-    _globals["_COMMITCOMMAND_SCALARSENTRY"]._loaded_options = None
-    _globals["_COMMITCOMMAND_SCALARSENTRY"]._serialized_options = b"8\001"
-    _globals["_COMMITCOMMAND_POSITIONSENTRY"]._loaded_options = None
-    _globals["_COMMITCOMMAND_POSITIONSENTRY"]._serialized_options = b"8\001"
-    _globals["_PEERHEAD"]._serialized_start = 47
-    _globals["_PEERHEAD"]._serialized_end = 106
-    _globals["_PEERFRAME"]._serialized_start = 109
-    _globals["_PEERFRAME"]._serialized_end = 622
-    _globals["_PEERHELLOS"]._serialized_start = 625
-    _globals["_PEERHELLOS"]._serialized_end = 770
-    _globals["_PEERHELLOS_BYRANKENTRY"]._serialized_start = 697
-    _globals["_PEERHELLOS_BYRANKENTRY"]._serialized_end = 770
-    _globals["_PEERTALLY"]._serialized_start = 773
-    _globals["_PEERTALLY"]._serialized_end = 950
-    _globals["_PEERTALLY_COHORT"]._serialized_start = 867
-    _globals["_PEERTALLY_COHORT"]._serialized_end = 950
-    _globals["_PEERPROGRESS"]._serialized_start = 952
-    _globals["_PEERPROGRESS"]._serialized_end = 1058
-    _globals["_PEERHELLO"]._serialized_start = 1061
-    _globals["_PEERHELLO"]._serialized_end = 1281
-    _globals["_SLICEDIGEST"]._serialized_start = 1283
-    _globals["_SLICEDIGEST"]._serialized_end = 1408
-    _globals["_RANKEVIDENCE"]._serialized_start = 1411
-    _globals["_RANKEVIDENCE"]._serialized_end = 1644
-    _globals["_RANKEVIDENCE_OPTIONVALUESENTRY"]._serialized_start = 1593
-    _globals["_RANKEVIDENCE_OPTIONVALUESENTRY"]._serialized_end = 1644
-    _globals["_CONTROLBLOCK"]._serialized_start = 1647
-    _globals["_CONTROLBLOCK"]._serialized_end = 2543
-    _globals["_CONTROLBLOCK_SCALARSENTRY"]._serialized_start = 2447
-    _globals["_CONTROLBLOCK_SCALARSENTRY"]._serialized_end = 2493
-    _globals["_CONTROLBLOCK_POSITIONSENTRY"]._serialized_start = 2495
-    _globals["_CONTROLBLOCK_POSITIONSENTRY"]._serialized_end = 2543
-    _globals["_STATEDIGESTS"]._serialized_start = 2545
-    _globals["_STATEDIGESTS"]._serialized_end = 2576
-    _globals["_BATCHPOLICY"]._serialized_start = 2579
-    _globals["_BATCHPOLICY"]._serialized_end = 2720
-    _globals["_SHARDWORK"]._serialized_start = 2723
-    _globals["_SHARDWORK"]._serialized_end = 2859
-    _globals["_FINGERPRINT"]._serialized_start = 2861
-    _globals["_FINGERPRINT"]._serialized_end = 2920
-    _globals["_READERSTATE"]._serialized_start = 2922
-    _globals["_READERSTATE"]._serialized_end = 3001
-    _globals["_PEERWAITING"]._serialized_start = 3003
-    _globals["_PEERWAITING"]._serialized_end = 3104
-    _globals["_PEERMOVING"]._serialized_start = 3106
-    _globals["_PEERMOVING"]._serialized_end = 3132
-    _globals["_PEERVOTE"]._serialized_start = 3134
-    _globals["_PEERVOTE"]._serialized_end = 3192
-    _globals["_PEERFENCED"]._serialized_start = 3194
-    _globals["_PEERFENCED"]._serialized_end = 3282
-    _globals["_RENDEZVOUSVALUE"]._serialized_start = 3284
-    _globals["_RENDEZVOUSVALUE"]._serialized_end = 3392
-    _globals["_NCCLOFFER"]._serialized_start = 3394
-    _globals["_NCCLOFFER"]._serialized_end = 3515
-    _globals["_ATTEMPT"]._serialized_start = 3517
-    _globals["_ATTEMPT"]._serialized_end = 3574
-    _globals["_RANKFRAME"]._serialized_start = 3577
-    _globals["_RANKFRAME"]._serialized_end = 4428
-    _globals["_RANKEVENTS"]._serialized_start = 4430
-    _globals["_RANKEVENTS"]._serialized_end = 4457
-    _globals["_RANKHELLO"]._serialized_start = 4459
-    _globals["_RANKHELLO"]._serialized_end = 4552
-    _globals["_RANKREADY"]._serialized_start = 4555
-    _globals["_RANKREADY"]._serialized_end = 4699
-    _globals["_RANKPOSTED"]._serialized_start = 4702
-    _globals["_RANKPOSTED"]._serialized_end = 5351
-    _globals["_RANKPOSTED_SCALARSENTRY"]._serialized_start = 2447
-    _globals["_RANKPOSTED_SCALARSENTRY"]._serialized_end = 2493
-    _globals["_RANKPOSTED_POSITIONSENTRY"]._serialized_start = 2495
-    _globals["_RANKPOSTED_POSITIONSENTRY"]._serialized_end = 2543
-    _globals["_RANKWAITING"]._serialized_start = 5353
-    _globals["_RANKWAITING"]._serialized_end = 5443
-    _globals["_RANKDONE"]._serialized_start = 5445
-    _globals["_RANKDONE"]._serialized_end = 5534
-    _globals["_RANKCONFIGURED"]._serialized_start = 5536
-    _globals["_RANKCONFIGURED"]._serialized_end = 5607
-    _globals["_RANKBOUNDARY"]._serialized_start = 5609
-    _globals["_RANKBOUNDARY"]._serialized_end = 5716
-    _globals["_RANKRECOVERY"]._serialized_start = 5719
-    _globals["_RANKRECOVERY"]._serialized_end = 5854
-    _globals["_RANKRECOVERY_ACTIVITY"]._serialized_start = 5793
-    _globals["_RANKRECOVERY_ACTIVITY"]._serialized_end = 5854
-    _globals["_RANKPOLL"]._serialized_start = 5856
-    _globals["_RANKPOLL"]._serialized_end = 5953
-    _globals["_RANKFETCHFAILED"]._serialized_start = 5955
-    _globals["_RANKFETCHFAILED"]._serialized_end = 6003
-    _globals["_RANKBUSY"]._serialized_start = 6005
-    _globals["_RANKBUSY"]._serialized_end = 6048
-    _globals["_RANKMOVING"]._serialized_start = 6050
-    _globals["_RANKMOVING"]._serialized_end = 6099
-    _globals["_RANKLEAVEWANTED"]._serialized_start = 6101
-    _globals["_RANKLEAVEWANTED"]._serialized_end = 6118
-    _globals["_RANKHEARTBEAT"]._serialized_start = 6120
-    _globals["_RANKHEARTBEAT"]._serialized_end = 6135
-    _globals["_RANKBYE"]._serialized_start = 6137
-    _globals["_RANKBYE"]._serialized_end = 6146
-    _globals["_COMMAND"]._serialized_start = 6149
-    _globals["_COMMAND"]._serialized_end = 7005
-    _globals["_SAVECOMMAND"]._serialized_start = 7007
-    _globals["_SAVECOMMAND"]._serialized_end = 7020
-    _globals["_CONFIGURECOMMAND"]._serialized_start = 7023
-    _globals["_CONFIGURECOMMAND"]._serialized_end = 7253
-    _globals["_ABORTCOMMAND"]._serialized_start = 7255
-    _globals["_ABORTCOMMAND"]._serialized_end = 7304
-    _globals["_RETRYCOMMAND"]._serialized_start = 7307
-    _globals["_RETRYCOMMAND"]._serialized_end = 7510
-    _globals["_CHECKCOMMAND"]._serialized_start = 7512
-    _globals["_CHECKCOMMAND"]._serialized_end = 7610
-    _globals["_COMMITCOMMAND"]._serialized_start = 7613
-    _globals["_COMMITCOMMAND"]._serialized_end = 8173
-    _globals["_COMMITCOMMAND_SCALARSENTRY"]._serialized_start = 2447
-    _globals["_COMMITCOMMAND_SCALARSENTRY"]._serialized_end = 2493
-    _globals["_COMMITCOMMAND_POSITIONSENTRY"]._serialized_start = 2495
-    _globals["_COMMITCOMMAND_POSITIONSENTRY"]._serialized_end = 2543
-    _globals["_JOINCOMMAND"]._serialized_start = 8175
-    _globals["_JOINCOMMAND"]._serialized_end = 8244
-    _globals["_DONORSCOMMAND"]._serialized_start = 8246
-    _globals["_DONORSCOMMAND"]._serialized_end = 8321
-    _globals["_BOUNDARYCOMMAND"]._serialized_start = 8323
-    _globals["_BOUNDARYCOMMAND"]._serialized_end = 8376
-    _globals["_POLLCOMMAND"]._serialized_start = 8378
-    _globals["_POLLCOMMAND"]._serialized_end = 8419
-    _globals["_PINCOMMAND"]._serialized_start = 8421
-    _globals["_PINCOMMAND"]._serialized_end = 8503
-    _globals["_TIMEOUTCOMMAND"]._serialized_start = 8505
-    _globals["_TIMEOUTCOMMAND"]._serialized_end = 8597
-    _globals["_RENEWCOMMAND"]._serialized_start = 8599
-    _globals["_RENEWCOMMAND"]._serialized_end = 8613
-    _globals["_LEFTCOMMAND"]._serialized_start = 8615
-    _globals["_LEFTCOMMAND"]._serialized_end = 8628
-    _globals["_FATALCOMMAND"]._serialized_start = 8630
-    _globals["_FATALCOMMAND"]._serialized_end = 8676
+  DESCRIPTOR._loaded_options = None
+  _globals['_PEERHELLOS_BYRANKENTRY']._loaded_options = None
+  _globals['_PEERHELLOS_BYRANKENTRY']._serialized_options = b'8\001'
+  _globals['_RANKEVIDENCE_OPTIONVALUESENTRY']._loaded_options = None
+  _globals['_RANKEVIDENCE_OPTIONVALUESENTRY']._serialized_options = b'8\001'
+  _globals['_CONTROLBLOCK_SCALARSENTRY']._loaded_options = None
+  _globals['_CONTROLBLOCK_SCALARSENTRY']._serialized_options = b'8\001'
+  _globals['_CONTROLBLOCK_POSITIONSENTRY']._loaded_options = None
+  _globals['_CONTROLBLOCK_POSITIONSENTRY']._serialized_options = b'8\001'
+  _globals['_RANKPOSTED_SCALARSENTRY']._loaded_options = None
+  _globals['_RANKPOSTED_SCALARSENTRY']._serialized_options = b'8\001'
+  _globals['_RANKPOSTED_POSITIONSENTRY']._loaded_options = None
+  _globals['_RANKPOSTED_POSITIONSENTRY']._serialized_options = b'8\001'
+  _globals['_COMMITCOMMAND_SCALARSENTRY']._loaded_options = None
+  _globals['_COMMITCOMMAND_SCALARSENTRY']._serialized_options = b'8\001'
+  _globals['_COMMITCOMMAND_POSITIONSENTRY']._loaded_options = None
+  _globals['_COMMITCOMMAND_POSITIONSENTRY']._serialized_options = b'8\001'
+  _globals['_PEERHEAD']._serialized_start=47
+  _globals['_PEERHEAD']._serialized_end=106
+  _globals['_PEERFRAME']._serialized_start=109
+  _globals['_PEERFRAME']._serialized_end=622
+  _globals['_PEERHELLOS']._serialized_start=625
+  _globals['_PEERHELLOS']._serialized_end=770
+  _globals['_PEERHELLOS_BYRANKENTRY']._serialized_start=697
+  _globals['_PEERHELLOS_BYRANKENTRY']._serialized_end=770
+  _globals['_PEERTALLY']._serialized_start=773
+  _globals['_PEERTALLY']._serialized_end=950
+  _globals['_PEERTALLY_COHORT']._serialized_start=867
+  _globals['_PEERTALLY_COHORT']._serialized_end=950
+  _globals['_PEERPROGRESS']._serialized_start=952
+  _globals['_PEERPROGRESS']._serialized_end=1058
+  _globals['_PEERHELLO']._serialized_start=1061
+  _globals['_PEERHELLO']._serialized_end=1281
+  _globals['_SLICEDIGEST']._serialized_start=1283
+  _globals['_SLICEDIGEST']._serialized_end=1408
+  _globals['_RANKEVIDENCE']._serialized_start=1411
+  _globals['_RANKEVIDENCE']._serialized_end=1644
+  _globals['_RANKEVIDENCE_OPTIONVALUESENTRY']._serialized_start=1593
+  _globals['_RANKEVIDENCE_OPTIONVALUESENTRY']._serialized_end=1644
+  _globals['_CONTROLBLOCK']._serialized_start=1647
+  _globals['_CONTROLBLOCK']._serialized_end=2543
+  _globals['_CONTROLBLOCK_SCALARSENTRY']._serialized_start=2447
+  _globals['_CONTROLBLOCK_SCALARSENTRY']._serialized_end=2493
+  _globals['_CONTROLBLOCK_POSITIONSENTRY']._serialized_start=2495
+  _globals['_CONTROLBLOCK_POSITIONSENTRY']._serialized_end=2543
+  _globals['_STATEDIGESTS']._serialized_start=2545
+  _globals['_STATEDIGESTS']._serialized_end=2576
+  _globals['_BATCHPOLICY']._serialized_start=2579
+  _globals['_BATCHPOLICY']._serialized_end=2720
+  _globals['_SHARDWORK']._serialized_start=2723
+  _globals['_SHARDWORK']._serialized_end=2859
+  _globals['_FINGERPRINT']._serialized_start=2861
+  _globals['_FINGERPRINT']._serialized_end=2920
+  _globals['_READERSTATE']._serialized_start=2922
+  _globals['_READERSTATE']._serialized_end=3001
+  _globals['_PEERWAITING']._serialized_start=3003
+  _globals['_PEERWAITING']._serialized_end=3104
+  _globals['_PEERMOVING']._serialized_start=3106
+  _globals['_PEERMOVING']._serialized_end=3132
+  _globals['_PEERVOTE']._serialized_start=3134
+  _globals['_PEERVOTE']._serialized_end=3192
+  _globals['_PEERFENCED']._serialized_start=3194
+  _globals['_PEERFENCED']._serialized_end=3282
+  _globals['_RENDEZVOUSVALUE']._serialized_start=3284
+  _globals['_RENDEZVOUSVALUE']._serialized_end=3392
+  _globals['_NCCLOFFER']._serialized_start=3394
+  _globals['_NCCLOFFER']._serialized_end=3515
+  _globals['_ATTEMPT']._serialized_start=3517
+  _globals['_ATTEMPT']._serialized_end=3574
+  _globals['_RANKFRAME']._serialized_start=3577
+  _globals['_RANKFRAME']._serialized_end=4428
+  _globals['_RANKEVENTS']._serialized_start=4430
+  _globals['_RANKEVENTS']._serialized_end=4457
+  _globals['_RANKHELLO']._serialized_start=4459
+  _globals['_RANKHELLO']._serialized_end=4552
+  _globals['_RANKREADY']._serialized_start=4555
+  _globals['_RANKREADY']._serialized_end=4699
+  _globals['_RANKPOSTED']._serialized_start=4702
+  _globals['_RANKPOSTED']._serialized_end=5351
+  _globals['_RANKPOSTED_SCALARSENTRY']._serialized_start=2447
+  _globals['_RANKPOSTED_SCALARSENTRY']._serialized_end=2493
+  _globals['_RANKPOSTED_POSITIONSENTRY']._serialized_start=2495
+  _globals['_RANKPOSTED_POSITIONSENTRY']._serialized_end=2543
+  _globals['_RANKWAITING']._serialized_start=5353
+  _globals['_RANKWAITING']._serialized_end=5443
+  _globals['_RANKDONE']._serialized_start=5445
+  _globals['_RANKDONE']._serialized_end=5534
+  _globals['_RANKCONFIGURED']._serialized_start=5536
+  _globals['_RANKCONFIGURED']._serialized_end=5607
+  _globals['_RANKBOUNDARY']._serialized_start=5609
+  _globals['_RANKBOUNDARY']._serialized_end=5716
+  _globals['_RANKRECOVERY']._serialized_start=5719
+  _globals['_RANKRECOVERY']._serialized_end=5854
+  _globals['_RANKRECOVERY_ACTIVITY']._serialized_start=5793
+  _globals['_RANKRECOVERY_ACTIVITY']._serialized_end=5854
+  _globals['_RANKPOLL']._serialized_start=5856
+  _globals['_RANKPOLL']._serialized_end=5953
+  _globals['_RANKFETCHFAILED']._serialized_start=5955
+  _globals['_RANKFETCHFAILED']._serialized_end=6003
+  _globals['_RANKBUSY']._serialized_start=6005
+  _globals['_RANKBUSY']._serialized_end=6048
+  _globals['_RANKMOVING']._serialized_start=6050
+  _globals['_RANKMOVING']._serialized_end=6099
+  _globals['_RANKLEAVEWANTED']._serialized_start=6101
+  _globals['_RANKLEAVEWANTED']._serialized_end=6118
+  _globals['_RANKHEARTBEAT']._serialized_start=6120
+  _globals['_RANKHEARTBEAT']._serialized_end=6135
+  _globals['_RANKBYE']._serialized_start=6137
+  _globals['_RANKBYE']._serialized_end=6146
+  _globals['_COMMAND']._serialized_start=6149
+  _globals['_COMMAND']._serialized_end=7005
+  _globals['_SAVECOMMAND']._serialized_start=7007
+  _globals['_SAVECOMMAND']._serialized_end=7020
+  _globals['_CONFIGURECOMMAND']._serialized_start=7023
+  _globals['_CONFIGURECOMMAND']._serialized_end=7253
+  _globals['_ABORTCOMMAND']._serialized_start=7255
+  _globals['_ABORTCOMMAND']._serialized_end=7304
+  _globals['_RETRYCOMMAND']._serialized_start=7307
+  _globals['_RETRYCOMMAND']._serialized_end=7510
+  _globals['_CHECKCOMMAND']._serialized_start=7512
+  _globals['_CHECKCOMMAND']._serialized_end=7610
+  _globals['_COMMITCOMMAND']._serialized_start=7613
+  _globals['_COMMITCOMMAND']._serialized_end=8173
+  _globals['_COMMITCOMMAND_SCALARSENTRY']._serialized_start=2447
+  _globals['_COMMITCOMMAND_SCALARSENTRY']._serialized_end=2493
+  _globals['_COMMITCOMMAND_POSITIONSENTRY']._serialized_start=2495
+  _globals['_COMMITCOMMAND_POSITIONSENTRY']._serialized_end=2543
+  _globals['_JOINCOMMAND']._serialized_start=8175
+  _globals['_JOINCOMMAND']._serialized_end=8244
+  _globals['_DONORSCOMMAND']._serialized_start=8246
+  _globals['_DONORSCOMMAND']._serialized_end=8321
+  _globals['_BOUNDARYCOMMAND']._serialized_start=8323
+  _globals['_BOUNDARYCOMMAND']._serialized_end=8376
+  _globals['_POLLCOMMAND']._serialized_start=8378
+  _globals['_POLLCOMMAND']._serialized_end=8419
+  _globals['_PINCOMMAND']._serialized_start=8421
+  _globals['_PINCOMMAND']._serialized_end=8503
+  _globals['_TIMEOUTCOMMAND']._serialized_start=8505
+  _globals['_TIMEOUTCOMMAND']._serialized_end=8597
+  _globals['_RENEWCOMMAND']._serialized_start=8599
+  _globals['_RENEWCOMMAND']._serialized_end=8613
+  _globals['_LEFTCOMMAND']._serialized_start=8615
+  _globals['_LEFTCOMMAND']._serialized_end=8628
+  _globals['_FATALCOMMAND']._serialized_start=8630
+  _globals['_FATALCOMMAND']._serialized_end=8676
 # @@protoc_insertion_point(module_scope)
