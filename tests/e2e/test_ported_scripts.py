@@ -2,7 +2,6 @@
 
 import os
 import re
-import socket
 from pathlib import Path
 
 import pytest
@@ -10,6 +9,7 @@ import torch
 from forks import Forked
 
 from lighthouse.server.threaded import LighthouseServer
+from torchft_plus.launch.host.ports import PortPicker
 
 PAGE = Path(__file__).parents[2] / "docs/pytorch.md"
 DDP, FSDP = re.findall(r"```diff\n(.*?)```", PAGE.read_text(), re.DOTALL)
@@ -19,11 +19,10 @@ DDP, FSDP = re.findall(r"```diff\n(.*?)```", PAGE.read_text(), re.DOTALL)
 def start(tmp_path, monkeypatch):
     """Starts a group, and returns a function that waits for it: its number of updates and its whole parameters."""
     monkeypatch.chdir(tmp_path)
-    processes, log = [], tmp_path / "log"
+    processes, log, ports = [], tmp_path / "log", PortPicker()
 
     def start(script, ranks, dies_after=0, **variables):
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = ports.pick()
         variables |= {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
         results = [f"{len(processes) + rank}.pt" for rank in range(ranks)]
         for rank, result in enumerate(results):

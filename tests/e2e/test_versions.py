@@ -149,7 +149,7 @@ def test_a_manager_keeps_a_longer_timeout_at_a_default_lighthouse():
             manager.start_step()
             manager.finish_step()
             assert manager.current_step() == 1
-            assert manager._runtime.communicators.timeouts.timeout_ms == 600_000
+            assert manager._runtime.communicators._timeouts.current.timeout_ms == 600_000
         finally:
             manager.shutdown()
 

@@ -188,7 +188,7 @@ def test_a_flipped_bit_of_the_bench_is_told() -> None:
     server.publish(Head(1, 1))
     result = state_faults_worker.fetch_flipped(size_bytes, 1, [server.address], seed=3)
     assert result["right"]
-    assert any("damaged" in note for note in result["notes"])
+    assert any("corrupted" in note for note in result["notes"])
     server.close()
 
 

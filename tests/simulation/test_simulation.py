@@ -93,6 +93,8 @@ def test_every_fault_strikes_and_every_situation_comes_up() -> None:
             "amnesia",
             "all",
         ]
+        if "a standby takes over" in missing:
+            profiles = ["standbys"]
         simulation = Simulation(
             settings_of(seed, profiles[seed % len(profiles)], groups=3, ranks=1, faults=12)
         )

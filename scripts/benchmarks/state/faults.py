@@ -60,7 +60,7 @@ def failures(result: Result) -> list[str]:
     said += [
         f"flips: run {run} did not report the corruption"
         for run, one in enumerate(result["flips"])
-        if not any("damaged" in note for note in one["notes"])
+        if not any("corrupted" in note for note in one["notes"])
     ]
     return said
 
@@ -75,7 +75,7 @@ def table(result: Result) -> Table:
         ["one of two donors killed at 50 %", f"{_right(kills)}; fetched twice: at most {100 * again:.1f} %"],
         [
             "one flipped bit, anywhere in the data",
-            f"{_right(flips)}, found and told {sum(any('damaged' in n for n in one['notes']) for one in flips)} times",
+            f"{_right(flips)}, found and told {sum(any('corrupted' in n for n in one['notes']) for one in flips)} times",
         ],
         [
             f"reader that stops for {result['stopped_s']:g} s",

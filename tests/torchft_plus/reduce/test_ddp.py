@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import gc
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +13,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from torchft_plus.communicators.base import Communicator
+from torchft_plus.config.options import Options
+from torchft_plus.manager.manager import Manager
 from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.reduction import Reduction
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
@@ -26,6 +29,9 @@ class PlainManager:
         self.models: list[WrappedModel] = []
         self.backward = BackwardWatch(self.backward_ended)
         self.training_loop = self.script_state = self
+        self._runtime = SimpleNamespace(settings=Options())
+
+    wire_options = Manager.wire_options
 
     def adopt_model(self, module: nn.Module, local_buffers: list[str]) -> None: ...
 

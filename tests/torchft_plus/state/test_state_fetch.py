@@ -305,7 +305,7 @@ def test_donors_of_another_head_or_with_another_state_are_told_apart(
         fetch(joiner.registry, head_at(2), servers[0].address)
     with pytest.raises(StateError, match="there is no donor"):
         fetch(joiner.registry, HEAD)
-    with pytest.raises(StateError, match="give host:port"):
+    with pytest.raises(StateError, match="use host:port"):
         fetch(joiner.registry, HEAD, "nowhere")
     for server in servers:
         server.close()

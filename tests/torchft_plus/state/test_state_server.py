@@ -413,7 +413,7 @@ def test_addresses() -> None:
         StateServer(registry, bind=f"127.0.0.1:{parse_address(server.address)[1]}")
     server.close()
     for wrong in ("", "host", "host:", "host:99999", "::1:80", "[::1]"):
-        with pytest.raises(ValueError, match="give host:port"):
+        with pytest.raises(ValueError, match="use host:port"):
             parse_address(wrong)
     assert parse_address(join_address("::1", 80)) == ("::1", 80)
 
