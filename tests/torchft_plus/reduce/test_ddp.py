@@ -32,6 +32,7 @@ class PlainManager:
         self._runtime = SimpleNamespace(settings=Options())
 
     wire_options = Manager.wire_options
+    warming_up = False
 
     def adopt_model(self, module: nn.Module, local_buffers: list[str]) -> None: ...
 
