@@ -540,3 +540,17 @@ def test_wrappers_and_hooks_that_add_no_state_keep_the_replay(one_rank):
     stock = StateRegistry()
     stock.register_module("model", torch.compile(fully_shard(checkpoint_wrapper(linear()), mesh=mesh)))
     assert list(stock.sources) == ["model"]
+
+
+def test_a_scripts_own_load_function_does_not_alter_a_registered_optimizer():
+    """torch's ``load_state_dict`` casts state to the parameter's dtype and drops the ``maxlen`` of a deque."""
+    donor, joiner = (Replica(seed, linear, sgd) for seed in (1, 2))
+    for one in (donor, joiner):
+        one.registry.register_state_dict("user", one.optimizer.state_dict, one.optimizer.load_state_dict)
+    exact = torch.tensor([1 + 2**-40], dtype=torch.float64)
+    donor.optimizer.state[next(donor.model.parameters())].update(
+        sum=exact, recent=collections.deque([1], maxlen=3)
+    )
+    transfer(donor.registry, joiner.registry)
+    state = joiner.optimizer.state[next(joiner.model.parameters())]
+    assert state["recent"].maxlen == 3 and state["sum"].tolist() == exact.tolist()

@@ -661,8 +661,10 @@ class StateRegistry:
         for name in [name for name in unarranged if not self._source_of(name).has_tree]:
             self._source_of(name).replace(name, tensor(name))
         # Trees come last: the code that loads them may read parameters and buffers.
-        for name, tree in plan.manifest.trees.items():
-            self._sources[name].apply_tree(tree, tensor)
+        # Optimizers come last of all: a script's callable may use ``load_state_dict``, which casts and copies their state.
+        trees = plan.manifest.trees
+        for name in sorted(trees, key=lambda name: isinstance(self._sources[name], OptimizerSource)):
+            self._sources[name].apply_tree(trees[name], tensor)
         self.watchlist.refresh()
         with self._changed:
             self._holds_state = True
