@@ -17,6 +17,7 @@ _SECTIONS = {
     "Clusters": ("slurm", "kubernetes", "skypilot", "agent", "lighthouse"),
     "More": ("simulate", "completion"),
 }
+_EARLIER_NAMES = {"page": "dashboard", "gone": "mark-dead"}
 _HOMES = (
     "commands.running",
     "commands.watching",
@@ -110,5 +111,6 @@ def _help(commands: dict[str, Command]) -> str:
     ]
     for title, names in _SECTIONS.items():
         lines += ["", f"{title}:", *(f"  {name:<12} {commands[name].summary}" for name in names)]
+    lines += ["", "Earlier names:", *(f"  {old:<12} same as {new}" for old, new in _EARLIER_NAMES.items())]
     more = f"Run {PROGRAM} COMMAND --help for a command's options, and {PROGRAM} --version for the version."
     return "\n".join([*lines, "", more, f"{STATUSES}; run has more"])

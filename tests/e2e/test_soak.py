@@ -117,7 +117,7 @@ def test_every_fault_is_survived_and_told_and_nothing_grows(tmp_path: Path, disk
         for number, fault in enumerate(faults):
             soak.strike(fault, f"replica_{1 + number % 2}")
             footprints.append(soak.footprints())
-        soak.wait_for(r"s  step (1[6-9]\d|[2-9]\d\d|\d{4})")  # So that a save is among what is told.
+        soak.wait_for(r"s  step (1[6-9]\d|[2-9]\d\d|\d{4})")  # Wait until the events include a save.
         summary = soak.finish()
     finally:
         soak.launcher.kill()

@@ -67,9 +67,7 @@ def test_a_prepared_folder_gets_no_token(
 def test_the_help_lists_every_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
     said = capsys.readouterr().out
-    assert sorted(re.findall(r"^  ([\w-]+)  ", said, re.MULTILINE)) == sorted(
-        _commands().keys() - {"page", "gone"}
-    )
+    assert sorted(re.findall(r"^  ([\w-]+)  ", said, re.MULTILINE)) == sorted(_commands())
     assert "exit status: 0" in said
     assert main([]) == 0 and capsys.readouterr().out == said
 

@@ -92,7 +92,7 @@ def test_a_wish_follows_the_measurement_and_stays() -> None:
     for step in range(20, 60):
         cadence.step_begins(now, step)
         now += 0.08
-    assert cadence.proposal(10**9, 100) == 2_000, "a fifth faster is no reason to begin the cycle anew"
+    assert cadence.proposal(10**9, 100) == 2_000, "a fifth faster is no reason to restart the cycle"
     for step in range(60, 100):
         cadence.step_begins(now, step)
         now += 0.01
