@@ -576,12 +576,14 @@ class RankFetchFailed(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class RankBusy(_message.Message):
-    __slots__ = ("activity", "ready")
+    __slots__ = ("activity", "ready", "phase")
     ACTIVITY_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
+    PHASE_FIELD_NUMBER: _ClassVar[int]
     activity: str
     ready: bool
-    def __init__(self, activity: _Optional[str] = ..., ready: bool = ...) -> None: ...
+    phase: str
+    def __init__(self, activity: _Optional[str] = ..., ready: bool = ..., phase: _Optional[str] = ...) -> None: ...
 
 class RankMoving(_message.Message):
     __slots__ = ("quorum_id", "fetching")
