@@ -370,7 +370,7 @@ class Attempt(_message.Message):
     def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
 class RankFrame(_message.Message):
-    __slots__ = ("hello", "ready", "posted", "done", "configured", "boundary", "fetch_failed", "leave_wanted", "heartbeat", "bye", "poll", "waiting", "busy", "rendezvous", "events", "recovery", "moving")
+    __slots__ = ("hello", "ready", "posted", "done", "configured", "boundary", "fetch_failed", "leave_wanted", "heartbeat", "bye", "poll", "waiting", "busy", "rendezvous", "events", "recovery", "moving", "finished")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
     POSTED_FIELD_NUMBER: _ClassVar[int]
@@ -388,6 +388,7 @@ class RankFrame(_message.Message):
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     RECOVERY_FIELD_NUMBER: _ClassVar[int]
     MOVING_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
     hello: RankHello
     ready: RankReady
     posted: RankPosted
@@ -405,7 +406,8 @@ class RankFrame(_message.Message):
     events: RankEvents
     recovery: RankRecovery
     moving: RankMoving
-    def __init__(self, hello: _Optional[_Union[RankHello, _Mapping]] = ..., ready: _Optional[_Union[RankReady, _Mapping]] = ..., posted: _Optional[_Union[RankPosted, _Mapping]] = ..., done: _Optional[_Union[RankDone, _Mapping]] = ..., configured: _Optional[_Union[RankConfigured, _Mapping]] = ..., boundary: _Optional[_Union[RankBoundary, _Mapping]] = ..., fetch_failed: _Optional[_Union[RankFetchFailed, _Mapping]] = ..., leave_wanted: _Optional[_Union[RankLeaveWanted, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., bye: _Optional[_Union[RankBye, _Mapping]] = ..., poll: _Optional[_Union[RankPoll, _Mapping]] = ..., waiting: _Optional[_Union[RankWaiting, _Mapping]] = ..., busy: _Optional[_Union[RankBusy, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., events: _Optional[_Union[RankEvents, _Mapping]] = ..., recovery: _Optional[_Union[RankRecovery, _Mapping]] = ..., moving: _Optional[_Union[RankMoving, _Mapping]] = ...) -> None: ...
+    finished: RankFinished
+    def __init__(self, hello: _Optional[_Union[RankHello, _Mapping]] = ..., ready: _Optional[_Union[RankReady, _Mapping]] = ..., posted: _Optional[_Union[RankPosted, _Mapping]] = ..., done: _Optional[_Union[RankDone, _Mapping]] = ..., configured: _Optional[_Union[RankConfigured, _Mapping]] = ..., boundary: _Optional[_Union[RankBoundary, _Mapping]] = ..., fetch_failed: _Optional[_Union[RankFetchFailed, _Mapping]] = ..., leave_wanted: _Optional[_Union[RankLeaveWanted, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., bye: _Optional[_Union[RankBye, _Mapping]] = ..., poll: _Optional[_Union[RankPoll, _Mapping]] = ..., waiting: _Optional[_Union[RankWaiting, _Mapping]] = ..., busy: _Optional[_Union[RankBusy, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., events: _Optional[_Union[RankEvents, _Mapping]] = ..., recovery: _Optional[_Union[RankRecovery, _Mapping]] = ..., moving: _Optional[_Union[RankMoving, _Mapping]] = ..., finished: _Optional[_Union[RankFinished, _Mapping]] = ...) -> None: ...
 
 class RankEvents(_message.Message):
     __slots__ = ("lines",)
@@ -605,8 +607,12 @@ class RankBye(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class RankFinished(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class Command(_message.Message):
-    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew")
+    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished")
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
@@ -624,6 +630,7 @@ class Command(_message.Message):
     SAVE_FIELD_NUMBER: _ClassVar[int]
     CHECK_FIELD_NUMBER: _ClassVar[int]
     RENEW_FIELD_NUMBER: _ClassVar[int]
+    RANK_FINISHED_FIELD_NUMBER: _ClassVar[int]
     configure: ConfigureCommand
     abort: AbortCommand
     retry: RetryCommand
@@ -641,7 +648,8 @@ class Command(_message.Message):
     save: SaveCommand
     check: CheckCommand
     renew: RenewCommand
-    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ...) -> None: ...
+    rank_finished: RankFinishedCommand
+    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ...) -> None: ...
 
 class SaveCommand(_message.Message):
     __slots__ = ()
@@ -810,6 +818,12 @@ class TimeoutCommand(_message.Message):
 class RenewCommand(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class RankFinishedCommand(_message.Message):
+    __slots__ = ("group_rank",)
+    GROUP_RANK_FIELD_NUMBER: _ClassVar[int]
+    group_rank: int
+    def __init__(self, group_rank: _Optional[int] = ...) -> None: ...
 
 class LeftCommand(_message.Message):
     __slots__ = ()
