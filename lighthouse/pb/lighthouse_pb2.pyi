@@ -336,18 +336,30 @@ class ReportExitReply(_message.Message):
     def __init__(self, known: bool = ...) -> None: ...
 
 class TellRequest(_message.Message):
-    __slots__ = ("job_id", "events", "process")
+    __slots__ = ("job_id", "events", "process", "takes_orders")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
+    TAKES_ORDERS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     events: Events
     process: Process
-    def __init__(self, job_id: _Optional[str] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., process: _Optional[_Union[Process, _Mapping]] = ...) -> None: ...
+    takes_orders: bool
+    def __init__(self, job_id: _Optional[str] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., takes_orders: bool = ...) -> None: ...
+
+class ScaleOrder(_message.Message):
+    __slots__ = ("id", "replicas")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    replicas: int
+    def __init__(self, id: _Optional[str] = ..., replicas: _Optional[int] = ...) -> None: ...
 
 class TellReply(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("orders",)
+    ORDERS_FIELD_NUMBER: _ClassVar[int]
+    orders: _containers.RepeatedCompositeFieldContainer[ScaleOrder]
+    def __init__(self, orders: _Optional[_Iterable[_Union[ScaleOrder, _Mapping]]] = ...) -> None: ...
 
 class ReportReply(_message.Message):
     __slots__ = ("deflated_json",)
@@ -356,14 +368,16 @@ class ReportReply(_message.Message):
     def __init__(self, deflated_json: _Optional[bytes] = ...) -> None: ...
 
 class ActRequest(_message.Message):
-    __slots__ = ("job_id", "action", "replica_id")
+    __slots__ = ("job_id", "action", "replica_id", "replicas")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     action: str
     replica_id: str
-    def __init__(self, job_id: _Optional[str] = ..., action: _Optional[str] = ..., replica_id: _Optional[str] = ...) -> None: ...
+    replicas: int
+    def __init__(self, job_id: _Optional[str] = ..., action: _Optional[str] = ..., replica_id: _Optional[str] = ..., replicas: _Optional[int] = ...) -> None: ...
 
 class ActReply(_message.Message):
     __slots__ = ("sentence",)

@@ -57,21 +57,31 @@ class EventLine(_message.Message):
     line: bytes
     def __init__(self, log: _Optional[str] = ..., line: _Optional[bytes] = ...) -> None: ...
 
+class CheckResult(_message.Message):
+    __slots__ = ("check", "failure")
+    CHECK_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    check: str
+    failure: str
+    def __init__(self, check: _Optional[str] = ..., failure: _Optional[str] = ...) -> None: ...
+
 class HostReport(_message.Message):
-    __slots__ = ("hello", "lines", "first_line", "incarnations", "all_incarnations", "sent_s")
+    __slots__ = ("hello", "lines", "first_line", "incarnations", "all_incarnations", "sent_s", "checks")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LINES_FIELD_NUMBER: _ClassVar[int]
     FIRST_LINE_FIELD_NUMBER: _ClassVar[int]
     INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
     ALL_INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
     SENT_S_FIELD_NUMBER: _ClassVar[int]
+    CHECKS_FIELD_NUMBER: _ClassVar[int]
     hello: HostHello
     lines: _containers.RepeatedCompositeFieldContainer[EventLine]
     first_line: int
     incarnations: _containers.RepeatedCompositeFieldContainer[IncarnationState]
     all_incarnations: bool
     sent_s: float
-    def __init__(self, hello: _Optional[_Union[HostHello, _Mapping]] = ..., lines: _Optional[_Iterable[_Union[EventLine, _Mapping]]] = ..., first_line: _Optional[int] = ..., incarnations: _Optional[_Iterable[_Union[IncarnationState, _Mapping]]] = ..., all_incarnations: bool = ..., sent_s: _Optional[float] = ...) -> None: ...
+    checks: _containers.RepeatedCompositeFieldContainer[CheckResult]
+    def __init__(self, hello: _Optional[_Union[HostHello, _Mapping]] = ..., lines: _Optional[_Iterable[_Union[EventLine, _Mapping]]] = ..., first_line: _Optional[int] = ..., incarnations: _Optional[_Iterable[_Union[IncarnationState, _Mapping]]] = ..., all_incarnations: bool = ..., sent_s: _Optional[float] = ..., checks: _Optional[_Iterable[_Union[CheckResult, _Mapping]]] = ...) -> None: ...
 
 class StartIncarnation(_message.Message):
     __slots__ = ("incarnation", "replica_index", "host_rank", "slot", "master_host", "master_port", "number", "predecessor", "dead_rank")
@@ -114,16 +124,28 @@ class SignalIncarnation(_message.Message):
     def __init__(self, incarnation: _Optional[str] = ..., signal: _Optional[str] = ..., rank: _Optional[int] = ...) -> None: ...
 
 class InjectFault(_message.Message):
-    __slots__ = ("incarnation", "action", "rank", "for_s")
+    __slots__ = ("incarnation", "action", "rank", "for_s", "factor")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     RANK_FIELD_NUMBER: _ClassVar[int]
     FOR_S_FIELD_NUMBER: _ClassVar[int]
+    FACTOR_FIELD_NUMBER: _ClassVar[int]
     incarnation: str
     action: str
     rank: int
     for_s: float
-    def __init__(self, incarnation: _Optional[str] = ..., action: _Optional[str] = ..., rank: _Optional[int] = ..., for_s: _Optional[float] = ...) -> None: ...
+    factor: float
+    def __init__(self, incarnation: _Optional[str] = ..., action: _Optional[str] = ..., rank: _Optional[int] = ..., for_s: _Optional[float] = ..., factor: _Optional[float] = ...) -> None: ...
+
+class CheckHost(_message.Message):
+    __slots__ = ("check", "host", "slot")
+    CHECK_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    SLOT_FIELD_NUMBER: _ClassVar[int]
+    check: str
+    host: str
+    slot: int
+    def __init__(self, check: _Optional[str] = ..., host: _Optional[str] = ..., slot: _Optional[int] = ...) -> None: ...
 
 class LauncherState(_message.Message):
     __slots__ = ("lighthouse", "calm", "lines_taken")
@@ -136,7 +158,7 @@ class LauncherState(_message.Message):
     def __init__(self, lighthouse: _Optional[str] = ..., calm: bool = ..., lines_taken: _Optional[int] = ...) -> None: ...
 
 class HostOrder(_message.Message):
-    __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave")
+    __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave", "check")
     START_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
@@ -144,6 +166,7 @@ class HostOrder(_message.Message):
     DISCARD_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
+    CHECK_FIELD_NUMBER: _ClassVar[int]
     start: StartIncarnation
     begin: BeginIncarnation
     signal: SignalIncarnation
@@ -151,4 +174,5 @@ class HostOrder(_message.Message):
     discard: str
     state: LauncherState
     leave: str
-    def __init__(self, start: _Optional[_Union[StartIncarnation, _Mapping]] = ..., begin: _Optional[_Union[BeginIncarnation, _Mapping]] = ..., signal: _Optional[_Union[SignalIncarnation, _Mapping]] = ..., inject: _Optional[_Union[InjectFault, _Mapping]] = ..., discard: _Optional[str] = ..., state: _Optional[_Union[LauncherState, _Mapping]] = ..., leave: _Optional[str] = ...) -> None: ...
+    check: CheckHost
+    def __init__(self, start: _Optional[_Union[StartIncarnation, _Mapping]] = ..., begin: _Optional[_Union[BeginIncarnation, _Mapping]] = ..., signal: _Optional[_Union[SignalIncarnation, _Mapping]] = ..., inject: _Optional[_Union[InjectFault, _Mapping]] = ..., discard: _Optional[str] = ..., state: _Optional[_Union[LauncherState, _Mapping]] = ..., leave: _Optional[str] = ..., check: _Optional[_Union[CheckHost, _Mapping]] = ...) -> None: ...
