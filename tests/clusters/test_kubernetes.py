@@ -337,13 +337,9 @@ def test_pods_on_a_dead_node_are_replaced_and_a_run_that_ends_frees_its_hosts(
     def launch(pod: Any, *overrides: str) -> subprocess.Popen[bytes]:
         """Run the pod's command here, with this machine's addresses and paths."""
         name = pod["metadata"]["labels"]["torchft-plus/run"]
-        _, _, *arguments = pod["spec"]["containers"][0]["args"]
-        here = [
-            f"--launch.bind=127.0.0.1:{PORTS.pick()}",
-            "--launch.address=127.0.0.1",
-            f"--launch.folder={name}",
-        ]
-        here += [f"--fault_tolerance.lighthouse={lighthouse}", *overrides]
+        _, _, *arguments, folder = pod["spec"]["containers"][0]["args"]
+        here = [f"--launch.bind=127.0.0.1:{PORTS.pick()}", "--launch.address=127.0.0.1"]
+        here += [f"--fault_tolerance.lighthouse={lighthouse}", *overrides, folder.replace("/data/", "")]
         variables = server.pod_variables(f"{name}-launcher") | {"TORCHFT_PLUS_RUN": name}
         return run.start(name, [*PROGRAM, "run", "run.toml", *arguments, *here], **variables)
 
@@ -380,7 +376,9 @@ def test_pods_on_a_dead_node_are_replaced_and_a_run_that_ends_frees_its_hosts(
             server.patch(f"{JOB_SETS}/{name}", {"spec": {"suspend": True}})
         launcher = launch(pod, "--launch.host_wait_s=1")
         run.until(lambda: "are suspended" in (run.directory / "demo.out").read_text(), "the queue")
-        assert not (run.directory / "demo" / "launcher.address").exists(), "no clock runs yet"
+        uid = server.call("GET", "/api/v1/namespaces/default/configmaps/demo-run")["metadata"]["uid"]
+        assert (folder := run.directory / f"runs/demo-{uid}").exists()
+        assert not (folder / "launcher.address").exists(), "no clock runs yet"
         server.patch(f"{JOB_SETS}/demo-g0", {"spec": {"suspend": False}})
         assert launcher.wait(120) == 1, "no agent comes"
         assert launch(pod).wait(120) == 1, "a successor repeats the verdict"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -256,6 +258,67 @@ def test_checkpoints_must_outlive_a_pod(call: Call, tmp_path: Path, words: str, 
     line = f"{KUBERNETES} --no-check {words.replace('$PWD', str(tmp_path))}"
     printed = call(line, f"{TITAN}[checkpoint]\nenable = true", status=0 if is_kept else 2)
     assert ("inside a container" in printed) != is_kept
+
+
+@pytest.mark.parametrize(
+    ("source", "warns"),
+    [({"hostPath": {"path": "/mnt"}}, True), ({"csi": {"driver": "d"}}, True), ({"nfs": {}}, False)],
+)
+def test_checkpoints_on_a_volume_that_may_belong_to_one_node_get_a_warning(
+    call: Call, capsys: pytest.CaptureFixture[str], source: dict[str, object], warns: bool
+) -> None:
+    mount = {"container": {"volumeMounts": [{"name": "n", "mountPath": "/mnt"}]}}
+    Path("patch.yaml").write_text(
+        yaml.safe_dump({"host": mount | {"spec": {"volumes": [{"name": "n"} | source]}}})
+    )
+    Path("run.toml").write_text(f'{TITAN}[checkpoint]\nenable = true\nfolder = "/mnt/x"')
+    assert main(["kubernetes", "run.toml", "--image=x", "--no-check", "--pod-patch=patch.yaml"]) == 0
+    assert ("may belong to one node" in capsys.readouterr().err) == warns
+
+
+def test_a_host_requests_the_catch_up_memory_of_all_its_ranks(call: Call) -> None:
+    line = f"{KUBERNETES} --values --launch.ranks_per_replica 8 --launch.gpus_per_rank 1"
+    assert yaml.safe_load(call(line))["hostMemory"] == "64Gi"
+    # 8 x 64 GB are 476.8 GiB.
+    assert yaml.safe_load(call(f"{line} --fault_tolerance.catch_up_max_mb 64000"))["hostMemory"] == "541Gi"
+
+
+@pytest.mark.parametrize(
+    ("words", "is_amd"),
+    [("H100", False), ("M60", False), ("MI300X", True), ("X --fault_tolerance.process_group rccl", True)],
+)
+def test_skypilot_installs_a_torch_for_the_accelerator(call: Call, words: str, is_amd: bool) -> None:
+    setup = yaml.safe_load(call(f"skypilot --accelerator {words}"))["setup"]
+    assert ("--torch-backend=auto" in setup) == ("torch.version.hip" in setup) == is_amd
+    assert yaml.safe_load(call(f"skypilot --accelerator {words} --setup ''"))["setup"] == ""
+
+
+@pytest.mark.parametrize("refuses_more_time", [False, True])
+def test_a_job_that_times_out_in_the_queue_asks_for_more_time_and_finally_gives_up(
+    call: Call, tmp_path: Path, refuses_more_time: bool
+) -> None:
+    Path("job.sh").write_text(call("slurm --no-check"))
+    programs = {
+        "salloc": "kill -USR1 $PPID; exec sleep 60",
+        "sbatch": "[[ $* = *--time=* ]] && exit 1\n" * refuses_more_time
+        + 'echo "$*" > submitted; export -p | grep TORCHFT_PLUS_ > variables',
+        **dict.fromkeys(("squeue", "scancel"), ""),
+    }
+    for name, body in programs.items():
+        Path(name).write_text(f"#!/bin/bash\n{body}\n")
+        Path(name).chmod(0o755)
+    Path("variables").touch()
+    environment = {"SLURM_JOB_ID": "6", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    command = ["bash", "-c", "source ./variables; exec bash job.sh"]
+    assert [subprocess.run(command, env=environment, timeout=100).returncode for _ in range(5)] == [
+        0,
+        0,
+        0,
+        0,
+        1,
+    ]
+    minutes = re.findall(r"--time=(\d+)", Path("submitted").read_text())
+    assert not minutes if refuses_more_time else int(minutes[0]) >= 2 * 5 + 240
 
 
 def test_the_grace_period_covers_a_last_checkpoint(call: Call) -> None:

@@ -247,7 +247,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         gpus_per_host=run.gpus_per_host,
         gpu_resource=options.gpu_resource or f"{vendor}.com/gpu",
         host_cpus=launch.ranks_per_host,
-        host_memory=f"{8 * run.gpus_per_host or 2 * launch.ranks_per_host}Gi",
+        host_memory=f"{_host_memory_gib(run)}Gi",
         host_grace_seconds=math.ceil(longest_shutdown_s(run)),
         pod_patches=[_read_patch(path) for path in options.pod_patch],
         lighthouse_arguments=quorum_arguments(run),
@@ -262,6 +262,13 @@ def _kubernetes(options: argparse.Namespace) -> int:
         re.sub("_(.)", lambda found: found[1].upper(), key): value for key, value in asdict(values).items()
     }
     return _print_yaml({key: value for key, value in camel.items() if key != "name"})
+
+
+def _host_memory_gib(run: RunFile) -> int:
+    """Return the default request of a host: a share for each rank, and the catch-up memory that the run file allows."""
+    ranks = run.launch.ranks_per_host
+    catch_up_bytes = ranks * 1e6 * (run.fault_tolerance.catch_up_max_mb or 0)
+    return (8 * run.gpus_per_host or 2 * ranks) + math.ceil(catch_up_bytes / 2**30)
 
 
 def _read_patch(path: Path) -> kubernetes.Object:
@@ -284,7 +291,12 @@ def _check_storage(run: RunFile, values: kubernetes.Values, thorough: bool) -> N
     for what, folder in folders.items():
         if folder is None:
             _warn(f"cannot tell here where {what} are written: make sure that it is a shared volume.")
-        elif not kubernetes.is_kept(values, folder):
+        elif (storage := kubernetes.storage_of(values, folder)) == "unknown":
+            _warn(
+                f"{what} are written to {folder}, on a volume that may belong to one node: a group on another node"
+                " cannot read them, unless every node mounts the same shared file system there."
+            )
+        elif storage == "pod":
             message = (
                 f"{what} would be written to {folder} inside a container, and be lost with its pod: {fix}."
             )
@@ -338,7 +350,6 @@ def _skypilot_parser() -> Parser:
     )
     parser.add_argument(
         "--setup",
-        default=skypilot.SETUP,
         help="commands that each node runs first (default: install Python 3.11, torch and the package in this directory)",
     )
     parser.add_argument(
@@ -365,7 +376,8 @@ def _skypilot(options: argparse.Namespace) -> int:
             f"--accelerator is {options.accelerator!r}: give only the type, such as H100, because the count comes"
             " from the run file."
         )
-    return _print_yaml(skypilot.task(run, name, options.setup, options.accelerator, options.port))
+    setup = skypilot.default_setup(run, options.accelerator) if options.setup is None else options.setup
+    return _print_yaml(skypilot.task(run, name, setup, options.accelerator, options.port))
 
 
 def _examples_parser() -> Parser:

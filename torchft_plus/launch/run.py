@@ -26,7 +26,7 @@ from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
-from torchft_plus.launch.backends.kubernetes import RUN_VARIABLE, KubernetesRun
+from torchft_plus.launch.backends.kubernetes import RUN_UID, RUN_VARIABLE, KubernetesRun
 from torchft_plus.launch.chaos import Schedule
 from torchft_plus.launch.check import check
 from torchft_plus.launch.event_folder import read_history
@@ -134,6 +134,9 @@ def run(
         ConfigError: the run file or the machine is unfit. Nothing was started.
     """
     name = environment.get(RUN_VARIABLE) if "--launch.backend=kubernetes" in arguments else None
+    if name and arguments[-1].endswith(RUN_UID):
+        # If this fails, nothing is deleted, because the groups may be training. The Job's next pod tries again.
+        arguments = [*arguments[:-1], arguments[-1].removesuffix(RUN_UID) + KubernetesRun(name).uid()]
     folders = [word.partition("=")[2] for word in arguments if word.startswith("--launch.folder=")]
     adopts = bool(folders) and os.path.exists(Path(folders[-1], "events"))
     try:

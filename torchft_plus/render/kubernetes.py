@@ -9,10 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from posixpath import join, normpath
-from typing import Any
+from typing import Any, Literal
 
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES
 from lighthouse.rpc import DEFAULT_PORT
+from torchft_plus.launch.backends.kubernetes import RUN_UID, RUN_VARIABLE
 from torchft_plus.render import LAUNCHER_PORT
 from torchft_plus.render.pod_patch import apply_patches
 
@@ -21,6 +22,7 @@ MAX_NAME_CHARS = 36
 """A pod's name has at most 63 characters, and JobSet appends to the run's name."""
 DATA = "/data"
 _POD_LOCAL = {"emptyDir", "ephemeral", "configMap", "secret", "projected", "downwardAPI", "image"}
+_SHARED = {"persistentVolumeClaim", "nfs", "cephfs", "azureFile"}
 _MAX_INT32 = 2**31 - 1
 _COMMAND = ["python", "-m", "torchft_plus"]
 _RUN_FILE, _FOLDER, _TLS = "/etc/torchft-plus/run/run.toml", "/var/lib/torchft-plus", "/etc/torchft-plus/tls"
@@ -61,6 +63,7 @@ def manifests(values: Values) -> list[Object]:
         _rule("", "pods", "list", "delete"),
         _rule("jobset.x-k8s.io", "jobsets", "list", "deletecollection"),
         _rule("batch", "jobs", "get", "patch") | {"resourceNames": [f"{values.name}-launcher"]},
+        _rule("", "configmaps", "get") | {"resourceNames": [f"{values.name}-run"]},
     ]
     return [
         *([] if values.token_secret else [secret]),
@@ -236,15 +239,12 @@ def _launcher(values: Values) -> Object:
     if root == _FOLDER:
         volumes["folder"] = (_FOLDER, {"persistentVolumeClaim": {"claimName": values.run_claim or name}})
     # The user's claim outlives the run, so a later run of the same name needs another folder.
-    folder = f"runs/{values.name}-$(JOB_UID)" if values.run_claim or values.data_claim else "run"
+    folder = f"runs/{values.name}-{RUN_UID}" if values.run_claim or values.data_claim else "run"
     own = [f"--launch.bind=0.0.0.0:{LAUNCHER_PORT}", f"--launch.address={name}", "--launch.adopt=true"]
     container = {
         "name": "launcher",
         "args": ["run", *_run_arguments(values), *own, f"--launch.folder={root}/{folder}"],
-        "env": [
-            {"name": "TORCHFT_PLUS_RUN", "value": values.name},
-            _field("JOB_UID", "metadata.labels['batch.kubernetes.io/controller-uid']"),
-        ],
+        "env": [{"name": RUN_VARIABLE, "value": values.name}],
         "ports": [{"name": "grpc", "containerPort": LAUNCHER_PORT}],
         "resources": {"requests": {"cpu": "1", "memory": "1Gi"}},
     }
@@ -292,10 +292,10 @@ def host_pod(values: Values, group: int | None) -> Object:
     return pod
 
 
-def is_kept(values: Values, path: str) -> bool:
-    """Return whether what a host writes to ``path`` outlives its pod."""
+def storage_of(values: Values, path: str) -> Literal["shared", "pod", "unknown"]:
+    """Return where a host's writes to ``path`` go. A hostPath volume, for one, may be a local disk or a shared mount."""
     if "://" in path:
-        return True
+        return "shared"
     spec = host_pod(values, 0)["spec"]
     container = spec["containers"][0]
     place = PurePosixPath(normpath(join(container.get("workingDir", ""), path)))
@@ -303,10 +303,12 @@ def is_kept(values: Values, path: str) -> bool:
         one for one in container.get("volumeMounts", ()) if place.is_relative_to(str(one.get("mountPath")))
     ]
     if not mounts:
-        return False
+        return "pod"
     mount = max(mounts, key=lambda mount: len(mount["mountPath"]))
     volume = next((one for one in spec.get("volumes", ()) if one.get("name") == mount.get("name")), None)
-    return bool(volume) and not mount.get("readOnly") and not _POD_LOCAL.intersection(volume)
+    if not volume or mount.get("readOnly") or _POD_LOCAL.intersection(volume):
+        return "pod"
+    return "shared" if _SHARED.intersection(volume) else "unknown"
 
 
 def _job_set(values: Values, group: int | None) -> Object:

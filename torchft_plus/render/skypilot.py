@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from typing import Any
 
@@ -11,12 +12,17 @@ from torchft_plus.render import LAUNCHER_PORT
 
 _ENVIRONMENT = "~/.torchft-plus-venv"
 # The images' own Python may be older than 3.11.
-SETUP = f"""\
+_VENV = f"""\
 set -e
 command -v uv || pip install uv
 uv venv --allow-existing --python 3.11 {_ENVIRONMENT}
 source {_ENVIRONMENT}/bin/activate
-uv pip install torch==2.16.0 ".[titan]"
+"""
+SETUP = f'{_VENV}uv pip install torch==2.16.0 ".[titan]"\n'
+# The default build of torch is for CUDA. uv picks a ROCm build if it detects the GPU, and otherwise one for the CPU.
+_ROCM_SETUP = f"""\
+{_VENV}uv pip install --torch-backend=auto torch==2.16.0 ".[titan]"
+python -c 'import sys, torch; torch.version.hip or sys.exit("torch is not built for ROCm: install one that is with --setup")'
 """
 _RUN = """\
 if [ -e {environment} ]; then source {environment}/bin/activate; fi
@@ -36,6 +42,12 @@ agent &
 trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
 python -m torchft_plus run "${{run_file[@]}}" --launch.bind "0.0.0.0:{port}" --launch.folder "$folder"
 """
+
+
+def default_setup(run: RunFile, accelerator: str) -> str:
+    """Return the commands that install Python, this package, and a build of torch for the GPUs."""
+    is_amd = run.fault_tolerance.process_group == "rccl" or re.match(r"(?i)amd|radeon|mi\d", accelerator)
+    return _ROCM_SETUP if is_amd else SETUP
 
 
 def task(run: RunFile, name: str, setup: str, accelerator: str, port: int = LAUNCHER_PORT) -> dict[str, Any]:

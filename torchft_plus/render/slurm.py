@@ -14,6 +14,8 @@ from torchft_plus.config.strict_table import parse_overrides
 
 OUT_OF_TIME = 128 + 10
 """The launcher's exit status after SIGUSR1."""
+MAX_WAITS = 5
+"""The script gives up when this many jobs in a row have reached their time limit while they waited for nodes."""
 
 _SCRIPT = """\
 #!/bin/bash
@@ -29,7 +31,7 @@ _SCRIPT = """\
 set -u
 cd {directory} || exit 1
 job=$SLURM_JOB_ID
-link=${{TORCHFT_PLUS_LINK:-1}}
+link=${{TORCHFT_PLUS_LINK:-1}} waits=${{TORCHFT_PLUS_WAITS:-0}} longer=${{TORCHFT_PLUS_LONGER:-}}
 unset $(compgen -e | grep '^SLURM_' | grep -vx SLURM_CONF)
 
 retry() {{  # The controller may be restarting. A failed query must not be read as "no such job".
@@ -39,7 +41,11 @@ retry() {{  # The controller may be restarting. A failed query must not be read 
 }}
 hosts_job() {{ SLURM_TIME_FORMAT=%s retry squeue --noheader --me --name={name}-hosts-$job --states=RUNNING --format="$1"; }}
 release() {{ retry scancel --user="$(id -un)" --name={name}-hosts-$job; }}
-resubmit() {{ TORCHFT_PLUS_LINK=$1 sbatch --export=ALL --dependency=afterany:"$job" "$0"; }}
+submit() {{ TORCHFT_PLUS_LONGER=$* sbatch --export=ALL --dependency=afterany:"$job" "$@" "$0"; }}
+resubmit() {{  # The cluster may refuse a longer time limit.
+    export TORCHFT_PLUS_LINK=$1 TORCHFT_PLUS_WAITS=$2
+    {{ [ -n "$longer" ] && submit $longer; }} || submit
+}}
 await() {{ while kill -0 "$1" 2>/dev/null; do wait "$1"; done; wait "$1"; }}  # A signal interrupts wait.
 
 # Only the first signal is passed on, because a second one would make the launcher kill the ranks.
@@ -62,8 +68,16 @@ if [ -z "$hosts" ]; then
     if [ -n "$signal" ]; then
         release
         if [ "$signal" = TERM ]; then exit 143; fi
-        echo "torchft-plus: this job reached its time limit while it waited for nodes, and submits itself again."
-        resubmit "$link"
+        if [ $((waits += 1)) -ge {max_waits} ]; then
+            echo "torchft-plus: $waits jobs in a row reached their time limit while they waited for nodes: request fewer" \
+                "nodes, or run the launcher in a partition with a longer limit (--for-launcher=--partition=NAME)." >&2
+            exit 1
+        fi
+        # The next request starts at the back of the queue, so it needs more time than this one had.
+        had=$(((SECONDS + {warning_s} + 59) / 60))
+        longer="--time=$((2 * had + {minutes})) --time-min=$had"
+        echo "torchft-plus: this job reached its time limit while it waited for nodes, and submits itself again with $longer."
+        resubmit "$link" "$waits"
         exit
     fi
     if [ $status -ne 0 ]; then release; exit 1; fi
@@ -86,7 +100,7 @@ status=$?
 
 if [ $status -eq 137 ] && scontrol requeue "$job"; then exit $status; fi  # Only the launcher was killed.
 release
-if [ $status -eq {out_of_time} ] && [ "$link" -lt {links} ]; then resubmit $((link + 1)) && exit 0; fi
+if [ $status -eq {out_of_time} ] && [ "$link" -lt {links} ]; then resubmit $((link + 1)) 0 && exit 0; fi
 exit $status
 """
 
@@ -166,4 +180,5 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         folder=shlex.quote(launch.folder or f"outputs/{name}"),
         out_of_time=OUT_OF_TIME,
         links=options.links,
+        max_waits=MAX_WAITS,
     )

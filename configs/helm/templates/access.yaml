@@ -45,7 +45,9 @@ data:
     (dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "list" "delete"))
     (dict "apiGroups" (list "jobset.x-k8s.io") "resources" (list "jobsets") "verbs" (list "list" "deletecollection"))
     (dict "apiGroups" (list "batch") "resources" (list "jobs") "verbs" (list "get" "patch")
-      "resourceNames" (list (printf "%s-launcher" .Release.Name)))) }}
+      "resourceNames" (list (printf "%s-launcher" .Release.Name)))
+    (dict "apiGroups" (list "") "resources" (list "configmaps") "verbs" (list "get")
+      "resourceNames" (list (printf "%s-run" .Release.Name)))) }}
 {{- range $component, $rule := $rules }}
 ---
 {{ include "head" (list $ "v1" "ServiceAccount" $component) }}

@@ -18,14 +18,13 @@ spec:
 {{- $root = "/var/lib/torchft-plus" }}
 {{- $volumes = append $volumes (list "folder" $root (dict "persistentVolumeClaim" (dict "claimName" ($claim | default $name)))) }}
 {{- end }}
-{{- $folder := ternary "run" (printf "runs/%s-$(JOB_UID)" .Release.Name) (empty $claim) }}
+{{- $folder := ternary "run" (printf "runs/%s-${TORCHFT_PLUS_RUN_UID}" .Release.Name) (empty $claim) }}
 {{- $own := list "--launch.bind=0.0.0.0:29520" (printf "--launch.address=%s" $name) "--launch.adopt=true"
   (printf "--launch.folder=%s/%s" $root $folder) }}
-{{- $uid := include "field" (list "JOB_UID" "metadata.labels['batch.kubernetes.io/controller-uid']") | fromJson }}
 {{- $container := dict
   "name" "launcher"
   "args" (concat (list "run") (include "runArguments" . | fromYamlArray) $own)
-  "env" (list (dict "name" "TORCHFT_PLUS_RUN" "value" .Release.Name) $uid)
+  "env" (list (dict "name" "TORCHFT_PLUS_RUN" "value" .Release.Name))
   "ports" (list (dict "name" "grpc" "containerPort" 29520))
   "resources" (dict "requests" (dict "cpu" "1" "memory" "1Gi")) }}
 {{ include "head" (list . "batch/v1" "Job" "launcher") }}

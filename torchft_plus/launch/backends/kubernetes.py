@@ -22,6 +22,8 @@ logger = logging.getLogger(__name__)
 
 RUN_VARIABLE = "TORCHFT_PLUS_RUN"
 """The run's name. It is set only in the launcher's pod."""
+RUN_UID = "${TORCHFT_PLUS_RUN_UID}"
+"""In the launcher's ``launch.folder``, this stands for ``KubernetesRun.uid``."""
 RUN_LABEL = "torchft-plus/run"
 GROUP_LABEL = "torchft-plus/group"
 """With one JobSet for all groups, JobSet's Job index is used instead."""
@@ -50,6 +52,16 @@ class KubernetesRun:
             f"/apis/jobset.x-k8s.io/v1alpha2/{namespace}/jobsets?labelSelector={RUN_LABEL}={name}"
         )
         self._job = f"/apis/batch/v1/{namespace}/jobs/{name}-launcher"
+        self._config_map = f"/api/v1/{namespace}/configmaps/{name}-run"
+
+    def uid(self) -> str:
+        """Return the UID of the run's ConfigMap, which outlasts the launcher's Job but not the run. Raises ConfigError."""
+        try:
+            return self.api.call("GET", self._config_map)[1]["metadata"]["uid"]
+        except ApiError as error:
+            raise ConfigError(
+                f"the launcher cannot read the run's ConfigMap, whose UID names the run folder: {error}."
+            ) from error
 
     def await_admission(self) -> None:
         """Block while all JobSets are suspended, so that the time in Kueue's queue does not count as a timeout."""
