@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atorchft_plus/v1/host.proto\x12\x0ftorchft_plus.v1\"Y\n\tHostHello\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07session\x18\x03 \x01(\t\x12\x0f\n\x07machine\x18\x04 \x01(\t\x12\x0b\n\x03pid\x18\x05 \x01(\r\"<\n\x08RankExit\x12\x0c\n\x04rank\x18\x01 \x01(\r\x12\x0e\n\x06status\x18\x02 \x01(\x05\x12\x12\n\nlast_lines\x18\x03 \x03(\t\"\xaf\x01\n\x10IncarnationState\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0c\n\x04pids\x18\x02 \x03(\r\x12\x13\n\x0bmaster_port\x18\x03 \x01(\r\x12\x0e\n\x06\x66orked\x18\x04 \x01(\x08\x12\r\n\x05ready\x18\x05 \x01(\x08\x12(\n\x05\x65xits\x18\x06 \x03(\x0b\x32\x19.torchft_plus.v1.RankExit\x12\x0c\n\x04over\x18\x07 \x01(\x08\x12\x0c\n\x04gone\x18\x08 \x01(\x08\"&\n\tEventLine\x12\x0b\n\x03log\x18\x01 \x01(\t\x12\x0c\n\x04line\x18\x02 \x01(\x0c\"-\n\x0b\x43heckResult\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x02 \x01(\t\"\x87\x02\n\nHostReport\x12)\n\x05hello\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.HostHello\x12)\n\x05lines\x18\x02 \x03(\x0b\x32\x1a.torchft_plus.v1.EventLine\x12\x12\n\nfirst_line\x18\x03 \x01(\x04\x12\x37\n\x0cincarnations\x18\x04 \x03(\x0b\x32!.torchft_plus.v1.IncarnationState\x12\x18\n\x10\x61ll_incarnations\x18\x05 \x01(\x08\x12\x0e\n\x06sent_s\x18\x06 \x01(\x01\x12,\n\x06\x63hecks\x18\x07 \x03(\x0b\x32\x1c.torchft_plus.v1.CheckResult\"\xc1\x01\n\x10StartIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x15\n\rreplica_index\x18\x02 \x01(\r\x12\x11\n\thost_rank\x18\x03 \x01(\r\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x13\n\x0bmaster_host\x18\x05 \x01(\t\x12\x13\n\x0bmaster_port\x18\x06 \x01(\r\x12\x0e\n\x06number\x18\x07 \x01(\r\x12\x13\n\x0bpredecessor\x18\x08 \x01(\t\x12\x11\n\tdead_rank\x18\t \x01(\r\"7\n\x10\x42\x65ginIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\r\"T\n\x11SignalIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06signal\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x42\x07\n\x05_rank\"m\n\x0bInjectFault\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05\x66or_s\x18\x04 \x01(\x01\x12\x0e\n\x06\x66\x61\x63tor\x18\x05 \x01(\x01\x42\x07\n\x05_rank\"6\n\tCheckHost\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x0c\n\x04slot\x18\x03 \x01(\r\"F\n\rLauncherState\x12\x12\n\nlighthouse\x18\x01 \x01(\t\x12\x0c\n\x04\x63\x61lm\x18\x02 \x01(\x08\x12\x13\n\x0blines_taken\x18\x03 \x01(\x04\"\xe3\x02\n\tHostOrder\x12\x32\n\x05start\x18\x01 \x01(\x0b\x32!.torchft_plus.v1.StartIncarnationH\x00\x12\x32\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32!.torchft_plus.v1.BeginIncarnationH\x00\x12\x34\n\x06signal\x18\x03 \x01(\x0b\x32\".torchft_plus.v1.SignalIncarnationH\x00\x12.\n\x06inject\x18\x04 \x01(\x0b\x32\x1c.torchft_plus.v1.InjectFaultH\x00\x12\x11\n\x07\x64iscard\x18\x05 \x01(\tH\x00\x12/\n\x05state\x18\x06 \x01(\x0b\x32\x1e.torchft_plus.v1.LauncherStateH\x00\x12\x0f\n\x05leave\x18\x07 \x01(\tH\x00\x12+\n\x05\x63heck\x18\x08 \x01(\x0b\x32\x1a.torchft_plus.v1.CheckHostH\x00\x42\x06\n\x04\x62ody2Q\n\x08Launcher\x12\x45\n\x06\x41ttend\x12\x1b.torchft_plus.v1.HostReport\x1a\x1a.torchft_plus.v1.HostOrder(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atorchft_plus/v1/host.proto\x12\x0ftorchft_plus.v1\"Y\n\tHostHello\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07session\x18\x03 \x01(\t\x12\x0f\n\x07machine\x18\x04 \x01(\t\x12\x0b\n\x03pid\x18\x05 \x01(\r\"<\n\x08RankExit\x12\x0c\n\x04rank\x18\x01 \x01(\r\x12\x0e\n\x06status\x18\x02 \x01(\x05\x12\x12\n\nlast_lines\x18\x03 \x03(\t\"\xc3\x01\n\x10IncarnationState\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0c\n\x04pids\x18\x02 \x03(\r\x12\x13\n\x0bmaster_port\x18\x03 \x01(\r\x12\x0e\n\x06\x66orked\x18\x04 \x01(\x08\x12\r\n\x05ready\x18\x05 \x01(\x08\x12(\n\x05\x65xits\x18\x06 \x03(\x0b\x32\x19.torchft_plus.v1.RankExit\x12\x0c\n\x04over\x18\x07 \x01(\x08\x12\x0c\n\x04gone\x18\x08 \x01(\x08\x12\x12\n\nterminated\x18\t \x01(\x08\"&\n\tEventLine\x12\x0b\n\x03log\x18\x01 \x01(\t\x12\x0c\n\x04line\x18\x02 \x01(\x0c\"-\n\x0b\x43heckResult\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x02 \x01(\t\"\x87\x02\n\nHostReport\x12)\n\x05hello\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.HostHello\x12)\n\x05lines\x18\x02 \x03(\x0b\x32\x1a.torchft_plus.v1.EventLine\x12\x12\n\nfirst_line\x18\x03 \x01(\x04\x12\x37\n\x0cincarnations\x18\x04 \x03(\x0b\x32!.torchft_plus.v1.IncarnationState\x12\x18\n\x10\x61ll_incarnations\x18\x05 \x01(\x08\x12\x0e\n\x06sent_s\x18\x06 \x01(\x01\x12,\n\x06\x63hecks\x18\x07 \x03(\x0b\x32\x1c.torchft_plus.v1.CheckResult\"\xc1\x01\n\x10StartIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x15\n\rreplica_index\x18\x02 \x01(\r\x12\x11\n\thost_rank\x18\x03 \x01(\r\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x13\n\x0bmaster_host\x18\x05 \x01(\t\x12\x13\n\x0bmaster_port\x18\x06 \x01(\r\x12\x0e\n\x06number\x18\x07 \x01(\r\x12\x13\n\x0bpredecessor\x18\x08 \x01(\t\x12\x11\n\tdead_rank\x18\t \x01(\r\"]\n\x0bStartWorker\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\r\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x0e\n\x06number\x18\x05 \x01(\r\"7\n\x10\x42\x65ginIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\r\"T\n\x11SignalIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06signal\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x42\x07\n\x05_rank\"m\n\x0bInjectFault\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05\x66or_s\x18\x04 \x01(\x01\x12\x0e\n\x06\x66\x61\x63tor\x18\x05 \x01(\x01\x42\x07\n\x05_rank\"6\n\tCheckHost\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x0c\n\x04slot\x18\x03 \x01(\r\"F\n\rLauncherState\x12\x12\n\nlighthouse\x18\x01 \x01(\t\x12\x0c\n\x04\x63\x61lm\x18\x02 \x01(\x08\x12\x13\n\x0blines_taken\x18\x03 \x01(\x04\"\x99\x03\n\tHostOrder\x12\x32\n\x05start\x18\x01 \x01(\x0b\x32!.torchft_plus.v1.StartIncarnationH\x00\x12\x32\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32!.torchft_plus.v1.BeginIncarnationH\x00\x12\x34\n\x06signal\x18\x03 \x01(\x0b\x32\".torchft_plus.v1.SignalIncarnationH\x00\x12.\n\x06inject\x18\x04 \x01(\x0b\x32\x1c.torchft_plus.v1.InjectFaultH\x00\x12\x11\n\x07\x64iscard\x18\x05 \x01(\tH\x00\x12/\n\x05state\x18\x06 \x01(\x0b\x32\x1e.torchft_plus.v1.LauncherStateH\x00\x12\x0f\n\x05leave\x18\x07 \x01(\tH\x00\x12+\n\x05\x63heck\x18\x08 \x01(\x0b\x32\x1a.torchft_plus.v1.CheckHostH\x00\x12\x34\n\x0cstart_worker\x18\t \x01(\x0b\x32\x1c.torchft_plus.v1.StartWorkerH\x00\x42\x06\n\x04\x62ody2Q\n\x08Launcher\x12\x45\n\x06\x41ttend\x12\x1b.torchft_plus.v1.HostReport\x1a\x1a.torchft_plus.v1.HostOrder(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,27 +36,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RANKEXIT']._serialized_start=138
   _globals['_RANKEXIT']._serialized_end=198
   _globals['_INCARNATIONSTATE']._serialized_start=201
-  _globals['_INCARNATIONSTATE']._serialized_end=376
-  _globals['_EVENTLINE']._serialized_start=378
-  _globals['_EVENTLINE']._serialized_end=416
-  _globals['_CHECKRESULT']._serialized_start=418
-  _globals['_CHECKRESULT']._serialized_end=463
-  _globals['_HOSTREPORT']._serialized_start=466
-  _globals['_HOSTREPORT']._serialized_end=729
-  _globals['_STARTINCARNATION']._serialized_start=732
-  _globals['_STARTINCARNATION']._serialized_end=925
-  _globals['_BEGININCARNATION']._serialized_start=927
-  _globals['_BEGININCARNATION']._serialized_end=982
-  _globals['_SIGNALINCARNATION']._serialized_start=984
-  _globals['_SIGNALINCARNATION']._serialized_end=1068
-  _globals['_INJECTFAULT']._serialized_start=1070
-  _globals['_INJECTFAULT']._serialized_end=1179
-  _globals['_CHECKHOST']._serialized_start=1181
-  _globals['_CHECKHOST']._serialized_end=1235
-  _globals['_LAUNCHERSTATE']._serialized_start=1237
-  _globals['_LAUNCHERSTATE']._serialized_end=1307
-  _globals['_HOSTORDER']._serialized_start=1310
-  _globals['_HOSTORDER']._serialized_end=1665
-  _globals['_LAUNCHER']._serialized_start=1667
-  _globals['_LAUNCHER']._serialized_end=1748
+  _globals['_INCARNATIONSTATE']._serialized_end=396
+  _globals['_EVENTLINE']._serialized_start=398
+  _globals['_EVENTLINE']._serialized_end=436
+  _globals['_CHECKRESULT']._serialized_start=438
+  _globals['_CHECKRESULT']._serialized_end=483
+  _globals['_HOSTREPORT']._serialized_start=486
+  _globals['_HOSTREPORT']._serialized_end=749
+  _globals['_STARTINCARNATION']._serialized_start=752
+  _globals['_STARTINCARNATION']._serialized_end=945
+  _globals['_STARTWORKER']._serialized_start=947
+  _globals['_STARTWORKER']._serialized_end=1040
+  _globals['_BEGININCARNATION']._serialized_start=1042
+  _globals['_BEGININCARNATION']._serialized_end=1097
+  _globals['_SIGNALINCARNATION']._serialized_start=1099
+  _globals['_SIGNALINCARNATION']._serialized_end=1183
+  _globals['_INJECTFAULT']._serialized_start=1185
+  _globals['_INJECTFAULT']._serialized_end=1294
+  _globals['_CHECKHOST']._serialized_start=1296
+  _globals['_CHECKHOST']._serialized_end=1350
+  _globals['_LAUNCHERSTATE']._serialized_start=1352
+  _globals['_LAUNCHERSTATE']._serialized_end=1422
+  _globals['_HOSTORDER']._serialized_start=1425
+  _globals['_HOSTORDER']._serialized_end=1834
+  _globals['_LAUNCHER']._serialized_start=1836
+  _globals['_LAUNCHER']._serialized_end=1917
 # @@protoc_insertion_point(module_scope)

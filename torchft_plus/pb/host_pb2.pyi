@@ -30,7 +30,7 @@ class RankExit(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., status: _Optional[int] = ..., last_lines: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class IncarnationState(_message.Message):
-    __slots__ = ("incarnation", "pids", "master_port", "forked", "ready", "exits", "over", "gone")
+    __slots__ = ("incarnation", "pids", "master_port", "forked", "ready", "exits", "over", "gone", "terminated")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     PIDS_FIELD_NUMBER: _ClassVar[int]
     MASTER_PORT_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +39,7 @@ class IncarnationState(_message.Message):
     EXITS_FIELD_NUMBER: _ClassVar[int]
     OVER_FIELD_NUMBER: _ClassVar[int]
     GONE_FIELD_NUMBER: _ClassVar[int]
+    TERMINATED_FIELD_NUMBER: _ClassVar[int]
     incarnation: str
     pids: _containers.RepeatedScalarFieldContainer[int]
     master_port: int
@@ -47,7 +48,8 @@ class IncarnationState(_message.Message):
     exits: _containers.RepeatedCompositeFieldContainer[RankExit]
     over: bool
     gone: bool
-    def __init__(self, incarnation: _Optional[str] = ..., pids: _Optional[_Iterable[int]] = ..., master_port: _Optional[int] = ..., forked: bool = ..., ready: bool = ..., exits: _Optional[_Iterable[_Union[RankExit, _Mapping]]] = ..., over: bool = ..., gone: bool = ...) -> None: ...
+    terminated: bool
+    def __init__(self, incarnation: _Optional[str] = ..., pids: _Optional[_Iterable[int]] = ..., master_port: _Optional[int] = ..., forked: bool = ..., ready: bool = ..., exits: _Optional[_Iterable[_Union[RankExit, _Mapping]]] = ..., over: bool = ..., gone: bool = ..., terminated: bool = ...) -> None: ...
 
 class EventLine(_message.Message):
     __slots__ = ("log", "line")
@@ -105,6 +107,20 @@ class StartIncarnation(_message.Message):
     dead_rank: int
     def __init__(self, incarnation: _Optional[str] = ..., replica_index: _Optional[int] = ..., host_rank: _Optional[int] = ..., slot: _Optional[int] = ..., master_host: _Optional[str] = ..., master_port: _Optional[int] = ..., number: _Optional[int] = ..., predecessor: _Optional[str] = ..., dead_rank: _Optional[int] = ...) -> None: ...
 
+class StartWorker(_message.Message):
+    __slots__ = ("incarnation", "pool", "index", "slot", "number")
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    POOL_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    SLOT_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    incarnation: str
+    pool: str
+    index: int
+    slot: int
+    number: int
+    def __init__(self, incarnation: _Optional[str] = ..., pool: _Optional[str] = ..., index: _Optional[int] = ..., slot: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+
 class BeginIncarnation(_message.Message):
     __slots__ = ("incarnation", "number")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -158,7 +174,7 @@ class LauncherState(_message.Message):
     def __init__(self, lighthouse: _Optional[str] = ..., calm: bool = ..., lines_taken: _Optional[int] = ...) -> None: ...
 
 class HostOrder(_message.Message):
-    __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave", "check")
+    __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave", "check", "start_worker")
     START_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
@@ -167,6 +183,7 @@ class HostOrder(_message.Message):
     STATE_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     CHECK_FIELD_NUMBER: _ClassVar[int]
+    START_WORKER_FIELD_NUMBER: _ClassVar[int]
     start: StartIncarnation
     begin: BeginIncarnation
     signal: SignalIncarnation
@@ -175,4 +192,5 @@ class HostOrder(_message.Message):
     state: LauncherState
     leave: str
     check: CheckHost
-    def __init__(self, start: _Optional[_Union[StartIncarnation, _Mapping]] = ..., begin: _Optional[_Union[BeginIncarnation, _Mapping]] = ..., signal: _Optional[_Union[SignalIncarnation, _Mapping]] = ..., inject: _Optional[_Union[InjectFault, _Mapping]] = ..., discard: _Optional[str] = ..., state: _Optional[_Union[LauncherState, _Mapping]] = ..., leave: _Optional[str] = ..., check: _Optional[_Union[CheckHost, _Mapping]] = ...) -> None: ...
+    start_worker: StartWorker
+    def __init__(self, start: _Optional[_Union[StartIncarnation, _Mapping]] = ..., begin: _Optional[_Union[BeginIncarnation, _Mapping]] = ..., signal: _Optional[_Union[SignalIncarnation, _Mapping]] = ..., inject: _Optional[_Union[InjectFault, _Mapping]] = ..., discard: _Optional[str] = ..., state: _Optional[_Union[LauncherState, _Mapping]] = ..., leave: _Optional[str] = ..., check: _Optional[_Union[CheckHost, _Mapping]] = ..., start_worker: _Optional[_Union[StartWorker, _Mapping]] = ...) -> None: ...
