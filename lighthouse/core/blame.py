@@ -24,6 +24,8 @@ class Blame:
         """The members of the last quorums that committed nothing, and whether each held the state."""
         self._holders_failed: deque[frozenset[Process]] = deque(maxlen=2)
         """The members of the last failed quorums that had a fault and no joiner. These need not be consecutive."""
+        self._evicted_links: set[frozenset[str]] = set()
+        """The failed links of the groups that were evicted since the last commit."""
         self._delay_ms: dict[str, int] = {}
         self._out_until_ms: dict[str, int] = {}
         self._unprobed: dict[str, None] = {}
@@ -41,6 +43,7 @@ class Blame:
             self._fruitless.clear()
             self._holders_failed.clear()
             self._faults.clear()
+            self._evicted_links.clear()
             for replica_id in (EVERYBODY, *(m.process.replica_id for m in quorum.members)):
                 self._delay_ms.pop(replica_id, None)
         else:
@@ -83,13 +86,14 @@ class Blame:
         """Return the candidate that explains most of the faults between ``members``.
 
         A fault shows that a link failed, but not at which end: an isolated group blames every peer. So choose the
-        candidate that is on the most failed links. Ties go to a candidate that several members blame, then to the one
-        blamed most often, then to one that blames its accusers in turn, and then to the last (candidates are ordered
-        by oldest membership first).
+        candidate that is on the most failed links. Those include links to groups that were evicted since the last
+        commit: evicting them did not help, so the other end may be at fault. Ties go to a candidate that several
+        members blame, then to the one blamed most often, then to one that blames its accusers in turn, and then to the
+        last (candidates are ordered by oldest membership first).
         """
         names = {m.replica_id for m in members}
         faults = Counter((one, other) for _, one, other in self._faults if one in names and other in names)
-        links = Counter(name for link in set(map(frozenset, faults)) for name in link)
+        links = Counter(name for link in {*map(frozenset, faults), *self._evicted_links} for name in link)
         accusers = Counter(peer for _, peer in faults)
         mutual = Counter(peer for reporter, peer in faults if (peer, reporter) in faults)
         votes = Counter(peer for _, peer in faults.elements())
@@ -107,6 +111,7 @@ class Blame:
         self._out_until_ms[replica_id] = now_ms + delay_ms
         if replica_id != EVERYBODY:
             self._unprobed[replica_id] = None
+            self._evicted_links |= {frozenset(key[1:]) for key in self._faults if replica_id in key[1:]}
         self._fruitless.clear()
         if len(self._holders_failed) == 2:
             self._holders_failed.clear()
@@ -123,6 +128,7 @@ class Blame:
     def readmit(self, replica_id: str) -> None:
         """End the eviction of a group that ``awaiting_probe`` has returned."""
         del self._unprobed[replica_id]
+        self._evicted_links = {link for link in self._evicted_links if replica_id not in link}
 
     def readmissions_ms(self) -> Iterable[int]:
         """Return the time at which each evicted group's delay ends."""

@@ -133,3 +133,16 @@ def test_blame_does_not_grow_with_the_number_of_quorums() -> None:
         ended(blame, quorum_id, committed=True)
         sizes.add(len(pickle.dumps(blame)))
     assert len(sizes) == 1
+
+
+def test_a_group_that_fails_with_one_peer_after_another_is_evicted() -> None:
+    blame, (a, b) = Blame(1_000), (process("a"), process("b"))
+    blame.fault(1, "a", "c")
+    blame.leave_out("c", 0)
+    for quorum_id in (1, 2, 3):
+        blame.fault(quorum_id, "a", "b")
+        ended(blame, quorum_id, committed=False)
+    assert blame.most_blamed([a, b], [a, b]) == a
+    ended(blame, 4, committed=True)
+    blame.fault(5, "a", "b")
+    assert blame.most_blamed([a, b], [a, b]) == b

@@ -16,7 +16,7 @@ from torchft_plus.simulator.threads import sleep
 from torchft_plus.simulator.world import Settings
 
 
-def quiet(groups: int, **changes: Any) -> Simulation:
+def quiet(groups: int, seed: int = 0, **changes: Any) -> Simulation:
     usual = {
         "groups": groups,
         "expected_replicas": groups or None,
@@ -24,7 +24,7 @@ def quiet(groups: int, **changes: Any) -> Simulation:
         "slow_message_chance": 0,
         "chaos_ms": 3_000,
     }
-    return Simulation(Settings(0).but(timeouts=Timeouts(1_000, 4_000, 1_000), **usual).but(**changes))
+    return Simulation(Settings(seed).but(timeouts=Timeouts(1_000, 4_000, 1_000), **usual).but(**changes))
 
 
 @pytest.mark.parametrize("delay_ms", range(60, 120, 10))
@@ -100,3 +100,27 @@ def test_a_rank_stuck_in_a_replay_exits_after_its_leader_shut_down_on_an_error(
     monkeypatch.setattr(CatchUp, "_maybe_fail", hang_once)
     assert run.run().incarnations == 3
     assert not stuck[0].alive
+
+
+@pytest.mark.parametrize("seed", [1, 10, 17])
+@pytest.mark.parametrize(
+    ("groups", "victims"), [(3, {0}), (3, {1}), (3, {2}), (5, {0, 1}), (5, {1, 3}), (5, {3, 4})], ids=str
+)
+def test_only_groups_that_are_cut_off_from_their_peers_are_evicted(
+    groups: int, victims: set[int], seed: int
+) -> None:
+    """All still reach the Lighthouse. The first leader that times out ends the quorum for the others."""
+    run = quiet(groups, seed, delay_ms=(0, 3), clock_drift=0.02)
+    links = [(one, other) for one in range(groups) for other in range(groups) if one != other]
+    cut = [(f"host_replica_{one}", f"host_replica_{other}") for one, other in links if victims & {one, other}]
+    healthy = {f"replica_{index}" for index in range(groups) if index not in victims}
+    quorums = run.cluster.quorums.by_id
+
+    def members(quorum: Any) -> set[str]:
+        return {member.process.replica_id for member in quorum.members}
+
+    with run.running():
+        run.world.scheduler.run(1_000)
+        run.cluster.network.cut_off(cut)
+        assert run.world.scheduler.run(60_000, lambda: members(quorums[max(quorums)]) <= healthy)
+    assert all(members(quorum) >= healthy for quorum in quorums.values())

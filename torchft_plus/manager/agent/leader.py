@@ -16,6 +16,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.messages import (
     STANDBY,
     Down,
+    Fault,
     Head,
     Hello,
     Position,
@@ -446,8 +447,10 @@ class LeaderAgent(Agent):
         elif isinstance(effect, TellEach):
             self._send_commands(list(effect.commands))
         elif isinstance(effect, SendUp):
-            if isinstance(effect.message, QuorumRequest) and effect.message.leaving:
-                self._flush_events()  # The Lighthouse may close the stream in reply.
+            if isinstance(effect.message, QuorumRequest):
+                self._report_unreached()  # Before the request, which may complete the round.
+                if effect.message.leaving:
+                    self._flush_events()  # The Lighthouse may close the stream in reply.
             if self._client is not None:
                 self._client.send(effect.message)
         elif isinstance(effect, Emit):
@@ -457,6 +460,12 @@ class LeaderAgent(Agent):
             self.group_lost(effect.reason)
         else:
             self._connect_mesh(effect)
+
+    def _report_unreached(self) -> None:
+        if self._mesh is not None and self._client is not None:
+            for name in self._mesh.take_unreached():
+                reason = f"could not connect the groups' leaders: no connection to {name}"
+                self._client.send(Fault(self._mesh.quorum.id, name, reason))
 
     def _send_commands(self, commands: list[pb.Command]) -> None:
         for rank in range(1, len(commands)):

@@ -7,6 +7,7 @@ identifies a missing member, and detects a broken connection immediately. It liv
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import cast
 
@@ -169,6 +170,9 @@ class Mesh:
         self._ranks: dict[FrameConnection, int] = {}
         self._missed_fences: dict[int, pb.PeerFrame] = {}
         """For neighbours that connect after the fence. Without it they would blame this leader when it disconnects."""
+        self._attempts: dict[int, asyncio.Task[pb.PeerHello]] = {}
+        """The connection attempts that have not been reported as failed, by rank."""
+        self._overdue_s = math.inf
         self._closed = False
 
     async def connect(
@@ -187,6 +191,7 @@ class Mesh:
             )
             for rank in self._relay.topology.beyond
         }
+        self._attempts, self._overdue_s = dict(tasks), end_s - timeout_ms / 2000
         if tasks:
             try:
                 done, pending = await asyncio.wait(
@@ -200,10 +205,12 @@ class Mesh:
             errors = {rank: task.exception() for rank, task in tasks.items() if task in done}
             for rank, error in errors.items():
                 if error is not None:
+                    self._attempts.pop(rank, None)
                     refused = isinstance(error, PeerRefused)
                     raise MeshError(f"no connection to {self._name(rank)}: {error}", rank, refused)
             for rank, task in tasks.items():
                 if task in pending:
+                    self._attempts.pop(rank, None)
                     raise MeshError(f"{self._name(rank)} did not connect within {timeout_ms} ms", rank)
                 hellos[rank] = task.result()
         self._carry_out(self._relay.connected(hellos))
@@ -214,6 +221,20 @@ class Mesh:
                 f"a group elsewhere in the tree of leaders did not connect within {timeout_ms} ms", None
             )
         return self._hellos.result()
+
+    def take_unreached(self) -> list[str]:
+        """Return the neighbours that ``connect`` has not named, but that failed or are missing after half its timeout.
+
+        Each is returned once. The first fault ends a quorum for all members, so without these the Lighthouse would
+        learn of one failed link only, and could not tell which end of it is cut off (rule L8).
+        """
+        attempts, self._attempts = self._attempts, {}
+        overdue = self._loop.time() >= self._overdue_s
+        return [
+            self._name(rank)
+            for rank, task in attempts.items()
+            if (task.exception() is not None if task.done() and not task.cancelled() else overdue)
+        ]
 
     def send(self, frame: pb.PeerFrame) -> None:
         """Send a frame to all other leaders."""
