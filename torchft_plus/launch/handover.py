@@ -25,7 +25,12 @@ def check_adoptable(run: RunFile, history: RunHistory, folder: Path) -> None:
     wanted = run.launch.cluster.hosts_per_replica
     size = next((len(spawn.texts("hosts")) for spawn in history.spawns.values()), wanted)
     groups = len(history.description.texts("groups"))
-    for key, now, before in (("replicas", run.launch.replicas, groups), ("hosts_per_replica", wanted, size)):
+    ranks = run.launch.ranks_per_replica  # Earlier releases did not log it.
+    for key, now, before in (
+        ("replicas", run.launch.replicas, groups),
+        ("hosts_per_replica", wanted, size),
+        ("ranks_per_replica", ranks, history.description.integer("ranks_per_replica", ranks)),
+    ):
         if now != before:
             raise ConfigError(
                 f"launch.{key} is {now}, but the run in {folder} was started with {before}: restore that value to"
