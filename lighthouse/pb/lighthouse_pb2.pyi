@@ -286,7 +286,7 @@ class StatusReply(_message.Message):
     def __init__(self, jobs: _Optional[_Iterable[_Union[JobStatus, _Mapping]]] = ..., http_port: _Optional[int] = ...) -> None: ...
 
 class JobStatus(_message.Message):
-    __slots__ = ("job_id", "epoch", "quorum", "round", "waiting", "peers", "story")
+    __slots__ = ("job_id", "epoch", "quorum", "round", "waiting", "peers", "story", "readers")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FIELD_NUMBER: _ClassVar[int]
@@ -294,6 +294,7 @@ class JobStatus(_message.Message):
     WAITING_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
     STORY_FIELD_NUMBER: _ClassVar[int]
+    READERS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     epoch: int
     quorum: Quorum
@@ -301,7 +302,8 @@ class JobStatus(_message.Message):
     waiting: str
     peers: _containers.RepeatedCompositeFieldContainer[PeerStatus]
     story: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, job_id: _Optional[str] = ..., epoch: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., round: _Optional[str] = ..., waiting: _Optional[str] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., story: _Optional[_Iterable[str]] = ...) -> None: ...
+    readers: _containers.RepeatedCompositeFieldContainer[ReaderStatus]
+    def __init__(self, job_id: _Optional[str] = ..., epoch: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., round: _Optional[str] = ..., waiting: _Optional[str] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., story: _Optional[_Iterable[str]] = ..., readers: _Optional[_Iterable[_Union[ReaderStatus, _Mapping]]] = ...) -> None: ...
 
 class PeerStatus(_message.Message):
     __slots__ = ("process", "connected", "asked", "state", "position", "address", "silent_ms")
@@ -384,3 +386,105 @@ class ActReply(_message.Message):
     SENTENCE_FIELD_NUMBER: _ClassVar[int]
     sentence: str
     def __init__(self, sentence: _Optional[str] = ...) -> None: ...
+
+class WeightsRequest(_message.Message):
+    __slots__ = ("job_id", "name", "address", "leaving", "learner", "reader")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    LEAVING_FIELD_NUMBER: _ClassVar[int]
+    LEARNER_FIELD_NUMBER: _ClassVar[int]
+    READER_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    name: str
+    address: str
+    leaving: bool
+    learner: WeightsLearner
+    reader: WeightsReader
+    def __init__(self, job_id: _Optional[str] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., leaving: bool = ..., learner: _Optional[_Union[WeightsLearner, _Mapping]] = ..., reader: _Optional[_Union[WeightsReader, _Mapping]] = ...) -> None: ...
+
+class WeightsHeld(_message.Message):
+    __slots__ = ("head", "digest", "age_ms")
+    HEAD_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    head: Head
+    digest: str
+    age_ms: int
+    def __init__(self, head: _Optional[_Union[Head, _Mapping]] = ..., digest: _Optional[str] = ..., age_ms: _Optional[int] = ...) -> None: ...
+
+class WeightsLearner(_message.Message):
+    __slots__ = ("replica_id", "group_rank", "group_world_size", "parts")
+    REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_RANK_FIELD_NUMBER: _ClassVar[int]
+    GROUP_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PARTS_FIELD_NUMBER: _ClassVar[int]
+    replica_id: str
+    group_rank: int
+    group_world_size: int
+    parts: _containers.RepeatedCompositeFieldContainer[WeightsHeld]
+    def __init__(self, replica_id: _Optional[str] = ..., group_rank: _Optional[int] = ..., group_world_size: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[WeightsHeld, _Mapping]]] = ...) -> None: ...
+
+class WeightsReader(_message.Message):
+    __slots__ = ("id", "worker", "version", "query")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    WORKER_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    QUERY_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    worker: str
+    version: WeightsHeld
+    query: WeightsQuery
+    def __init__(self, id: _Optional[str] = ..., worker: _Optional[str] = ..., version: _Optional[_Union[WeightsHeld, _Mapping]] = ..., query: _Optional[_Union[WeightsQuery, _Mapping]] = ...) -> None: ...
+
+class WeightsQuery(_message.Message):
+    __slots__ = ("at_least", "wait_ms", "direct", "failed")
+    AT_LEAST_FIELD_NUMBER: _ClassVar[int]
+    WAIT_MS_FIELD_NUMBER: _ClassVar[int]
+    DIRECT_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    at_least: int
+    wait_ms: int
+    direct: bool
+    failed: _containers.RepeatedCompositeFieldContainer[WeightsSource]
+    def __init__(self, at_least: _Optional[int] = ..., wait_ms: _Optional[int] = ..., direct: bool = ..., failed: _Optional[_Iterable[_Union[WeightsSource, _Mapping]]] = ...) -> None: ...
+
+class WeightsSource(_message.Message):
+    __slots__ = ("address", "digest")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    digest: str
+    def __init__(self, address: _Optional[str] = ..., digest: _Optional[str] = ...) -> None: ...
+
+class WeightsReply(_message.Message):
+    __slots__ = ("head", "age_ms", "digests", "learners", "readers")
+    HEAD_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    LEARNERS_FIELD_NUMBER: _ClassVar[int]
+    READERS_FIELD_NUMBER: _ClassVar[int]
+    head: Head
+    age_ms: int
+    digests: _containers.RepeatedScalarFieldContainer[str]
+    learners: _containers.RepeatedCompositeFieldContainer[WeightsSource]
+    readers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, head: _Optional[_Union[Head, _Mapping]] = ..., age_ms: _Optional[int] = ..., digests: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[_Union[WeightsSource, _Mapping]]] = ..., readers: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ReaderStatus(_message.Message):
+    __slots__ = ("worker", "name", "head", "digest", "age_ms", "steps_behind", "silent_ms")
+    WORKER_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    HEAD_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    STEPS_BEHIND_FIELD_NUMBER: _ClassVar[int]
+    SILENT_MS_FIELD_NUMBER: _ClassVar[int]
+    worker: str
+    name: str
+    head: Head
+    digest: str
+    age_ms: int
+    steps_behind: int
+    silent_ms: int
+    def __init__(self, worker: _Optional[str] = ..., name: _Optional[str] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., digest: _Optional[str] = ..., age_ms: _Optional[int] = ..., steps_behind: _Optional[int] = ..., silent_ms: _Optional[int] = ...) -> None: ...
