@@ -123,7 +123,7 @@ def test_lightning_refuses(manager, tmp_path, monkeypatch, name, arguments):
 
 def test_an_older_framework_is_refused_and_a_newer_one_gives_a_warning(monkeypatch, caplog):
     with caplog.at_level(logging.WARNING):
-        for package in support.TESTED:
+        for package in ("transformers", "accelerate", "lightning", "trl"):
             support.check_version(package)
         assert caplog.messages == []
         monkeypatch.setitem(support.TESTED, "lightning", (1, 9))

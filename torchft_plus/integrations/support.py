@@ -11,7 +11,14 @@ from torchft_plus.titan.versions import numbers
 
 logger = logging.getLogger(__name__)
 
-TESTED = {"transformers": (5, 27), "accelerate": (1, 16), "lightning": (2, 6)}
+TESTED = {
+    "transformers": (5, 27),
+    "accelerate": (1, 16),
+    "lightning": (2, 6),
+    "trl": (1, 20),
+    "torchrl": (0, 15),
+    "deepspeed": (0, 19),
+}
 
 
 def check_version(package: str) -> None:
