@@ -143,6 +143,9 @@ class EpochDataLoader:
         self._family = f"{name}: "
         order = f"seed {seed}" if shuffle or sampler is not None else "in order"
         self._name = f"{name}: all groups, {samples} samples, {order}"
+        self._inside = f"{self._name}, inside"
+        """Key in ``HeldValues.begun`` for the epoch whose batch loop is running, or -1."""
+        self._yields_nothing = False
         self._indices = _Indices()
         # torch's loader draws a seed for its workers. Keep that draw off the default generator, which the model uses.
         self._generator = torch.Generator()
@@ -238,11 +241,17 @@ class EpochDataLoader:
     def epochs(self, stop: int, *, start: int = 0) -> Iterator[int]:
         """Yield the run's epochs below ``stop``. In a restarted or resumed group, the first is the run's current one.
 
+        If a checkpoint was saved within the batch loop, after an epoch's last batch, that epoch comes first and has no
+        batches, so that the code after its batch loop still runs.
+
         Args:
             stop: the number of epochs of the whole run.
             start: the first epoch, if the script has loaded a checkpoint of its own that has no data position.
         """
         self.set_epoch(start)
+        if (unclosed := self._unclosed_epoch()) is not None and start <= unclosed < stop:
+            yield from self._close(unclosed, last=unclosed + 1 == stop)
+        self._held.begun[self._inside] = -1
         while self.epoch < stop:
             if (last := self._manager.last_outcome) is None or last.refused:
                 self._begin_step()  # Otherwise the position is known, and the epoch's opening code runs between steps.
@@ -251,6 +260,7 @@ class EpochDataLoader:
             self._held.restore(self._manager.state)
             self.set_epoch(epoch)
             yield epoch
+            self._held.begun[self._inside] = -1
             self.set_epoch(epoch + 1)
 
     def __iter__(self) -> Iterator[Any]:
@@ -261,6 +271,10 @@ class EpochDataLoader:
                 a checkpoint starts at an earlier epoch.
             ValueError: the committed position belongs to a different dataset length or seed.
         """
+        if self._yields_nothing:
+            self._held.restore(self._manager.state)  # The checkpoint includes the epoch's opening code.
+            self._held.release()
+            return
         self._settle()
         if self._draw is not None and any(part.has_inputs() for part in self._manager.attached):
             raise self._too_many()
@@ -271,6 +285,12 @@ class EpochDataLoader:
                 f"the checkpoint is in epoch {self.epoch}, but the loop starts at epoch {epoch}: write the loop as "
                 "`for epoch in loader.epochs(n)`"
             )
+        if (unclosed := self._unclosed_epoch()) is not None:
+            logger.warning(
+                "the checkpoint was saved before the code that follows the batches of epoch %d, and this loop skips that "
+                "code. To run it, write the loop as `for epoch in loader.epochs(n)`",
+                unclosed,
+            )
         while (draw := self._draw or self._start_draw(epoch)) is not None:
             if draw.count == draw.needed:
                 raise self._too_many()
@@ -279,7 +299,11 @@ class EpochDataLoader:
             batch = next(reader)
             draw.end = reader_at = self._plan.after_batch(draw.end)
             draw.count += 1
-            yield batch
+            self._held.begun[self._inside] = epoch
+            try:
+                yield batch
+            finally:
+                self._held.begun[self._inside] = -1
 
     # --- for the Manager (DataOfSteps) ---
 
@@ -306,6 +330,29 @@ class EpochDataLoader:
 
     def _position(self) -> int:
         return self._plan.first_readable(max(self._committed(), self._loop_epoch * self._plan.samples))
+
+    def _unclosed_epoch(self) -> int | None:
+        """Return the epoch of a loaded checkpoint that has all its batches, but not its closing code. Otherwise None."""
+        epoch = self._held.begun.get(self._inside, -1)
+        complete = epoch >= 0 and self._committed() == (epoch + 1) * self._plan.samples
+        return epoch if complete and not self._manager.started else None
+
+    def _close(self, epoch: int, last: bool) -> Iterator[int]:
+        """Yield ``epoch`` without batches. No step begins, so its closing code sees the checkpoint's state."""
+        logger.warning(
+            "the checkpoint was saved after the last batch of epoch %d, so that epoch now runs without batches, to reach "
+            "the code after its batch loop. To skip that code, loop over loader.epochs(n, start=loader.epoch)",
+            epoch,
+        )
+        if script_state := getattr(self._manager, "script_state", None):
+            script_state.register(())  # Schedulers are otherwise registered at the first step.
+        self._held.hold(self._manager.state)
+        self._yields_nothing, self._held.repeats_epoch_end = True, not last
+        try:
+            yield epoch
+        finally:
+            self._yields_nothing = self._held.repeats_epoch_end = False
+            self._held.release()
 
     def _begin_step(self) -> None:
         """Begin a step, which tells a restarted group the run's position. The script may still be setting up."""

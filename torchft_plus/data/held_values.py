@@ -13,13 +13,20 @@ from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.sources import OptimizerSource, ValuesSource
 from torchft_plus.state.model.values import Json
 
+_NAME = "torchft_plus_epochs"
+
 
 class HeldValues:
     """A copy of the shared plain values and optimizer options. All loaders of a Manager share one."""
 
     def __init__(self) -> None:
         self.begun: dict[str, int] = {}
-        """By loader, the last epoch whose opening code the values include. It is sent and saved with them."""
+        """By loader, the last epoch whose opening code the values include, and the epoch whose batch loop is running.
+
+        It is sent and saved with the values.
+        """
+        self.repeats_epoch_end = False
+        """The script is running the closing code of a checkpoint's epoch, which the run may have left long ago."""
         self._values: dict[str, Json] = {}
 
     def hold(self, state: StateRegistry) -> None:
@@ -40,12 +47,12 @@ class HeldValues:
 _by_manager: WeakKeyDictionary[Manager, HeldValues] = WeakKeyDictionary()
 
 
-def held_values_of(manager: Manager) -> HeldValues:
-    """Return the Manager's ``HeldValues``, which the first call creates and registers."""
-    if manager not in _by_manager:
-        held = _by_manager[manager] = HeldValues()
-        manager.state.register_values("torchft_plus_epochs", held.begun.copy, held.begun.update, shared=False)
-    return _by_manager[manager]
+def held_values_of(manager: Manager, register: bool = True) -> HeldValues:
+    """Return the Manager's ``HeldValues``. The first call with ``register`` adds them to the Manager's state."""
+    held = _by_manager.setdefault(manager, HeldValues())
+    if register and _NAME not in manager.state.sources:
+        manager.state.register_values(_NAME, held.begun.copy, held.begun.update, shared=False)
+    return held
 
 
 def _values(state: StateRegistry) -> dict[str, Json]:

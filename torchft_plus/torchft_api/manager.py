@@ -20,6 +20,7 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
+from torchft_plus.data.held_values import held_values_of
 from torchft_plus.data.place import group_in_run
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -408,7 +409,8 @@ class Manager(NativeManager):
         permanently after ``shutdown``. Before the first step, the writer is the group whose replica id ends in the index 0.
         """
         if self._writer_group is None:
-            return re.search(r"(?<!\d)0+$", self.replica_id()) is not None
+            first = re.search(r"(?<!\d)0+$", self.replica_id()) is not None
+            return first and not held_values_of(self, register=False).repeats_epoch_end
         return self._writer_group
 
     # --- checkpoints of the whole job ---
@@ -476,12 +478,14 @@ class Manager(NativeManager):
     def progress(self) -> dict[str, Any]:
         """Return the committed step and data positions as JSON values, to be stored in a checkpoint of your own."""
         state = {**self.state_dict(), "positions": self.positions, "reader_states": self.reader_states}
-        return state | {VERSION_KEY: STATE_DICT_FORMAT}
+        epochs = held_values_of(self, register=False).begun.copy()
+        return state | {"epochs": epochs, VERSION_KEY: STATE_DICT_FORMAT}
 
     def load_progress(self, progress: Mapping[str, Any]) -> None:
         """Load the result of ``progress`` before the first step, together with the state that was saved with it."""
         self.load_state_dict(dict(progress))
         self.restore_head(self.head(), progress["positions"], progress["reader_states"])
+        held_values_of(self, register=False).begun.update(progress.get("epochs", {}))
 
     def _save_postponed(self) -> None:
         while self._postponed_saves:

@@ -189,6 +189,44 @@ def test_a_save_at_the_end_of_an_epoch_replaces_the_one_after_its_last_step(tmp_
     assert (resumed.log, resumed.result()) == (whole.log[3:], whole.result())
 
 
+@pytest.mark.parametrize("own_format", [False, True])
+@pytest.mark.parametrize("saved_at", [3, 6])
+def test_a_job_that_was_saved_after_an_epochs_last_batch_runs_that_epochs_closing_code(
+    tmp_path, own_format, saved_at
+):
+    def parts(job):
+        return job.net, job.optimizer, job.at_start, job.at_end, job.scaler
+
+    def save():
+        if manager.current_step() == saved_at:
+            manager.save_checkpoint(tmp_path)
+            torch.save([manager.progress(), *(one.state_dict() for one in parts(whole))], tmp_path / "own")
+
+    def epochs():
+        for epoch in resumed.loader.epochs(2):
+            with manager.busy("validating"):
+                writers.append((epoch, manager.is_writer()))
+            yield epoch
+
+    with new_job() as manager:
+        whole = Job(manager)
+        whole.run(whole.loader.epochs(2), save)
+    with new_job() as manager:
+        resumed, writers = Job(manager), []
+        if own_format:
+            progress, *states = torch.load(tmp_path / "own")
+            manager.load_progress(progress)
+            for part, state in zip(parts(resumed), states, strict=True):
+                part.load_state_dict(state)
+        else:
+            assert manager.load_checkpoint(tmp_path)
+        resumed.run(epochs())
+    assert (resumed.log, resumed.result()) == (whole.log[saved_at:], whole.result())
+    assert resumed.optimizer.param_groups[0]["lr"] == pytest.approx(0.01 * 0.45**2)
+    # Other groups may be far ahead of the checkpoint, unless it is the run's last.
+    assert writers[0] == ((0, False) if saved_at == 3 else (1, True))
+
+
 def test_a_save_before_the_update_is_postponed_and_progress_is_json(manager, tmp_path):
     inner = net()
     model, optimizer = prepare(manager, inner, torch.optim.SGD(inner.parameters(), 0.1))
