@@ -28,6 +28,7 @@ FLOORS = [
     "commands",
     "cli torchft_api preload",
     "integrations",
+    "rl",
     "checkpointing coordination ddp futures local_sgd optim otel parameter_server process_group work",
     "__init__ __main__",
 ]

@@ -73,6 +73,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "fatal": {"reason": str, "status": int | None},
     "nonfinite": {"step": int, "in_a_row": int},
     "busy": {"step": int, "activity": str},
+    "phase": {"step": int, "name": str},
     "away": {"step": int, "activity": str},
     "saving": {"step": int, "last": bool},
     "saved": {"step": int, "last": bool},

@@ -6,6 +6,7 @@ from collections import deque
 
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind
+from lighthouse.history.phases import Phases
 from lighthouse.history.stalls import Stalls
 from lighthouse.history.timeline import Failure, Timeline
 
@@ -26,6 +27,7 @@ class Absences:
         self.unit = unit
         self._step = self._quorum_id = 0
         self._has_launcher = False
+        self._phases = Phases()
         self._timelines: dict[str, Timeline] = {}
         self._committed_at: dict[str, float] = {}
         """The time of each healthy group's last commit."""
@@ -77,6 +79,7 @@ class Absences:
     def add(self, event: Event) -> None:
         """Process one event."""
         group = event.subject
+        self._phases.add(event)
         self._has_launcher |= event.replica_id == "launcher"
         if event.kind == "in_sync":
             self._in_sync.add(group)
@@ -241,4 +244,5 @@ class Absences:
             failure.gap_s = max(failure.gap_s or 0.0, gap_s)
         self.longest_gap_s = max(self.longest_gap_s or 0.0, gap_s)
         trouble = self._last_trouble[1] if self._last_trouble[0] >= since else ""
+        gap_s -= self._phases.seconds(since, since + gap_s)
         self.stalls.add(step, gap_s, "; ".join(failure.what for failure in failures) or trouble)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from lighthouse.history.event import Event
 from lighthouse.history.faults import crash_message
+from lighthouse.history.phases import Phases
 from lighthouse.history.progress import Activity, RunProgress, loss_of
 from lighthouse.history.stragglers import SLOW_SHARE, Stragglers
 
@@ -89,6 +90,9 @@ class Charts:
         """The Lighthouse's recent decisions, with their times."""
         self.stragglers = Stragglers()
         self._progress = progress
+        self._phases = Phases()
+        self._outside_phases_s: deque[float] = deque(maxlen=RECENT_STEPS)
+        """The durations of the recent steps, without their phases."""
         self._has_begun = False
         self._steps_in_a_point = 1
         self._step = self._furthest_step = self._quorum_id = 0
@@ -108,6 +112,7 @@ class Charts:
             self.began = self._committed_at = event.time
             self._has_begun = event.replica_id != "lighthouse"
         self.latest = max(self.latest, event.time)
+        self._phases.add(event)
         if event.replica_id == "lighthouse" and (message := event.text("sentence")):
             self.decisions.append((event.time, message))
             if event.kind == "lost" and event.fields.get("left") and event.subject in self.groups:
@@ -137,10 +142,8 @@ class Charts:
         """Return how long the run has been stalled, or 0. Without this, the rates would not drop during a stall."""
         if not self.recent:
             return 0.0
-        since_s, step_s = (
-            now_s - self.recent[-1].time,
-            statistics.fmean(point.seconds for point in self.recent),
-        )
+        since_s = now_s - self.recent[-1].time - self._phases.seconds(self.recent[-1].time, now_s)
+        step_s = statistics.fmean(point.seconds for point in self.recent)
         return since_s if since_s > 2 * step_s + _IDLE_AFTER_S else 0.0
 
     def recent_s(self, now_s: float) -> float:
@@ -231,10 +234,12 @@ class Charts:
         if not self._step:
             self.account["the start"] += seconds
             return 0.0
-        normal_s = statistics.median(point.seconds for point in self.recent) if self.recent else seconds
-        if seconds > _STALL * normal_s:
-            self.account[self._trouble or "slow steps"] += seconds - normal_s
-            seconds = normal_s
+        outside_s = seconds - self._phases.seconds(event.time - seconds, event.time)
+        normal_s = statistics.median(self._outside_phases_s or [outside_s])
+        self._outside_phases_s.append(outside_s)
+        if outside_s > _STALL * normal_s:
+            self.account[self._trouble or "slow steps"] += outside_s - normal_s
+            seconds -= outside_s - normal_s
         if event.fields.get("skipped") or event.integer("step") <= self._furthest_step:
             self.account["skipped steps" if event.fields.get("skipped") else "steps taken again"] += seconds
             return 0.0

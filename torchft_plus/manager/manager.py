@@ -70,7 +70,7 @@ class Manager:
         self._refusals = 0
         self._weight = self._step_weight = 1.0
         self._warned_of_late_weight = False
-        self._activity = ""
+        self._activity = self._phase = ""
         self._unapplied = False
         """The last step was committed, and ``record_or_step`` has not been called since."""
         self._pace = Pace()
@@ -310,6 +310,8 @@ class Manager:
             self._first_start()
         if self._loop.core.quorum is None:
             self._loop.wait_first_quorum(first_quorum_timeout_s)
+            if self._phase:
+                self._enter_phase(self._phase)  # The leader drops reports until all its ranks are ready.
         elif self.in_step:
             self._loop.start_over()
         if not (self.in_step or self._loop.core.catching_up or in_backward):
@@ -449,6 +451,44 @@ class Manager:
             self._activity = outer
             self._runtime.touch()
             self._loop.busy(outer)
+
+    @contextmanager
+    def phase(self, name: str) -> Generator[None]:
+        """Mark long work that belongs to the step, such as collecting rollouts. The other groups wait for it.
+
+        The block may take up to ``busy_timeout``, and the run's summary does not count it as a stall. A group that dies
+        in it is noticed as quickly as ever. Any subset of the groups, and of a group's ranks, may call this. Begin the
+        step first, so that joining groups can download the state meanwhile.
+
+        Args:
+            name: label for logs, for example "collecting".
+
+        Raises:
+            ValueError: ``name`` is not 1 to 100 printable characters.
+
+        Example::
+
+            manager.ensure_step()
+            if manager.is_participating():
+                with manager.phase("collecting"):
+                    batch = rollout(policy)
+        """
+        if not (isinstance(name, str) and name.isprintable() and 0 < len(name) <= 100):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise ValueError(
+                f'the name of a phase is {name!r}: give 1 to 100 printable characters, such as "collecting"'
+            )
+        outer = self._phase
+        self._enter_phase(name)
+        try:
+            yield
+        finally:
+            self._enter_phase(outer)
+
+    def _enter_phase(self, name: str) -> None:
+        self._phase = name
+        self._runtime.touch()
+        if not self._shut:
+            self._agent.report(pb.RankFrame(busy=pb.RankBusy(phase=name)))
 
     # --- status ------------------------------------------------------------------------------------------------------
 

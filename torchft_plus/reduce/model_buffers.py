@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 
 import torch
 from torch import nn
@@ -30,10 +31,37 @@ class BufferPlace:
         bound = self.owner._buffers.get(self.key)  # pyright: ignore[reportPrivateUsage]
         return None if bound is None else local_part(bound.detach())
 
+    def identity(self) -> int:
+        """Return a number that is equal for all places that currently hold the same tensor."""
+        return id(self.owner._buffers.get(self.key))  # pyright: ignore[reportPrivateUsage]
+
 
 def persistent_buffers(module: nn.Module) -> list[BufferPlace]:
     """All persistent buffers of ``module`` that hold a tensor, each under every name that it has."""
     return [place for place in _persistent_places(module) if place.tensor() is not None]
+
+
+def split_shared(
+    places: Sequence[BufferPlace], patterns: Sequence[str]
+) -> tuple[list[BufferPlace], list[BufferPlace]]:
+    """Return the buffers whose names match one of the glob ``patterns``, and the others.
+
+    A tensor that has several names is shared under all of them if one matches.
+
+    Raises:
+        ValueError: a pattern matches no buffer.
+    """
+    matched: set[int] = set()
+    for pattern in patterns:
+        found = {place.identity() for place in places if fnmatchcase(place.name, pattern)}
+        if not found:
+            names = ", ".join(place.name for place in places[:20]) or "none"
+            raise ValueError(
+                f"shared_buffers has {pattern!r}, which matches no persistent buffer of: {names}"
+            )
+        matched |= found
+    shared = [place for place in places if place.identity() in matched]
+    return shared, [place for place in places if place.identity() not in matched]
 
 
 class ModelBuffers:
@@ -62,6 +90,7 @@ class ModelBuffers:
         self._module = module
         self._bound = [] if module is None else [one._buffers for one in module.modules()]  # pyright: ignore[reportPrivateUsage]
         self._number = self._count_bound()
+        self._known = {place.name for place in ([] if module is None else persistent_buffers(module))}
         entries = [_entry(place) for place in self._reduced]
         self.layout: BucketLayout = plan(entries, flags=False)
         self._entries = entries
@@ -160,9 +189,8 @@ class ModelBuffers:
             self._tensor(index)
         if self._module is None or self._count_bound() == self._number:
             return
-        known = {place.name for place in self._reduced}
         for place in persistent_buffers(self._module):
-            if place.name not in known:
+            if place.name not in self._known:
                 raise ValueError(
                     f"buffer {place.name} was added after the model was wrapped, so it is not averaged: register it "
                     "with a tensor before DistributedDataParallel(...), or with persistent=False if it is not state, or wrap "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
@@ -18,7 +18,7 @@ from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.fingerprints import version
 from torchft_plus.reduce.layout import FIRST_BUCKET_BYTES
 from torchft_plus.reduce.local_tensors import local_part
-from torchft_plus.reduce.model_buffers import persistent_buffers
+from torchft_plus.reduce.model_buffers import persistent_buffers, split_shared
 from torchft_plus.reduce.outputs import graph_tensors
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.torchft_api.manager import Manager
@@ -97,6 +97,9 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         bucket_cap_mb: bucket size in MiB. Default: the Manager's setting of that name (25).
         buffers: with "reduce", persistent buffers (BatchNorm statistics) are averaged in each step. With "local", each
             replica keeps its own, and they are only rolled back if a step is refused.
+        shared_buffers: names or glob patterns of persistent buffers that are equal in all replicas without averaging,
+            which would round them: constants, and target networks that an optimizer's hook updates. They are sent to
+            joining groups and compared between replicas. A forward must not change them.
         check_finite: exclude a group with infinite or NaN gradients from that step. True checks all values, at the cost
             of one pass over them. "sample" checks a few thousand values per bucket, and none in a process with a
             ``GradScaler``, which must see its overflows. False averages non-finite values, as torch does.
@@ -116,6 +119,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         *,
         bucket_cap_mb: float | None = None,
         buffers: Literal["reduce", "local"] = "reduce",
+        shared_buffers: Sequence[str] = (),
         check_finite: bool | Literal["sample"] = "sample",
         codec: Codec | None = None,
         error_feedback: bool = False,
@@ -128,7 +132,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         if buffers not in ("reduce", "local"):
             raise ValueError(f'buffers is {buffers!r}: it must be "reduce" or "local"')
         self.module = module
-        persistent = persistent_buffers(module)
+        patterns = [shared_buffers] if isinstance(shared_buffers, str) else shared_buffers
+        shared, persistent = split_shared(persistent_buffers(module), patterns)
         self.reducer: _Reducer = _Reducer(  # pyright: ignore[reportIncompatibleVariableOverride]
             list(module.named_parameters()),
             first_bucket_bytes=FIRST_BUCKET_BYTES,
@@ -167,7 +172,9 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         """Identity and version of each gradient after such a task, by parameter index."""
         manager.attach(self.reducer)
         manager.training_loop.models.append(self)
-        manager.script_state.adopt_model(module, [one.name for one in persistent if buffers == "local"])
+        manager.ranks.never_average(shared)
+        local = [one.name for one in persistent if buffers == "local"]
+        manager.script_state.adopt_model(module, local, advanced_by_optimizer=bool(shared))
 
     # --- torch's interface -------------------------------------------------------------------------------------------
 

@@ -100,6 +100,7 @@ class GroupRanks:
         self._trained: list[Parameter] = []
         self._plain: list[_Member] = []
         self._buffers: list[BufferPlace] = []
+        self._unaveraged: list[BufferPlace] = []
         self._reports: list[RankReport] = []
         self._start, self._first_difference = Start.EQUAL, ""
         self._copies: list[Copy] = []
@@ -128,6 +129,10 @@ class GroupRanks:
         """Take note of a wrapped model. ``copies`` pairs its parameters with the global copies that are reduced instead."""
         self._models.append((module, buffers))
         self._originals |= {id(shared): parameter for parameter, shared in copies}
+
+    def never_average(self, buffers: Iterable[BufferPlace]) -> None:
+        """Take note of a wrapped model's ``shared_buffers``."""
+        self._unaveraged += buffers
 
     def set_local(self, parts: Iterable[nn.Module | torch.Tensor]) -> None:
         """See ``Manager.set_rank_local``."""
@@ -371,6 +376,7 @@ class GroupRanks:
                     replace(place, name=name)
                     for place in persistent_buffers(model)
                     if id(place.owner) in owners
+                    and place not in self._unaveraged
                     and (name := f"buffer {place.name} of model {number}") in found
                 ]
         return found

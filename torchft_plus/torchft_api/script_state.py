@@ -36,7 +36,7 @@ class ScriptState:
         self.callables: dict[str, tuple[LoadState, SaveState]] = {}
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self._wrappers: list[torch.optim.Optimizer] = []
-        self._models: list[tuple[nn.Module, list[str]]] = []
+        self._models: list[tuple[nn.Module, list[str], bool]] = []
         self._names: set[str] = set()
         """Names that ``unused_name`` has returned."""
         self._registered_optimizers: set[str] = set()
@@ -49,9 +49,11 @@ class ScriptState:
         self._names.add(name)
         return name
 
-    def adopt_model(self, module: nn.Module, local_buffers: list[str]) -> None:
+    def adopt_model(
+        self, module: nn.Module, local_buffers: list[str], advanced_by_optimizer: bool = False
+    ) -> None:
         """Add a wrapped model. It is registered unless the script registers some of its parameters itself."""
-        self._models.append((module, local_buffers))
+        self._models.append((module, local_buffers, advanced_by_optimizer))
 
     def adopt_optimizer(
         self, name: str, optimizer: torch.optim.Optimizer, *wrappers: torch.optim.Optimizer
@@ -115,14 +117,15 @@ class ScriptState:
 
     def _register_models(self) -> None:
         state, models, self._models = self._manager.state, self._models, []
-        for module, local_buffers in models:
+        for module, local_buffers, advanced in models:
             if any(hasattr(one, "reshard") for one in module.modules()):
                 if current_task() != -1:
                     continue  # Within a backward, FSDP2 holds gathered parameters in place of the shards.
                 reshard_all()  # FSDP2 also holds them after an evaluation.
             parameters = [(name, one) for name, one in module.named_parameters() if local_part(one).numel()]
             if parameters and len(state.missing(parameters)) == len(parameters):
-                state.register_module(self.unused_name("model"), module, local_buffers)
+                name = self.unused_name("model")
+                state.register_module(name, module, local_buffers, advanced_by_optimizer=advanced)
 
     def _register_scaler(self, scalers: Sequence[torch.amp.GradScaler]) -> None:
         """Register the process's ``GradScaler``, unless it may belong to an earlier Manager or another thread's."""

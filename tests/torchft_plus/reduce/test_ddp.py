@@ -28,13 +28,17 @@ class PlainManager:
         self.reductions: list[Reduction] = []
         self.models: list[WrappedModel] = []
         self.backward = BackwardWatch(self.backward_ended)
-        self.training_loop = self.script_state = self
+        self.training_loop = self.script_state = self.ranks = self
         self._runtime = SimpleNamespace(settings=Options())
 
     wire_options = Manager.wire_options
     warming_up = False
 
-    def adopt_model(self, module: nn.Module, local_buffers: list[str]) -> None: ...
+    def adopt_model(
+        self, module: nn.Module, local_buffers: list[str], advanced_by_optimizer: bool
+    ) -> None: ...
+
+    def never_average(self, buffers: object) -> None: ...
 
     def attach(self, reduction: Reduction) -> None:
         self.reductions.append(reduction)

@@ -41,6 +41,8 @@ class Attendance:
         """The group has left its quorum because it is busy."""
         self.activities: dict[int, str] = {}
         """The activity of each busy rank, such as saving or validating."""
+        self.phases: dict[int, str] = {}
+        """The name of each rank's running ``Manager.phase``. The other groups wait for it."""
         self.waiting_scripts: set[int] = set()
         """Ranks whose scripts are waiting for a result, under any quorum."""
         self.replaying: dict[int, int] = {}
@@ -64,6 +66,11 @@ class Attendance:
         return next(iter(self.activities.values()), "")
 
     @property
+    def phase_name(self) -> str:
+        """The name of the first rank's running phase; empty if no rank is in one."""
+        return next(iter(self.phases.values()), "")
+
+    @property
     def waits_at_boundary(self) -> bool:
         """True if a rank of this joiner is waiting between two steps."""
         return pb.RankRecovery.WAITING in self._recovering.values()
@@ -77,7 +84,7 @@ class Attendance:
             phase = FINISHED
         elif self.away:
             phase = AWAY
-        elif self.activities:
+        elif self.activities or self.phases:
             phase = BUSY
         elif self._recovering and [*self._recovering.values()] != [pb.RankRecovery.WAITING] * self._ranks:
             phase = RECOVERY_PHASE
@@ -125,6 +132,14 @@ class Attendance:
         if activity:
             self.activities[rank] = activity
             self._unready.add(rank)
+
+    def set_phase(self, rank: int, name: str) -> None:
+        """Record that a rank has entered a phase, or has left it if ``name`` is empty."""
+        self._changes += 1
+        if name:
+            self.phases[rank] = name
+        else:
+            self.phases.pop(rank, None)
 
     def go_away(self) -> None:
         """Mark the group as away, so that quorums form without it."""

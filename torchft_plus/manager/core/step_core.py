@@ -74,6 +74,8 @@ class StepCore:
         self._stalled, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
         self._look_ms: int | None = None
         """When to check next whether a group that was asked to leave is only waiting."""
+        self._extend_ms = 0
+        """When to extend the other groups' deadlines next, if a rank is in a phase."""
         self._declined_a_quorum = False
 
     # --- what the shell reads ---
@@ -416,6 +418,8 @@ class StepCore:
 
     def rank_busy(self, rank: int, report: pb.RankBusy, now_ms: int) -> list[Effect]:
         """Handle a rank that starts or finishes saving or validating, or then needs a quorum again (rule M9)."""
+        if report.HasField("phase"):
+            return self._rank_phase(rank, report.phase, now_ms)
         before = self._attendance.activity
         self._attendance.set_activity(rank, report.activity)
         if self._attendance.activity != before:
@@ -423,6 +427,22 @@ class StepCore:
         if report.ready:
             self._set_ready(rank)
         return self._advance(now_ms)
+
+    def _rank_phase(self, rank: int, name: str, now_ms: int) -> list[Effect]:
+        before = self._attendance.phase_name
+        self._attendance.set_phase(rank, name)
+        if self._attendance.phase_name != before:
+            self._out.emit("phase", step=self.head.step, name=self._attendance.phase_name)
+        self._extend_for_phase(now_ms)
+        return self._out.take()
+
+    def _extend_for_phase(self, now_ms: int) -> None:
+        """Restart the step's deadlines in all groups while a rank is in a phase, as moving data does (rule M18)."""
+        member = self._member
+        if self._attendance.phases and member.in_force() and now_ms >= self._extend_ms:
+            self._extend_ms = now_ms + sample_interval_ms(self.timeouts)
+            if member.hellos and self._renew(now_ms):
+                member.send(pb.PeerFrame(moving=pb.PeerMoving(step=self._voting.attempt.step)))
 
     def leave_wanted(self, idle: bool) -> list[Effect]:
         """Leave gracefully: at the next boundary, or immediately if the group is ``idle`` and takes no more steps."""
@@ -451,6 +471,7 @@ class StepCore:
         times = (
             self._look_ms,
             self._grace_ends_ms(),
+            self._extend_ms if self._attendance.phases else None,
             self._member.configure_deadline_ms,
             self._voting.attempt.deadline_ms(self.timeouts, self.group.busy_timeout_ms),
         )
@@ -459,6 +480,7 @@ class StepCore:
     def tick(self, now_ms: int) -> list[Effect]:
         """Act on the deadlines that have passed."""
         self._step_aside(now_ms)
+        self._extend_for_phase(now_ms)
         member, attempt = self._member, self._voting.attempt
         if member.in_force() and _is_due(member.configure_deadline_ms, now_ms):
             missing = sorted(member.unconfigured)
@@ -489,12 +511,14 @@ class StepCore:
         stalled = rank_missing or self.progress_from(training).phase not in (*WAITING_PHASES, FINISHED)
         stalled_ms = self._stalled.look(training.counter, stalled, now_ms, self.timeouts.heartbeat_timeout_ms)
         awaited = rank_missing or self._attendance.change_wanted or not self.in_force()
+        awaited |= bool(self._attendance.phases and (attempt.heard.posted or attempt.heard.ended))
         limit_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
         # This also applies to a group that has left: a hung training thread never reads its final command.
         if awaited and stalled_ms >= limit_ms:
             self._stalled = Stopwatch()
+            doing = self._attendance.activity or self._attendance.phase_name or "stalled"
             reason = (
-                f"this group has been {self._attendance.activity or 'stalled'} for {limit_ms} ms after step {self.head.step}"
+                f"this group has been {doing} for {limit_ms} ms after step {self.head.step}"
                 " while other groups wait for it (if that is expected, raise busy_timeout_ms)"
             )
             self._member.end(reason)
