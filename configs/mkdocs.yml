@@ -19,6 +19,7 @@ nav:
       - From torchft: from-torchft.md
       - DiLoCo and LocalSGD: diloco.md
       - Constant batch: constant-batch.md
+      - Reinforcement learning: reinforcement-learning.md
       - GPUs: gpus.md
   - Deploy:
       - Clusters: clusters/README.md

@@ -17,7 +17,18 @@ from lighthouse.common.addresses import candidates, parse_address
 from lighthouse.common.messages import Process
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
-from lighthouse.rpc import ACT, REPORT, REPORT_EXIT, STATUS, TELL, Login, Unproved, open_channel, target_of
+from lighthouse.rpc import (
+    ACT,
+    REPORT,
+    REPORT_EXIT,
+    STATUS,
+    TELL,
+    WEIGHTS,
+    Login,
+    Unproved,
+    open_channel,
+    target_of,
+)
 from lighthouse.tls_probe import tls_mismatch
 
 _PAUSE_S = 0.1
@@ -122,6 +133,20 @@ def give_order(
     return pb.ActReply.FromString(
         _call(address, ACT, request, 5.0, security or Security(), wait=False)
     ).sentence
+
+
+def exchange_weights(
+    address: str, request: pb.WeightsRequest, *, timeout_s: float, security: Security
+) -> pb.WeightsReply:
+    """Send the report of a learner or a reader of published weights. Raises the same errors as ``report_exit``."""
+    try:
+        reply = _call(address, WEIGHTS, request.SerializeToString(), timeout_s, security, wait=False)
+    except LighthouseUnreachable as error:
+        if isinstance(error.__cause__, grpc.Call) and error.__cause__.code() is grpc.StatusCode.UNIMPLEMENTED:
+            text = f"the Lighthouse at {address} is too old for published weights: upgrade it"
+            raise LighthouseRefused(text) from error
+        raise
+    return pb.WeightsReply.FromString(reply)
 
 
 def _call(

@@ -21,6 +21,7 @@ REPORT_EXIT = f"/{SERVICE}/ReportExit"
 ACT = f"/{SERVICE}/Act"
 TELL = f"/{SERVICE}/Tell"
 REPORT = f"/{SERVICE}/Report"
+WEIGHTS = f"/{SERVICE}/Weights"
 CHALLENGE = f"/{SERVICE}/Challenge"
 DEFAULT_PORT = 29510
 

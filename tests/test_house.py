@@ -20,7 +20,7 @@ FLOORS = [
     "pb compat device process",
     "communicators state",
     "config",
-    "reduce sentinel",
+    "reduce sentinel weights",
     "manager",
     "semi_sync data",
     "titan simulator",

@@ -55,6 +55,8 @@ if TYPE_CHECKING:
     from torchft_plus.torchft_api.process_group import ProcessGroupNCCL as ProcessGroupNCCL
     from torchft_plus.torchft_api.process_group import ProcessGroupXCCL as ProcessGroupXCCL
     from torchft_plus.torchft_api.step_notes import UnsupportedLoopError as UnsupportedLoopError
+    from torchft_plus.weights import WeightMismatchError as WeightMismatchError
+    from torchft_plus.weights import WeightReader as WeightReader
 else:
     __all__ = [*HOMES, "Head", "__version__"]
 

@@ -68,10 +68,14 @@ class Challenger:
         body = f"{int(self._clock()) + LIFETIME_S}-{secrets.token_hex(16)}"
         return f"{body}-{_mac(self._key, body)}".encode()
 
-    def verify(self, response: str) -> str | None:
-        """Return the server's proof if ``response`` is valid, or None if it is wrong, expired or replayed."""
+    def verify(self, response: str, token: str | None = None) -> str | None:
+        """Return the server's proof if ``response`` is valid, or None if it is wrong, expired or replayed.
+
+        With ``token``, the response must prove that token instead of the server's own.
+        """
+        token = self._token if token is None else token
         nonces, _, mac = response.rpartition(".")
-        if not _equal(mac, _mac(self._token, "client", self._service, nonces)):
+        if not _equal(mac, _mac(token, "client", self._service, nonces)):
             return None
         try:
             body, _, seal = bytes.fromhex(nonces.partition(".")[0]).decode().rpartition("-")
@@ -79,7 +83,7 @@ class Challenger:
             return None
         if not _equal(seal, _mac(self._key, body)) or not self._redeem(body):
             return None
-        return _mac(self._token, "server", self._service, nonces)
+        return _mac(token, "server", self._service, nonces)
 
     def _redeem(self, body: str) -> bool:
         now_s, expires_s = self._clock(), int(body.partition("-")[0])

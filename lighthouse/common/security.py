@@ -18,7 +18,7 @@ import re
 import ssl
 import stat
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from lighthouse.common.text_files import decode
@@ -40,6 +40,7 @@ HANDSHAKE_DEADLINE_S = 5.0
 """A client that has not completed its handshake by this time is disconnected."""
 
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/=-]{16,512}")
+_READ_ONLY_TOKEN = re.compile(r"read-only\.[0-9a-f]{64}")
 
 WRONG_TOKEN = (
     "the token is missing or wrong: give every process of the run the same "
@@ -121,6 +122,17 @@ class Security:
             found |= {VARIABLES[key]: str(path) for key, path in files.items()}
             found[VARIABLES["tls_name"]] = self.tls.name
         return found
+
+    def read_only(self) -> Security:
+        """Return these settings with the read-only token, which allows only reading published weights.
+
+        It is an HMAC of the run's token, so the run's token cannot be computed from it. Settings that have no token,
+        or already the read-only one, are returned unchanged.
+        """
+        if not self.token or _READ_ONLY_TOKEN.fullmatch(self.token):
+            return self
+        derived = hmac.digest(self.token.encode(), b"weights, read", "sha256")
+        return replace(self, token=f"read-only.{derived.hex()}")
 
     @property
     def guarded(self) -> bool:

@@ -9,6 +9,7 @@ import time
 import zlib
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import grpc
@@ -44,6 +45,7 @@ from lighthouse.server.legacy import LegacyTrainers
 from lighthouse.server.orders import give_order
 from lighthouse.server.status import job_status, silent_groups
 from lighthouse.server.storage import Storage, StorageError
+from lighthouse.server.weights import WeightsService
 from lighthouse.torchft.core import TorchftCore
 from lighthouse.torchft.interface import JOB_ID as TORCHFT_JOB
 from lighthouse.torchft.interface import TorchftEvent, core_config
@@ -106,6 +108,7 @@ class LighthouseDaemon:
         self._security = security or Security()
         self._jobs: dict[str, Job] = {}
         self._legacy = LegacyTrainers()
+        self._weights = WeightsService(self._now_ms)
         heartbeat_ms = config.timeouts.heartbeat_timeout_ms
         self._tick_ms, gap_ms = tick_and_gap_ms(heartbeat_ms, tick_ms)
         self._clock = RunningClock(gap_ms)
@@ -139,6 +142,9 @@ class LighthouseDaemon:
             "Act": grpc.unary_unary_rpc_method_handler(guard.protect(self._act)),
             "Tell": grpc.unary_unary_rpc_method_handler(guard.protect(self._tell)),
             "Report": grpc.unary_unary_rpc_method_handler(guard.protect(self._report)),
+            "Weights": grpc.unary_unary_rpc_method_handler(
+                guard.protect(self._weights.call, for_readers=partial(self._weights.call, read_only=True))
+            ),
         }
         own = grpc.method_handlers_generic_handler(SERVICE, handlers)
         server.add_generic_rpc_handlers((own, self._torchft.handlers(guard)))
@@ -462,6 +468,8 @@ class LighthouseDaemon:
             for job in self._jobs.values()
             if request.job_id in ("", job.job_id)
         ]
+        for job in jobs:
+            job.readers.extend(self._weights.readers(job.job_id))
         return pb.StatusReply(jobs=jobs, http_port=self.http_port).SerializeToString()
 
     async def _report_exit(self, data: bytes, context: Context) -> bytes:

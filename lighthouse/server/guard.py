@@ -39,6 +39,7 @@ class TokenGuard:
 
     def __init__(self, security: Security, service: str = SERVICE) -> None:
         self._open = not security.token
+        self._read_only_token = security.read_only().token
         self._challenger = Challenger(security.token, service)
         self._refusals = Refusals(logger, "a caller")
 
@@ -48,19 +49,27 @@ class TokenGuard:
             challenge=self._challenger.challenge(), protocol=PROTOCOL
         ).SerializeToString()
 
-    def protect(self, handler: Handler, refusal: str = WRONG_TOKEN) -> Handler:
-        """Wrap ``handler`` so that callers without the run's token get the error message ``refusal``."""
+    def protect(
+        self, handler: Handler, refusal: str = WRONG_TOKEN, for_readers: Handler | None = None
+    ) -> Handler:
+        """Wrap ``handler`` so that callers without the run's token get the error message ``refusal``.
+
+        Callers with the read-only token are refused too, unless there is a handler ``for_readers``.
+        """
 
         async def guarded(request: Any, context: Context) -> Any:
             metadata: Any = context.invocation_metadata() or ()
             response = str(dict(metadata).get("authorization", ""))
+            chosen = handler
             if response or not self._open:
                 proof = self._challenger.verify(response)
+                if proof is None and for_readers is not None:
+                    proof, chosen = self._challenger.verify(response, self._read_only_token), for_readers
                 if proof is None:
                     reason = BEARER_TOKEN if response.startswith("Bearer ") else refusal
                     self._refusals.add(reason, context.peer())
                     return await context.abort(grpc.StatusCode.UNAUTHENTICATED, reason)
                 await context.send_initial_metadata((("proof", proof),))
-            return await handler(request, context)
+            return await chosen(request, context)
 
         return guarded

@@ -78,4 +78,12 @@ def _describe_job(job: pb.JobStatus) -> list[str]:
         lines.append(
             f"  {_STATES.get(peer.state, peer.state):9} {place}: {progress}, last seen {peer.silent_ms} ms ago{asked}"
         )
+    for reader in job.readers:
+        version = (
+            f"step {reader.head.step}, {reader.age_ms / 1000:.1f} s old, {reader.steps_behind} steps behind"
+        )
+        lines.append(
+            f"  {'reader':9} {reader.worker} of {reader.name}: {version if reader.HasField('head') else 'no version yet'}, "
+            f"last seen {reader.silent_ms} ms ago"
+        )
     return lines

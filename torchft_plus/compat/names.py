@@ -41,6 +41,8 @@ HOMES = {
     "StateError": "state.errors",
     "UnsupportedLoopError": "torchft_api.step_notes",
     "UnsupportedStateError": "state.errors",
+    "WeightMismatchError": "weights",
+    "WeightReader": "weights",
     "prepare": "torchft_api.preparation",
 }
 """The module below ``torchft_plus`` that provides each name."""

@@ -27,6 +27,7 @@ from torchft_plus.manager.settings import Settings
 from torchft_plus.manager.training.generators import GlobalGenerators
 from torchft_plus.manager.training.outcome import Left, ManagerError, RegistrationError, StepOutcome, StepPlan
 from torchft_plus.manager.training.pace import Pace
+from torchft_plus.manager.training.publishing import Publishing
 from torchft_plus.manager.training.readers import Reader
 from torchft_plus.manager.training.shard_step import ShardStep
 from torchft_plus.manager.training.step_data import DataOfSteps, StepData
@@ -41,6 +42,8 @@ from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.errors import UnsupportedStateError
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.weights.publisher import Publisher
+from torchft_plus.weights.tensors import Tensors
 
 logger = logging.getLogger(__name__)
 
@@ -97,6 +100,7 @@ class Manager:
         """This rank's event log."""
         self._data = StepData(self.events)
         self._generators = GlobalGenerators()
+        self._publishing = Publishing(self._runtime, lambda: self.state.holds_state and not self._unapplied)
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
         process_end.end_with_process(self)
         if handle_sigterm and threading.current_thread() is threading.main_thread():
@@ -180,6 +184,28 @@ class Manager:
             )
         self._data.add(data)
 
+    def publish(
+        self, name: str, source: Tensors, every: int | None = 1, dtype: torch.dtype | None = None
+    ) -> Publisher:
+        """Offer committed versions of some weights to ``WeightReader``s. Call it on every rank of every group.
+
+        A version is copied to host memory when a step begins. No learner ever waits for a reader.
+
+        Args:
+            name: the name that readers ask for.
+            source: a module, a mapping of tensors and modules, or a function that returns either.
+            every: publish when ``current_step()`` is a multiple of this, and at the first step of a new or resumed
+                run. With None, only ``Publisher.publish`` publishes.
+            dtype: cast floating-point tensors to this dtype, except the buffers of modules.
+
+        Raises:
+            ManagerError: the script uses DiLoCo or LocalSGD.
+            UnsupportedStateError: a tensor cannot be published.
+        """
+        publisher = self._publishing.add(name, source, every, dtype)
+        self._publishing.refuse_windows(self.windowed)
+        return publisher
+
     def add_reader(self, reader: Reader) -> None:
         """Replicate the state of ``reader`` to the other groups. Call before the first step.
 
@@ -213,6 +239,7 @@ class Manager:
             raise ManagerError(
                 "use_windows() was called after the first step: call it before training starts"
             )
+        self._publishing.refuse_windows(True)
         self.windowed = True
 
     def inner_step_done(self) -> None:
@@ -338,6 +365,7 @@ class Manager:
         if not self.windowed:
             self.state.movement.begin(catching_up=self._loop.core.catching_up, replayed=was_catching_up)
         self._unapplied = False
+        self._publishing.step_begins(self.last_outcome is not None and self.last_outcome.skipped)
         self._step_weight = self._weight
         self._data.begin(self._loop, self._weight)
         self.in_step = True
@@ -596,6 +624,7 @@ class Manager:
         timeout_ms = self._runtime.timeouts.current.shutdown_ms if wait else 0
         self._compare_last_state()
         self._runtime.leave(timeout_ms, confirmed=self.started and wait)
+        self._publishing.close()
 
     def end(self, reason: str | None) -> None:
         """Abandon the group when the process exits without ``shutdown``, so that the other groups continue at once.
@@ -615,6 +644,7 @@ class Manager:
             self._loop.core.end()
             reason = None
         self._runtime.abandon(reason)
+        self._publishing.close()
 
     def _compare_last_state(self) -> None:
         if self.started and not (self._loop.core.catching_up or self.in_step):
@@ -697,6 +727,7 @@ class Manager:
             "caught_up", step=self._loop.core.head.step, recorded_steps=steps, size_bytes=size_bytes
         )
         self._healing.caught_up()
+        self._publishing.caught_up()
 
     def _on_sigterm(self, signum: int, frame: FrameType | None) -> None:
         del frame

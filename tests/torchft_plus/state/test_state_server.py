@@ -211,7 +211,7 @@ def test_a_stalled_reader_does_not_slow_the_donor() -> None:
 def test_a_reader_that_takes_too_little_is_cut_off(sip_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """It must take a megabyte in 300 ms. Otherwise it could keep the donor's copy for ever."""
     asked = threading.Event()  # The short deadline must not begin before the request is there.
-    monkeypatch.setattr("torchft_plus.state.donor.server.become_helper", lambda _: asked.wait(30))
+    monkeypatch.setattr("torchft_plus.state.donor.gate.become_helper", lambda _: asked.wait(30))
     registry, _ = big_registry(60, filled=True)
     server = StateServer(registry, transfer_stall_ms=300)
     serve(server, HEAD)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import socket
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -12,39 +11,23 @@ from urllib.parse import quote
 
 import xxhash
 
-from lighthouse.common.addresses import parse_address
-from lighthouse.common.challenge import respond
 from lighthouse.common.messages import Head
-from lighthouse.common.security import HANDSHAKE_DEADLINE_S, WRONG_TOKEN, Security, client_context
-from torchft_plus.state.errors import StateError
+from lighthouse.common.security import Security
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import PIECE_BYTES, TORN, TRAILER_BYTES, head_name, trailer
 from torchft_plus.state.model.staging import ReceiveStaging
 from torchft_plus.state.model.values import MAX_JSON_BYTES
+from torchft_plus.state.transport.connection import Connection
+from torchft_plus.state.transport.connection import DonorRefusal as DonorRefusal
 from torchft_plus.state.transport.http import (
-    CHALLENGE_PATH,
-    LOGIN_PATH,
-    BrokenOff,
     ProtocolError,
-    Response,
-    Stream,
-    parse_response,
     request_head,
 )
 from torchft_plus.state.transport.pieces import TRANSPORT_PATH, HttpChannel, PieceChannel, PieceTransport
 
-_MAX_SENTENCE_BYTES = 4096
 _RELEASE_S = 0.5
 _MAX_OFFER_BYTES = 1 << 20
 _log = logging.getLogger(__name__)
-
-
-class DonorRefusal(StateError):
-    """The donor answered with an error. ``status`` is the HTTP status code."""
-
-    def __init__(self, status: int, message: str) -> None:
-        super().__init__(message)
-        self.status = status
 
 
 class Verdict(Enum):
@@ -78,7 +61,7 @@ class _Asked:
         return channel.body_bytes(self.end - self.start, len(self.pieces)) + len(self.pieces) * TRAILER_BYTES
 
 
-class DonorConnection:
+class DonorConnection(Connection):
     """A connection that requests parts of one version from one donor. Used by one thread.
 
     Args:
@@ -96,33 +79,13 @@ class DonorConnection:
     def __init__(
         self, address: str, head: Head, reader: str, stall_ms: int, security: Security | None = None
     ) -> None:
-        self._security = security or Security()
-        self._stall_s = stall_ms / 1000
-        self._host = address
+        super().__init__(address, stall_ms, security)
         self._path = f"/v1/state/{head_name(head)}"
         self._reader = f"reader={quote(reader)}"
         self._asked: deque[_Asked] = deque()
         """Requests whose responses are outstanding."""
-        host, port = parse_address(address)
-        family, _, _, _, self._target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        self._stream = Stream(socket.socket(family, socket.SOCK_STREAM), self._stall_s)
         self._channel: PieceChannel = HttpChannel(self._stream)
         self._via = ""
-
-    def open(self) -> None:
-        """Connect and authenticate both sides. Raises OSError or DonorRefusal."""
-        self._stream.connect(self._target)
-        tls = self._security.tls
-        if tls is not None:
-            self._stream.limit(min(self._stall_s, HANDSHAKE_DEADLINE_S))
-            self._stream.start_tls(client_context(tls), tls.name)
-            self._stream.limit(self._stall_s)
-        if self._security.token:
-            self._stream.write([request_head("GET", CHALLENGE_PATH, self._host)])
-            response = respond(self._security.token, self._host, bytes(self._answer(_MAX_SENTENCE_BYTES)))
-            self._stream.write([request_head("POST", f"{LOGIN_PATH}?response={response.text}", self._host)])
-            if not response.is_proved_by(self._answer(_MAX_SENTENCE_BYTES).decode("latin-1")):
-                raise DonorRefusal(401, WRONG_TOKEN)
 
     def use(self, transport: PieceTransport) -> None:
         """Receive pieces over ``transport`` if the donor supports it. Raises OSError."""
@@ -135,14 +98,10 @@ class DonorConnection:
                 "fetching the state from %s over HTTP instead of %s: %s", self._host, transport.name, error
             )
 
-    def abort(self) -> None:
-        """Abort the connection, so that the thread using it gets an OSError. Safe to call from any thread."""
-        self._stream.abort()
-
     def close(self) -> None:
         """Close the connection."""
         self._channel.close()
-        self._stream.close()
+        super().close()
 
     def manifest(self, wait_ms: int) -> bytearray:
         """Return the manifest's JSON. The donor may wait up to ``wait_ms`` for its next boundary.
@@ -245,32 +204,6 @@ class DonorConnection:
 
     def _request(self, method: str, rest: str) -> bytes:
         return request_head(method, self._path + rest, self._host)
-
-    def _begin_answer(self, status: int, content_bytes: int | None = None) -> Response:
-        head = self._stream.read_head()
-        if head is None:
-            raise BrokenOff("the donor closed the connection without a response")
-        response = parse_response(head)
-        if response.status != status:
-            text = self._stream.read(min(response.content_bytes, _MAX_SENTENCE_BYTES))
-            message = text.decode("utf-8", "replace").strip()[:400]
-            raise DonorRefusal(response.status, "".join(c if c.isprintable() else "?" for c in message))
-        if content_bytes is not None and response.content_bytes != content_bytes:
-            raise ProtocolError(
-                f"the response has {response.content_bytes} bytes, but {content_bytes} were requested"
-            )
-        return response
-
-    def _answer(self, limit: int) -> bytearray:
-        response = self._begin_answer(200)
-        if response.content_bytes > limit:
-            raise ProtocolError(
-                f"the response has {response.content_bytes} bytes, above the limit of {limit}"
-            )
-        body = self._stream.read(response.content_bytes)
-        if xxhash.xxh3_128_hexdigest(body) != response.checksum:
-            raise ProtocolError("the response failed its checksum")
-        return body
 
 
 def _settle(staging: ReceiveStaging, verdict: Verdict) -> Verdict:
