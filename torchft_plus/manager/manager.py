@@ -263,17 +263,17 @@ class Manager:
             grace_ms: how long those groups must have waited, in milliseconds.
 
         Raises:
-            ManagerError: another rank of this group did not make this call within ``timeout_ms``.
+            ManagerError: another rank of this group did not make this call within ``busy_timeout_ms``.
         """
         poll = pb.RankPoll(count=inner_steps, ready=ready, least_peers=least_peers, grace_ms=grace_ms)
-        return self._loop.poll(poll, self._runtime.timeouts.current.timeout_ms)
+        return self._loop.poll(poll, self._runtime.stall_limit_ms)
 
     def leave_if_told(self) -> None:
         """Raise ``Left`` if this group was asked to leave (SIGTERM), without waiting for the sync.
 
         Call between two inner steps. Like ``window_is_due``, this is a collective over the ranks of the group.
         """
-        if self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.timeouts.current.timeout_ms):
+        if self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.stall_limit_ms):
             self._loop.core.end()
             raise Left(self._runtime.mailbox.save_is_wanted)
 
@@ -736,7 +736,7 @@ class Manager:
             signal.Signals(signum).name,
             self._runtime.settings.replica_id,
         )
+        self._agent.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))
         if not self.started and not self._shut:
             self._loop.core.end()
             raise Left(self._runtime.mailbox.save_is_wanted)
-        self._agent.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))

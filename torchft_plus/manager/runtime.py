@@ -140,6 +140,11 @@ class Runtime:
         )
         self.agent.watch_transfers(transfers.sample)
 
+    @property
+    def stall_limit_ms(self) -> int:
+        """How long a rank may keep the other ranks of its group waiting (rule M9)."""
+        return max(self.settings.busy_timeout_ms, self.timeouts.current.timeout_ms)
+
     def touch(self, phase: str | None = None) -> None:
         """Record progress of the training thread, and its new ``phase`` if given. Heartbeats report both."""
         self._counter += 1
@@ -168,6 +173,8 @@ class Runtime:
         self.agent.flush_events()
         if isinstance(self.agent, LeaderAgent):
             self.agent.leave_idle()
+        else:
+            self.agent.report(pb.RankFrame(finished=pb.RankFinished()))
         if confirmed and not self.loop.core.ended and not self.loop.wait_left(timeout_ms):
             logger.warning("the Lighthouse did not confirm that %s left", self.settings.replica_id)
         self.agent.report(pb.RankFrame(bye=pb.RankBye()))

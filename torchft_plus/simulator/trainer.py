@@ -188,7 +188,7 @@ class Trainer:
         for inner in range(1, self._schedule.window):
             self.runtime.touch("compute")
             self.runtime.server.publish(self._core.head)
-            if caught_up and self._loop.poll(pb.RankPoll(count=inner), self._settings.timeouts.timeout_ms):
+            if caught_up and self._loop.poll(pb.RankPoll(count=inner), self.runtime.stall_limit_ms):
                 return 0.0
             self._forward()
         return 1.0

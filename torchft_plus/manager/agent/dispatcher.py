@@ -42,6 +42,10 @@ class Dispatcher:
                 communicator.renew_deadline()
         elif body == "save":
             self._mailbox.save_is_wanted = True
+        elif body == "rank_finished":
+            if self._mailbox.finished_rank is None:
+                self._mailbox.finished_rank = command.rank_finished.group_rank
+                self._mailbox.wake()
         elif body == "timeout":
             sent = command.timeout
             timeouts = Timeouts(sent.timeout_ms, sent.outage_limit_ms, sent.heartbeat_override_ms or None)

@@ -381,8 +381,12 @@ class LeaderAgent(Agent):
             self._readies[rank] = frame.ready
             if len(self._readies) == self._settings.group_world_size and not self._closing:
                 self._all_ready()
-        elif body == "bye":
-            self._gone_ranks.add(rank)
+        elif body in ("finished", "bye"):
+            if body == "bye":
+                self._gone_ranks.add(rank)
+            if rank:  # The leader's own end makes all ranks leave.
+                finished = pb.Command(rank_finished=pb.RankFinishedCommand(group_rank=rank))
+                self._send_commands([finished] * self._settings.group_world_size)
         elif body == "rendezvous":
             self._share(rank, frame.rendezvous)
         elif body == "leave_wanted":

@@ -22,6 +22,8 @@ class Mailbox:
     def __init__(self, system: System = SYSTEM) -> None:
         self.save_is_wanted = False
         """True if an operator is stopping the run. Set before the command to leave arrives."""
+        self.finished_rank: int | None = None
+        """A rank of this group that takes no more steps. Set after all commands that preceded its end are queued."""
         lock = threading.Lock()
         self._condition = system.condition(lock)
         self._turned = system.condition(lock)
@@ -71,11 +73,11 @@ class Mailbox:
         with self._condition:
             return self._commands[0].WhichOneof("body") if self._commands else None
 
-    def take_first(self, body: str) -> pb.Command | None:
-        """Remove and return the oldest command of this kind, wherever it is in the queue, or return None."""
+    def take_first(self, *bodies: str) -> pb.Command | None:
+        """Remove and return the oldest command of these kinds, wherever it is in the queue, or return None."""
         with self._condition:
             for command in self._commands:
-                if command.WhichOneof("body") == body:
+                if command.WhichOneof("body") in bodies:
                     self._commands.remove(command)
                     return command
             return None

@@ -182,7 +182,7 @@ class StepLoop:
             quorum anyway, as the last holder of the state. It then stays until another group is in sync (F35).
         """
         with contextlib.suppress(Left):
-            for command in self._commands(timeout_ms):
+            for command in self._commands(timeout_ms, needs_all_ranks=False):
                 self._take(command)
                 if not self.core.leaving:
                     return False
@@ -192,7 +192,7 @@ class StepLoop:
     def wait_left(self, timeout_ms: int) -> bool:
         """Wait until the Lighthouse has confirmed that this group left; False if it did not in time."""
         with contextlib.suppress(ManagerError):
-            for command in self._commands(timeout_ms):
+            for command in self._commands(timeout_ms, needs_all_ranks=False):
                 if command is not None and command.WhichOneof("body") in ("left", "fatal"):
                     return command.HasField("left")
         return False
@@ -238,15 +238,18 @@ class StepLoop:
             timeout_ms: How long the group's other ranks may take to reach the same inner step.
 
         Raises:
-            ManagerError: If they do not reach it in time.
+            ManagerError: If they do not reach it in time, or the group has failed.
+            Left: If the group has left the run.
         """
         self._agent.report(pb.RankFrame(poll=poll))
-        for command in self._commands(timeout_ms, only="poll"):
-            if command is not None and command.poll.count == poll.count:
+        for command in self._commands(timeout_ms, only=("poll", "left", "fatal")):
+            if command is None or not command.HasField("poll"):
+                self._take(command)
+            elif command.poll.count == poll.count:
                 return command.poll.due
         raise ManagerError(
             f"not all ranks of this group reached inner step {poll.count} within {timeout_ms} ms: a rank has "
-            "stalled, or timeout_ms is shorter than a healthy inner step"
+            "stalled (if that is expected, raise busy_timeout_ms)"
         )
 
     def start_over(self) -> None:
@@ -319,7 +322,8 @@ class StepLoop:
 
     def _repost(self) -> None:
         communicator = self._adopt("configure", "donors")
-        if self._mailbox.first() in _ENDS or not self._agent.alive:
+        hopeless = communicator is None and self._mailbox.finished_rank is not None
+        if hopeless or self._mailbox.first() in _ENDS or not self._agent.alive:
             self._recorded.give_up()
         elif communicator is None:
             self._carry_out(self._breakage())
@@ -328,20 +332,33 @@ class StepLoop:
 
     # --- events --------------------------------------------------------------------------------------------------
 
-    def _commands(self, timeout_ms: float = math.inf, only: str = "") -> Iterator[pb.Command | None]:
+    def _commands(
+        self, timeout_ms: float = math.inf, only: tuple[str, ...] = (), needs_all_ranks: bool = True
+    ) -> Iterator[pb.Command | None]:
         """Yield the leader's commands until the timeout, and None whenever the mailbox is empty, before waiting.
 
+        Args:
+            timeout_ms: How long to wait in total.
+            only: The kinds of commands to take. Empty for all.
+            needs_all_ranks: Whether the awaited command depends on a report from every rank.
+
         Raises:
-            ManagerError: If the agent has ended, so that no command will come and no deadline will fire.
+            ManagerError: If the awaited command can no longer come, because the agent or another rank has ended.
         """
         end_ms = 1000 * self._now_s() + timeout_ms
         while True:
-            mark = self._mailbox.mark()
-            command = self._mailbox.take_first(only) if only else self._mailbox.take()
+            mark, finished_rank = self._mailbox.mark(), self._mailbox.finished_rank
+            command = self._mailbox.take_first(*only) if only else self._mailbox.take()
             yield command
             if command is None:
                 if self._agent.lost:
                     raise ManagerError(f"this group has lost a rank: {self._agent.lost}")
+                if needs_all_ranks and finished_rank is not None:
+                    raise ManagerError(
+                        f"this group has lost a rank: rank {finished_rank} has called shutdown() or exited, but this "
+                        f"rank needs it for step {self.core.head.step + 1}. Check its log for an error, and make all "
+                        "ranks of a group take the same steps"
+                    )
                 left_ms = math.ceil(min(WAIT_SLICE_MS, end_ms - 1000 * self._now_s()))
                 if left_ms <= 0:
                     return
