@@ -26,6 +26,7 @@ nav:
       - SLURM: clusters/slurm.md
       - Kubernetes: clusters/kubernetes.md
       - Operations: operations.md
+      - Scaling and slow groups: scaling.md
       - Security: security.md
   - Observe:
       - Monitoring: monitoring.md

@@ -32,6 +32,8 @@ from lighthouse.rpc import (
 from lighthouse.tls_probe import tls_mismatch
 
 _PAUSE_S = 0.1
+_SCALE_S = 30.0
+"""Longer than the Lighthouse waits for the launcher."""
 
 
 class LighthouseUnreachable(ConnectionError):
@@ -96,6 +98,22 @@ def tell_events(
     tell_events_of(None, address, job_id, events, timeout_s=timeout_s, security=security)
 
 
+def exchange_events(
+    address: str, job_id: str, lines: Sequence[bytes], *, timeout_s: float, security: Security | None = None
+) -> list[pb.ScaleOrder]:
+    """Like ``tell_events``, and return the orders for the launcher, which the Lighthouse then forgets."""
+    left = deque((0, line) for line in lines if len(line) <= wire.MAX_EVENT_BYTES)
+    while True:
+        batch = wire.take_batch(left)
+        for _ in batch:
+            left.popleft()
+        events = wire.events_out(wire.Events(0, batch))
+        request = pb.TellRequest(job_id=job_id, events=events, takes_orders=not left).SerializeToString()
+        reply = _call(address, TELL, request, timeout_s, security or Security(), wait=False)
+        if not left:
+            return list(pb.TellReply.FromString(reply).orders)
+
+
 def tell_events_of(
     process: Process | None,
     address: str,
@@ -147,6 +165,14 @@ def exchange_weights(
             raise LighthouseRefused(text) from error
         raise
     return pb.WeightsReply.FromString(reply)
+
+
+def scale(address: str, job_id: str, replicas: int, *, security: Security | None = None) -> str:
+    """Ask the job's launcher for ``replicas`` groups, and return its confirmation. Raises ValueError if it refuses."""
+    request = pb.ActRequest(job_id=job_id, action="scale", replicas=replicas).SerializeToString()
+    timeout_s = _SCALE_S * (address.count(",") + 1)
+    reply = _call(address, ACT, request, timeout_s, security or Security(), wait=False)
+    return pb.ActReply.FromString(reply).sentence
 
 
 def _call(

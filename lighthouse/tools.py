@@ -1,4 +1,4 @@
-"""The operator's commands for a running Lighthouse: status, dashboard, drain, mark-dead and stop."""
+"""The operator's commands for a running Lighthouse: status, dashboard, drain, scale, mark-dead and stop."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ from pathlib import Path
 
 from google.protobuf.json_format import MessageToDict
 
-from lighthouse.calls import fetch_status, give_order, report_exit
+from lighthouse.calls import fetch_status, give_order, report_exit, scale
 from lighthouse.common.addresses import IN_FILE, candidates, join_address, parse_address
-from lighthouse.common.command_line import GOOD, STATUSES, BadUse, Parser, identifier, seconds
+from lighthouse.common.command_line import GOOD, STATUSES, BadUse, Parser, identifier, seconds, whole
 from lighthouse.common.messages import Process
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security
 from lighthouse.compat.deprecation import warn
 from lighthouse.compat.gone import begins_with_job
 from lighthouse.page.access import page_token
 from lighthouse.rpc import DEFAULT_PORT
+from lighthouse.server.scale_orders import MOST_REPLICAS
 from lighthouse.server.status import describe
 
 ADDRESS_VARIABLE = "TORCHFT_LIGHTHOUSE"
@@ -131,7 +132,7 @@ def _page_parser(command: str = "dashboard") -> Parser:
     parser.add_argument(
         "--write",
         action="store_true",
-        help="include the right to drain a group, mark it dead and stop the run",
+        help="include the right to drain a group, mark it dead, and scale or stop the run",
     )
     parser.add_argument("--token", action="store_true", help="print only the token, for Prometheus")
     return parser
@@ -163,6 +164,21 @@ def _action_parser(command: str, description: str, of_group: bool) -> Parser:
         )  # See compat/gone.py.
     parser.add_argument("--yes", "-y", action="store_true", help="skip the confirmation prompt")
     return parser
+
+
+def _scale_parser() -> Parser:
+    parser = _action_parser("scale", _SCALE, of_group=False)
+    parser.add_argument("replicas", type=whole, metavar="N", help="the new number of groups")
+    return parser
+
+
+def _scale(options: argparse.Namespace) -> int:
+    if not 1 <= options.replicas <= MOST_REPLICAS:
+        raise BadUse(f"N is {options.replicas}, expected 1 to launch.max_replicas; use stop to end the run")
+    address, security = locate(options.where)
+    _confirm(options, f"Change the number of groups to {options.replicas}?")
+    print(scale(address, options.job_id, options.replicas, security=security))
+    return GOOD
 
 
 def _confirm(options: argparse.Namespace, question: str) -> None:
@@ -206,6 +222,7 @@ def _gone(options: argparse.Namespace) -> int:
 _DRAIN = (
     "Make a group leave after its current step. A launcher moves it to spare hosts, or continues without it."
 )
+_SCALE = "Make the launcher start or remove groups until N are running, up to launch.max_replicas. Training continues."
 _STOP = "Stop all groups after their current step. TorchTitan first writes a checkpoint, if checkpoints are enabled."
 _GONE = "Confirm that a group's process is dead, so that the Lighthouse stops waiting for its state."
 COMMANDS = {
@@ -216,6 +233,7 @@ COMMANDS = {
         lambda: _action_parser("drain", _DRAIN, of_group=True),
         lambda options: _order(options, "drain", f"Drain {options.replica_id}?"),
     ),
+    "scale": Command("change the number of groups of a running job", _scale_parser, _scale),
     "mark-dead": Command(
         "confirm that a lost group is dead", lambda: _action_parser("mark-dead", _GONE, of_group=True), _gone
     ),

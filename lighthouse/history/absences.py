@@ -39,6 +39,10 @@ class Absences:
         self._orders: dict[str, str] = {}
         """The operator's order to each group's current incarnation: "drain" or "stop"."""
         self._leaving: set[str] = set()
+        self._removed: set[str] = set()
+        """The groups that the run no longer includes, because it was scaled down."""
+        self._planned: set[str] = set()
+        """The groups whose next start is no restart after a failure: the launcher has removed or moved them."""
         self._left_out: dict[str, Event] = {}
         """Healthy groups that are missing from the newest quorum, each with the event that showed it."""
         self._last_trouble = (float("-inf"), "")
@@ -74,7 +78,7 @@ class Absences:
         last_step = max(self._last_steps.values(), default=0)
         failed -= {failure.replica_id for failure in self.without_effect}
         failed |= {name for name, step in self._last_steps.items() if step < last_step}
-        return failed | {name for name, ever in self._contributed.items() if not ever}
+        return (failed | {name for name, ever in self._contributed.items() if not ever}) - self._removed
 
     def add(self, event: Event) -> None:
         """Process one event."""
@@ -89,6 +93,10 @@ class Absences:
             self._commit(event)
         elif event.kind == "quorum":
             self._quorum(event)
+        elif event.kind == "scale":
+            self._scale(set(event.texts("groups")))
+        elif event.kind == "slow" and event.text("action") == "replaced":
+            self._planned.add(group)
         elif group != "lighthouse" and not self._track_orders(event, group):
             self._detect_absence(event, group)
         for timeline in self._timelines.values():
@@ -96,6 +104,15 @@ class Absences:
             timeline.add(event)
             if was_open and timeline.healed_step is not None and not timeline.busy:
                 self.healed.append(timeline.failure)
+
+    def _scale(self, wanted: set[str]) -> None:
+        removed = self._contributed.keys() - wanted
+        for group in removed - self._removed:
+            self._timelines.pop(group, None)
+            self._planned.add(group)
+        for group in (wanted - self._contributed.keys()) | (wanted & self._removed):
+            self._contributed[group] = False
+        self._removed = removed
 
     def _track_orders(self, event: Event, group: str) -> bool:
         """Track operator orders. Return True if the event is an ordered exit, which is not a failure."""
@@ -118,7 +135,10 @@ class Absences:
         present = absence is None or (absence.busy and kind == "end")
         healthy = self._contributed.get(group) and present and group not in self._ending
         if kind == "spawn":
-            if group in self._ending and self._open(group) is None:
+            if group in self._planned:
+                self._planned.remove(group)
+                self._contributed[group] = False
+            elif group in self._ending and self._open(group) is None:
                 self._fail(event, f"{group} exited before training finished", runs_on=False)
             self._contributed.setdefault(group, False)
             self._ending.discard(group)

@@ -136,7 +136,8 @@ class Charts:
                 was_busy = bool(group.states) and group.states[-1][1] is Activity.BUSY
                 group.states.append((event.time, replica.state))
                 if replica.state is not Activity.BUSY and not was_busy and self._step:
-                    self.stragglers.state_changed(replica.replica_id, replica.state is Activity.TRAINING)
+                    is_settled = replica.removed or replica.state is Activity.TRAINING
+                    self.stragglers.state_changed(replica.replica_id, is_settled)
 
     def idle_s(self, now_s: float) -> float:
         """Return how long the run has been stalled, or 0. Without this, the rates would not drop during a stall."""
@@ -178,6 +179,7 @@ class Charts:
                 group.fetches.clear()
             case "start" if event.group_rank == 0:
                 group.starts, group.committed_at, group.left_decision = group.starts + 1, None, (0.0, "")
+                group.own_s.clear()
                 group.hosts = (
                     group.hosts if self._progress.replicas[event.subject].lives else event.texts("hosts")
                 )
@@ -206,7 +208,9 @@ class Charts:
             self._next_step(event)
         since, group.committed_at = group.committed_at, event.time
         if event.fields.get("contributed") and "waited_s" in event.fields:
-            if since is not None:
+            if event.number("own_s"):
+                group.own_s.append(event.number("own_s"))
+            elif since is not None:
                 group.own_s.append(max(0.0, event.time - since - event.number("waited_s")))
             if step == self._step:
                 self._waits_s[event.replica_id] = event.number("waited_s")
@@ -243,7 +247,7 @@ class Charts:
         if event.fields.get("skipped") or event.integer("step") <= self._furthest_step:
             self.account["skipped steps" if event.fields.get("skipped") else "steps taken again"] += seconds
             return 0.0
-        states = [replica.state for replica in self._progress.replicas.values()]
+        states = [replica.state for replica in self._progress.included.values()] or [Activity.TRAINING]
         for state, count in Counter(states).items():
             cause = USEFUL if state is Activity.TRAINING else _AWAY.get(state, "groups that are down")
             self.account[cause] += seconds * count / len(states)

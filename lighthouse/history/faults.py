@@ -31,6 +31,7 @@ FAULTS = {
     "reset": FaultKind("had its connections reset"),
     "fail_communicator": FaultKind("had a communicator failure"),
     "slow": FaultKind("had a slow link"),
+    "slow_compute": FaultKind("computed slowly"),
     "lossy": FaultKind("had a lossy link"),
     "full_disk": FaultKind("had a full disk"),
     "corrupt": FaultKind("sent corrupted state"),

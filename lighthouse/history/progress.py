@@ -56,6 +56,8 @@ class ReplicaProgress:
     """A rank of the current incarnation has logged its exit, with or without an error."""
     failed: bool = False
     """A rank of the current incarnation has logged an exception or a non-zero exit status."""
+    removed: bool = False
+    """The run has been scaled down, and no longer includes this group."""
 
 
 @dataclass(slots=True)
@@ -79,6 +81,15 @@ class RunProgress:
         return any(one.exited and one.quorum_id >= self._adopted_id for one in replicas) and not any(
             one.state in CONNECTED and not one.exited for one in replicas
         )
+
+    @property
+    def included(self) -> dict[str, ReplicaProgress]:
+        """All groups, except those that have been removed from the run and have stopped training."""
+        return {
+            name: one
+            for name, one in self.replicas.items()
+            if not one.removed or one.state is Activity.TRAINING
+        }
 
     @property
     def training(self) -> list[str]:
@@ -176,6 +187,10 @@ class RunProgress:
         self.step = max(self.step, replica.step)
 
     def _apply_launcher(self, event: Event) -> None:
+        if event.kind == "scale":
+            wanted = set(event.texts("groups"))
+            for name, one in self.replicas.items():
+                one.removed = name not in wanted
         replica = self.replicas.get(event.subject)
         if replica is None:
             return

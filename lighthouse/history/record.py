@@ -9,6 +9,7 @@ from lighthouse.history.absences import KEPT, Absences
 from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind, is_crash_while_leaving
+from lighthouse.history.stragglers import slow_message
 
 _INCIDENTS = {
     "skip": "skipped: {reason}",
@@ -71,6 +72,7 @@ class RunRecord:
         self._writers: set[str] = set()
         """Which of "launcher" and "lighthouse" have logged anything."""
         self._asked_to_leave: set[str] = set()
+        self._wanted: set[str] = set()
         self._surviving: set[str] = set()
         self._quorum_of_step: OrderedDict[int, int] = OrderedDict()
 
@@ -126,6 +128,16 @@ class RunRecord:
                 self._count(event, f"{event.text('target')} {kind.participle}, injected")
             case "ordered" if event.text("order") == "drain":
                 self._count(event, f"{event.replica_id} was drained by an operator")
+            case "scale" if set(event.texts("groups")) != self._wanted:  # A launcher repeats the event.
+                self._wanted = set(event.texts("groups"))
+                groups = f"{len(self._wanted)} group{'s' * (len(self._wanted) != 1)}"
+                self._count(event, f"the run was scaled to {groups} {event.text('reason')}")
+            case "slow":
+                self._count(event, slow_message(event))
+            case "host_check" if not event.fields.get("passed"):
+                self._count(
+                    event, f"host {event.text('host')} failed launch.host_check: {event.text('reason')}"
+                )
             case "run" if event.fields.get("adopted"):
                 self._count(event, "a new launcher took the run over")
             case "run":

@@ -47,7 +47,7 @@ def report_of(
     last_failures = {failure.replica_id: failure for failure in summary.failures}
     replicas = {
         name: replace(one, state=Activity.SILENT) if name in silent and one.state in CONNECTED else one
-        for name, one in history.progress.replicas.items()
+        for name, one in history.progress.included.items()
     }
     slow = charts.slow()
     tokens = charts.recent[-1].tokens / max(1, charts.recent[-1].members) if charts.recent else 0.0
@@ -59,6 +59,8 @@ def report_of(
         "state": "finished" if summary.finished else "ended" if is_over else "running",
         "exit_code": summary.exit_code if is_over else None,
         "waiting": waiting,
+        "replicas": sum(not one.removed for one in replicas.values()),
+        "max_replicas": (history.description and history.description.integer("max_replicas")) or None,
         "steps": summary.steps,
         "steps_wanted": summary.steps_wanted,
         "steps_per_commit": summary.steps_per_commit,

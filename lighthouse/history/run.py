@@ -25,6 +25,11 @@ class RunHistory:
         self.description: Event | None = None
         """The newest event "run" of a launcher."""
         self.over: Event | None = None
+        self.scale: Event | None = None
+        """The newest ``scale`` event."""
+        self.fixed_split = ""
+        """Why the data cannot follow another number of groups, if a loader has said so."""
+        self._hosts: dict[str, None] = {}
         self._plan: Event | None = None
         """The newest ``plan`` event of a trainer, which is used if there is no launcher."""
         self.spawns: dict[str, Event] = {}
@@ -33,7 +38,7 @@ class RunHistory:
     @property
     def hosts(self) -> tuple[str, ...]:
         """The launcher's hosts; empty without a launcher."""
-        return () if self.description is None else self.description.texts("hosts")
+        return tuple(self._hosts)
 
     @property
     def steps_wanted(self) -> int | None:
@@ -50,6 +55,8 @@ class RunHistory:
             self._of_launcher(event)
         elif event.kind in ("start", "commit", "quorum"):
             self._add_group(event.replica_id)
+        elif event.kind == "fixed_split":
+            self.fixed_split = event.text("reason")
         elif event.kind == "plan" and self.description is None:
             self._plan = event
             self.record.set_steps_per_commit(max(1, event.integer("steps_per_commit")))
@@ -102,10 +109,18 @@ class RunHistory:
 
     def _of_launcher(self, event: Event) -> None:
         if event.kind == "run":
-            self.description, self.over = event, None
+            self.description, self.over, self._hosts = event, None, dict.fromkeys(event.texts("hosts"))
             self.record.set_steps_per_commit(max(1, event.integer("steps_per_commit")))
             for name in event.texts("groups"):
                 self._add_group(name)
+        elif event.kind == "scale":
+            self.scale = event
+            for name in event.texts("groups"):
+                self._add_group(name)
+        elif event.kind == "host" and event.text("state") == "added":
+            self._hosts[event.text("host")] = None
+        elif event.kind == "host" and event.text("state") == "released":
+            self._hosts.pop(event.text("host"), None)
         elif event.kind == "over":
             self.over = event
         elif event.kind == "spawn" and event.subject in self.progress.replicas:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass
 
+from lighthouse.history.event import Event
+
 SLOW_SHARE = 0.1
 """A group is slow in a step if the others waited for it alone for more than this share of the step."""
 _NOISE_S = 0.02
@@ -18,6 +20,16 @@ _LEAST_S, _ALWAYS_S, _RUN_SHARE = 2.0, 60.0, 0.05
 _LONG_WAIT_S, _KEPT = 1.0, 1_000
 _RECOVERY_S, _WARM_UP_STEPS = 60.0, 5
 """A recovery excuses slow steps for at most this long after its last progress, and for this many steps after its end."""
+
+
+def slow_message(event: Event) -> str:
+    """Describe a launcher's ``slow`` event."""
+    outcome = {"replaced": "is moved to spare hosts", "evicted": "is evicted"}.get(
+        event.text("action"), f"keeps running, because {event.text('reason')}"
+    )
+    return (
+        f"{event.subject} is slow ({event.number('factor'):.1f} times the others' compute time) and {outcome}"
+    )
 
 
 @dataclass(slots=True)

@@ -138,7 +138,11 @@ class _Page:
             raise web.HTTPUnsupportedMediaType(text="Send the action as application/json.")
         try:
             body = await request.json()
-            message = self._source.act(*(str(body.get(name, "")) for name in ("job", "action", "replica_id")))
+            job_id, action, replica_id = (str(body.get(name, "")) for name in ("job", "action", "replica_id"))
+            if action == "scale":
+                message = await self._source.scale(job_id, body.get("replicas"))
+            else:
+                message = self._source.act(job_id, action, replica_id)
         except (ValueError, AttributeError) as error:
             raise web.HTTPBadRequest(text=str(error)) from error
         return web.Response(text=message, headers=_HEADERS)

@@ -24,3 +24,7 @@ class Source(Protocol):
     def act(self, job_id: str, action: str, replica_id: str) -> str:
         """Perform "drain", "gone" or "stop" and return a message. Raise ValueError if the action is rejected."""
         ...
+
+    async def scale(self, job_id: str, replicas: object) -> str:
+        """Change the number of groups and return a message. Raise ValueError if the number is invalid or rejected."""
+        ...

@@ -230,6 +230,13 @@ class LighthouseDaemon:
         self._handle(job, ExitSeen(process))
         return message
 
+    async def scale(self, job_id: str, replicas: object) -> str:
+        """See ``Source``."""
+        job = self._named(job_id)
+        message = await job.history.scale_orders.give(replicas)
+        job.log("decided", f"an operator asked for {replicas} groups; {message}", {})
+        return message
+
     def _named(self, job_id: str) -> Job:
         jobs = [job for job in self._jobs.values() if job_id in ("", job.job_id)]
         if len(jobs) != 1:
@@ -497,8 +504,10 @@ class LighthouseDaemon:
             process = wire.process_in(request.process, any_incarnation=True) if is_group else None
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        (await self._job_or_abort(job_id, context)).history.received(process, events)
-        return b""
+        history = (await self._job_or_abort(job_id, context)).history
+        history.received(process, events)
+        orders = history.scale_orders.take() if request.takes_orders and process is None else ()
+        return pb.TellReply(orders=orders).SerializeToString()
 
     async def _report(self, data: bytes, context: Context) -> bytes:
         request = await self._request(pb.StatusRequest, data, context)
@@ -511,9 +520,11 @@ class LighthouseDaemon:
     async def _act(self, data: bytes, context: Context) -> bytes:
         request = await self._request(pb.ActRequest, data, context)
         try:
-            return pb.ActReply(
-                sentence=self.act(request.job_id, request.action, request.replica_id)
-            ).SerializeToString()
+            if request.action == "scale":
+                message = await self.scale(request.job_id, request.replicas)
+            else:
+                message = self.act(request.job_id, request.action, request.replica_id)
+            return pb.ActReply(sentence=message).SerializeToString()
         except ValueError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
 

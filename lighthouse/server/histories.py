@@ -18,6 +18,7 @@ from lighthouse.history.clocks import ClockOffset
 from lighthouse.history.event import Event, parse_event
 from lighthouse.history.faults import crash_message
 from lighthouse.history.run import MOST_GROUPS, RunHistory
+from lighthouse.server.scale_orders import ScaleOrders
 from lighthouse.server.traces import Traces
 
 logger = logging.getLogger(__name__)
@@ -41,6 +42,8 @@ class JobHistory:
 
     def __init__(self) -> None:
         self.run = RunHistory()
+        self.scale_orders = ScaleOrders()
+        """Their answers arrive among the launcher's events."""
         self._waiting: list[tuple[float, int, Event]] = []
         self._numbers = itertools.count()
         self._senders: OrderedDict[Process | None, _Sender] = OrderedDict()
@@ -69,6 +72,8 @@ class JobHistory:
                 self._newest[process.replica_id] = process
             elif event.kind == "crashed":
                 logger.warning("%s", wire.shorten(crash_message(event)))
+            elif process is None and event.kind == "answer":
+                self.scale_orders.answered(event)
             if event.kind == "run":
                 self._describe(event)
             elif process is None or self._newest.get(process.replica_id, process) == process:

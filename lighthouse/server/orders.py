@@ -18,7 +18,7 @@ def give_order(job: Job, order: str, replica_id: str, now_ms: int, min_replicas:
         ValueError: the order is invalid or cannot be carried out. Nothing was sent.
     """
     if order not in ("drain", "stop"):
-        raise ValueError(f"{order[:40]!r} is not an order: use drain or stop")
+        raise ValueError(f"{order[:40]!r} is not an order: use drain, scale or stop")
     view = job.core.view(now_ms)
     present = {peer.process for peer in view.peers if peer.connected and peer.state != "standby"}
     targets = {process for process in present if order == "stop" or process.replica_id == replica_id}

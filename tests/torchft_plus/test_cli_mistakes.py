@@ -27,7 +27,7 @@ WITH_FILE = [
     "skypilot",
     "agent --host host-0-0 --launcher 127.0.0.1:1 --folder out",
 ]
-WITH_ADDRESS = ["status", "page", "top", "report", "drain replica_0", "gone replica_0", "stop"]
+WITH_ADDRESS = ["status", "page", "top", "report", "drain replica_0", "gone replica_0", "scale 2", "stop"]
 Refusal = Callable[..., str]
 
 
@@ -136,6 +136,8 @@ def test_a_file_without_launch_starts_nothing(command: str, refusal: Refusal) ->
         ("agent run.toml --host host-0-0 --folder out --launcher host:70000", "65535"),
         ("gone", "required: replica_id"),
         ("gone 'a b' --job-id job", "'a b' is not a valid name"),
+        ("scale 0", "use stop to end the run"),
+        ("scale two", "not a whole number"),
         ("drain 'a b'", "'a b' is not a valid name"),
         ("completion tcsh", "invalid choice"),
     ],

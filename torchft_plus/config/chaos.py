@@ -14,6 +14,7 @@ from torchft_plus.config.strict_table import ConfigError, number
 SIGNALS = {"kill": "SIGKILL", "stop": "SIGSTOP", "terminate": "SIGTERM", "resume": "SIGCONT"}
 """The faults that are delivered as a signal. Only these can target the Lighthouse."""
 DEFAULT_FOR_S = 5.0
+DEFAULT_FACTOR = 3.0
 DEFAULT_JITTER = 0.5
 
 
@@ -40,6 +41,7 @@ class Chaos:
     reset: str | None = None
     fail_communicator: str | None = None
     slow: str | None = None
+    slow_compute: str | None = None
     lossy: str | None = None
     full_disk: str | None = None
     corrupt: str | None = None
@@ -50,6 +52,8 @@ class Chaos:
     """Send SIGCONT this many seconds after ``stop``. By default the target stays frozen."""
     for_s: float | None = number(None, 0, above=True)
     """Duration of a temporary fault, in seconds."""
+    factor: float | None = number(None, 1, above=True, most=1000)
+    """With ``slow_compute``, how many times longer the computation takes."""
     times: int | None = number(None, 1)
     """Maximum number of injections with ``every_s``."""
     jitter: float | None = number(None, 0, most=1)
@@ -109,6 +113,8 @@ def check_chaos(entry: Chaos, where: str, steps: int | None) -> None:
         raise ConfigError(
             f"{where}.for_s applies only to temporary faults, and {entry.action} has no duration: remove it."
         )
+    if entry.factor is not None and entry.action != "slow_compute":
+        raise ConfigError(f"{where}.factor applies only to slow_compute: remove it.")
     for key in ("times", "jitter"):
         if getattr(entry, key) is not None and entry.every_s is None:
             raise ConfigError(f"{where}.{key} applies only together with every_s: remove it.")

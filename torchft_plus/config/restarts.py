@@ -39,6 +39,13 @@ class RestartOptions:
     """Number of hosts that are kept free as replacements. On one machine, each is another slice of the GPUs."""
     host_wait_s: float = number(1800.0, 0, above=True)
     """Seconds that a group waits for its lost host, or for a spare, before the launcher abandons the group."""
+    host_check: tuple[str, ...] = ()
+    """A command that must exit with status 0 on a host before a group starts there."""
+    host_check_timeout_s: float = number(300.0, 0, above=True)
+    on_slow: Literal["report", "replace", "evict"] = "report"
+    """With "replace" a slow group moves to spare hosts. With "evict" it is otherwise removed, if that speeds the run up."""
+    slow_after_s: float = number(60.0, 0, above=True)
+    """How long a group must have been slow before ``on_slow`` applies."""
 
 
 def check_restarts(options: RestartOptions, replicas: int, ranks: int, has_hosts: bool) -> None:
@@ -64,6 +71,8 @@ def check_restarts(options: RestartOptions, replicas: int, ranks: int, has_hosts
         )
     if options.restart == "rank" and ranks == 1:
         raise ConfigError('launch.restart = "rank" needs launch.ranks_per_replica of 2 or more: remove it.')
+    if options.host_check and (not options.host_check[0] or "\0" in "".join(options.host_check)):
+        raise ConfigError('launch.host_check is not a command: write it as ["program", "argument", ...].')
     if options.spare_hosts and not has_hosts:
         raise ConfigError(
             "launch.spare_hosts needs launch.gpus_per_rank, because on one machine a host is a slice of the GPUs."

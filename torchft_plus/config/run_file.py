@@ -61,7 +61,7 @@ class FaultTolerance(Options, OldFaultTolerance):
     replica_id: int | str = number(0, 0)
     """Index of this group as in torchtitan, or its name. The variable ``REPLICA_ID`` overrides it."""
     group_size: int = number(0, 0)
-    """Number of replica groups that share the data; 0: ``launch.replicas``, or 1 without a launcher."""
+    """Number of replica groups that share the data; 0: the most that the launcher may run, or 1 without a launcher."""
     min_replica_size: int = number(1, 1)
     windows: WindowOptions = field(default_factory=WindowOptions)
     """Semi-synchronous training. Its keys are written directly in ``[fault_tolerance]``."""
@@ -97,6 +97,8 @@ class Launch(OldLaunch):
     """``[launch]``: what the launcher starts and how it restarts it."""
 
     replicas: int = number(1, 1, most=MAX_REPLICAS)
+    max_replicas: int = number(0, 0, most=MAX_REPLICAS)
+    """The most groups that ``torchft-plus scale`` may ask for. The data is split for this number. 0 means ``replicas``."""
     ranks_per_replica: int = number(1, 1, most=MAX_RANKS_PER_REPLICA)
     module: str = TITAN
     """Run as ``python -m MODULE --job.config_file FILE [overrides]``."""
@@ -135,9 +137,25 @@ class Launch(OldLaunch):
         return self.cluster.backend == "local"
 
     @property
+    def most_replicas(self) -> int:
+        """The most groups that the run can have."""
+        return self.max_replicas or self.replicas
+
+    @property
+    def is_scalable(self) -> bool:
+        """True if the run file announces that the number of groups may change for good."""
+        return bool(self.max_replicas) or self.restarts.on_slow == "evict"
+
+    @property
     def host_count(self) -> int:
-        """Number of hosts, including spares. On one machine, each is a slice of the GPUs."""
-        return self.replicas * self.cluster.hosts_per_replica + self.restarts.spare_hosts
+        """Number of hosts at the start, including spares. One machine is cut into GPU slices for ``most_replicas``."""
+        groups = self.most_replicas if self.is_local else self.replicas
+        return groups * self.cluster.hosts_per_replica + self.restarts.spare_hosts
+
+    @property
+    def most_hosts(self) -> int:
+        """Number of hosts with ``most_replicas`` groups, including spares."""
+        return self.most_replicas * self.cluster.hosts_per_replica + self.restarts.spare_hosts
 
     @property
     def ranks_per_host(self) -> int:
@@ -295,8 +313,13 @@ class RunFile:
 
     @property
     def replica_ids(self) -> tuple[str, ...]:
-        """Names of the groups that the launcher starts."""
-        return tuple(f"replica_{index}" for index in range(self.launch.replicas))
+        """Names of the groups that the run starts with."""
+        return self.all_replica_ids[: self.launch.replicas]
+
+    @property
+    def all_replica_ids(self) -> tuple[str, ...]:
+        """Names of all groups that the run can be scaled to."""
+        return tuple(f"replica_{index}" for index in range(self.launch.most_replicas))
 
     @classmethod
     def load(cls, path: Path, arguments: Sequence[str] = ()) -> "RunFile":
@@ -369,11 +392,12 @@ def read_document(path: Path) -> dict[str, Any]:
     # In a variable or an argument, 3.10 must not become "3.1".
     if isinstance(launch := document.get("launch"), dict):
         as_written = toml_file.parse(text, parse_float=lambda number: number.replace("_", ""))["launch"]
-        launch |= {key: as_written[key] for key in ("env", "command", "ssh_command") if key in as_written}
+        launch |= {key: as_written[key] for key in ("env", *_COMMANDS) if key in as_written}
     return document
 
 
-_NUMBERS_AS_TEXT = {"launch": ("command", "ssh_command", "slurm_job"), "fault_tolerance": ("job_id",)}
+_COMMANDS = ("command", "ssh_command", "host_check")
+_NUMBERS_AS_TEXT = {"launch": (*_COMMANDS, "slurm_job"), "fault_tolerance": ("job_id",)}
 
 
 def _with_numbers_as_text(document: Mapping[str, Any]) -> dict[str, Any]:
@@ -450,10 +474,20 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
     ).items():
         if bind:
             check_address(name, bind, least_port=0)
-    if table.group_size not in (0, launch.replicas):
+    if launch.most_replicas < launch.replicas:
         raise ConfigError(
-            f"fault_tolerance.group_size is {table.group_size}, but launch.replicas is {launch.replicas}: "
+            f"launch.max_replicas ({launch.max_replicas}) is less than launch.replicas ({launch.replicas}): raise it."
+        )
+    if table.group_size not in (0, launch.most_replicas):
+        key = "max_replicas" if launch.max_replicas else "replicas"
+        raise ConfigError(
+            f"fault_tolerance.group_size is {table.group_size}, but launch.{key} is {launch.most_replicas}: "
             "leave group_size out, or make them equal."
+        )
+    if launch.restarts.on_slow != "report" and table.batching.is_constant:
+        raise ConfigError(
+            'launch.on_slow applies to an elastic batch. With batch = "constant" a slow group gets fewer'
+            " micro-batches instead: remove it."
         )
     if table.min_replica_size > launch.replicas:
         raise ConfigError(
@@ -469,9 +503,9 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
             "fault_tolerance.lighthouse names a Lighthouse that is already running, but [lighthouse] describes one"
             " to start: remove one of the two."
         )
-    if launch.host_count > MAX_HOSTS:
+    if launch.most_hosts > MAX_HOSTS:
         raise ConfigError(
-            f"launch.replicas x hosts_per_replica + spare_hosts is {launch.host_count}, but the limit is {MAX_HOSTS}."
+            f"launch.replicas x hosts_per_replica + spare_hosts is {launch.most_hosts}, but the limit is {MAX_HOSTS}."
         )
     for name, value in launch.env.items():
         if not name or "=" in name or "\0" in name + value:
@@ -479,7 +513,7 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
                 f"launch.env has {name!r} = {value!r}, which cannot be an environment variable."
             )
     has_hosts = bool(launch.gpus_per_rank) or not launch.is_local
-    check_restarts(launch.restarts, launch.replicas, launch.ranks_per_replica, has_hosts)
+    check_restarts(launch.restarts, launch.most_replicas, launch.ranks_per_replica, has_hosts)
     check_cluster(launch.cluster, launch.ranks_per_replica, launch.host_count, launch.folder)
     if run.lighthouse.min_replicas > launch.replicas:
         raise ConfigError(
@@ -488,7 +522,7 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         )
     entries: list[Chaos] = []
     warnings: list[str] = []
-    replica_ids = run.replica_ids
+    replica_ids = run.all_replica_ids
     for index, written in enumerate(run.chaos):
         check_chaos(written, f"chaos[{index}]", run.steps)
         entry, renamed = respell_chaos(written, f"chaos[{index}]")
@@ -496,6 +530,6 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         check_target(entry, name, replica_ids, launch.ranks_per_replica, not table.lighthouse)
         entries.append(entry)
         warnings += renamed
-    complete = replace(table, group_size=launch.replicas)
+    complete = replace(table, group_size=launch.most_replicas)
     _check_fault_tolerance(complete)
     return replace(run, fault_tolerance=complete, chaos=tuple(entries), warnings=tuple(warnings))

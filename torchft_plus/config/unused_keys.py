@@ -19,7 +19,7 @@ _READ_BY_LAUNCHER = {
 SET_BY_LAUNCHER = {
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
     *("REPLICA_ID", "NUM_REPLICA_GROUPS", "TORCHFT_LIGHTHOUSE", "TORCHFT_PLUS_EVENTS"),
-    "TORCHFT_PLUS_INCARNATION",
+    *("TORCHFT_PLUS_INCARNATION", "TORCHFT_PLUS_STARTING_GROUPS"),
 }
 """The variables that identify a rank, its group and its run."""
 
@@ -62,6 +62,8 @@ def _with_launcher(
                     yield f"fault_tolerance.{key}", "the program of launch.command must set it itself"
     if launch.get("preload") and not launch.get("zygote", True):
         yield "launch.preload", "launch.zygote is false"
+    if "host_check_timeout_s" in launch and not launch.get("host_check"):
+        yield "launch.host_check_timeout_s", "launch.host_check is not set"
     for key in ("bind", "address", "host_start_s"):
         if is_local and key in launch:
             yield f"launch.{key}", 'launch.backend is "local"'

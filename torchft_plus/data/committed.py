@@ -67,6 +67,7 @@ class FollowedManager(Protocol):
 class _Draw:
     """The batches drawn for one step."""
 
+    share: int
     start: int
     end: int
     batches: list[Any]
@@ -114,8 +115,8 @@ class CommittedData:
         self._source = source
         self._accumulate = accumulate
         self._reader: Iterator[Read] | None = None
-        self._at = 0
-        """Position of the reader."""
+        self._at = (group, 0)
+        """The share and the position of the reader."""
         self._draw: _Draw | None = None
         """The draw of the running step."""
         self._last: _Draw | None = None
@@ -133,7 +134,7 @@ class CommittedData:
     @property
     def position(self) -> int:
         """Position of this group's share, as of the last committed step."""
-        return self._manager.positions.get(self._names[self._group], 0)
+        return self._place(self._manager.positions)[1]
 
     def __iter__(self) -> Iterator[Any]:
         return self
@@ -157,13 +158,13 @@ class CommittedData:
             )
         positions = self._manager.positions
         self._refuse_other_splits(positions)
-        position = positions.get(self._names[self._group], 0)
+        place = self._place(positions)
         if (stand_in := self._stand_in) is not None:
             self._draw = stand_in
-        elif self._source.is_over(self._group, position):
-            self._draw = self._fill(positions)
+        elif self._source.is_over(*place):
+            self._draw = self._fill(place[0], positions)
         else:
-            self._draw = self._retry(position) or self._read(position)
+            self._draw = self._retry(place) or self._read(*place)
         # Copy the containers, so that a loop that pops or replaces an entry does not change the saved draw.
         given = tree_map(lambda leaf: leaf, self._draw.batches)
         return given[0] if self._accumulate is None else given
@@ -180,16 +181,19 @@ class CommittedData:
         if draw is None:
             return None
         if draw.filler:
-            return f"the data {self._names[self._group]!r} is finished, or its reader is still seeking"
-        if draw.start != self.position:
-            return (
-                f"the batch was drawn at position {draw.start}, but the committed position is {self.position}"
-            )
+            return f"the data {self._names[draw.share]!r} is finished, or its reader is still seeking"
+        share, position = self._place(self._manager.positions)
+        if draw.share != share:
+            return f"the batch was drawn from share {draw.share}, but this group now reads share {share}"
+        if draw.start != position:
+            return f"the batch was drawn at position {draw.start}, but the committed position is {position}"
         return None
 
     def positions(self) -> Mapping[str, int]:
         """See ``DataOfSteps``."""
-        return {} if self._draw is None or self._draw.filler else {self._names[self._group]: self._draw.end}
+        return (
+            {} if self._draw is None or self._draw.filler else {self._names[self._draw.share]: self._draw.end}
+        )
 
     def step_ended(self) -> None:
         """See ``DataOfSteps``."""
@@ -198,15 +202,13 @@ class CommittedData:
 
     def plan_seek(self) -> Callable[[], None] | None:
         """See ``Reader``."""
-        position, held = self.position, self._ahead or self._draw or self._last
-        if self._source.is_over(self._group, position) or (
-            held and not held.filler and held.start == position
-        ):
+        place, held = self._place(self._manager.positions), self._ahead or self._draw or self._last
+        if self._source.is_over(*place) or (held and not held.filler and (held.share, held.start) == place):
             return None
         self._stand_in = held and replace(held, filler=True)
 
         def seek() -> None:
-            self._ahead = self._read(position)
+            self._ahead = self._read(*place)
             self._stand_in = None
 
         return seek
@@ -217,30 +219,37 @@ class CommittedData:
 
     # --- internals ---------------------------------------------------------------------------------------------------
 
-    def _retry(self, position: int) -> _Draw | None:
-        """Return the draw that was read ahead or used in the previous step, if it is intact and starts at ``position``."""
+    def _place(self, positions: Mapping[str, int]) -> tuple[int, int]:
+        """Return the share that this group reads next, and its committed position."""
+        return self._group, positions.get(self._names[self._group], 0)
+
+    def _open(self, share: int, position: int) -> Iterator[Read]:
+        return self._source.read(position)
+
+    def _retry(self, place: tuple[int, int]) -> _Draw | None:
+        """Return the draw that was read ahead or used in the previous step, if it is intact and starts at ``place``."""
         last, self._last, self._ahead = self._ahead or self._last, None, None
-        if last is None or last.filler or last.start != position:
+        if last is None or last.filler or (last.share, last.start) != place:
             return None
         return last if last.is_intact() else None
 
-    def _read(self, position: int) -> _Draw:
-        if self._reader is None or self._at != position:
-            self._reader, self._at = None, position  # shuts down the previous reader's workers
-            self._reader = self._source.read(position)
+    def _read(self, share: int, position: int) -> _Draw:
+        if self._reader is None or self._at != (share, position):
+            self._reader, self._at = None, (share, position)  # shuts down the previous reader's workers
+            self._reader = self._open(share, position)
         batches: list[Any] = []
         for read in self._reader:
             batches.append(read.batch)
-            self._at = read.end
+            self._at = (share, read.end)
             if read.ends_epoch or len(batches) == (self._accumulate or 1):
                 break
         if not batches:
             raise RuntimeError(
-                f"the data of {self._names[self._group]!r} ended at position {position}: the dataset has become shorter"
+                f"the data of {self._names[share]!r} ended at position {position}: the dataset has become shorter"
             )
-        return _Draw(position, self._at, batches, _versions(batches))
+        return _Draw(share, position, self._at[1], batches, _versions(batches))
 
-    def _fill(self, positions: Mapping[str, int]) -> _Draw:
+    def _fill(self, share: int, positions: Mapping[str, int]) -> _Draw:
         """Return a filler draw for a group that has finished its share. Raise StopIteration once all groups have."""
         left = [
             name
@@ -255,12 +264,12 @@ class CommittedData:
             places = ", ".join(f"{name!r} at {positions.get(name, 0)}" for name in left)
             logger.info(
                 "%r is finished, so this group contributes nothing until the remaining data is: %s",
-                self._names[self._group],
+                self._names[share],
                 places,
             )
         last, self._last = self._last, None
         if last is None or not last.is_intact():
-            last = self._read(0)
+            last = self._read(share, 0)
             self.close()
         last.filler = True
         return last

@@ -22,7 +22,7 @@ from torch.utils.data import (
 
 from torchft_plus.data.epoch_plan import EpochPlan
 from torchft_plus.data.held_values import held_values_of
-from torchft_plus.data.place import group_in_run, rank_in_group
+from torchft_plus.data.place import declare_fixed_split, group_in_run, rank_in_group
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import RegistrationError
 
@@ -128,6 +128,8 @@ class EpochDataLoader:
                 "pass a sampler of the whole dataset, or none"
             )
         group, self._groups = group_in_run(group, groups, manager.replica_id())
+        advice = "stop the run at a checkpoint, and resume it with another launch.replicas"
+        declare_fixed_split(manager.events, "EpochDataLoader", self._groups, advice)
         rank, ranks = rank_in_group(rank, ranks)
         samples = len(dataset if sampler is None else sampler)
         self._plan = EpochPlan(samples, self._groups * ranks, batch_size, drop_last, pad)

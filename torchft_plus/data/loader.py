@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, Protocol
 
 import torch
 from torch.utils.data import DataLoader
 
 from torchft_plus.data.committed import CommittedData, FollowedManager, Read
-from torchft_plus.data.place import group_in_run, rank_in_group
+from torchft_plus.data.place import declare_fixed_split, group_in_run, rank_in_group
+from torchft_plus.data.share_deal import Claim, ShareState, share_of
 from torchft_plus.data.shares import Share
+from torchft_plus.manager.training.step_data import NOT_DATA
+from torchft_plus.process.scaling import starting_groups
 
 _FORBIDDEN_OPTIONS = ("batch_sampler", "drop_last", "in_order", "sampler")
 
 
 class NamedManager(FollowedManager, Protocol):
-    """A Manager that also provides its replica id."""
+    """A Manager that also provides its replica id and its step."""
 
     def replica_id(self) -> str:
         """Return the stable name of this group."""
+        ...
+
+    def current_step(self) -> int:
+        """Return the number of committed steps."""
         ...
 
 
@@ -41,6 +49,9 @@ class CommittedDataLoader(CommittedData):
 
     With ``epochs``, all groups stop after the same step, once every share is finished. If a step advances the data
     without being applied (a gradient was not finite), the event ``samples_skipped`` records the skipped positions.
+
+    If the run file sets ``launch.max_replicas``, there are that many shares, and the running groups read all of them:
+    at the end of a share's epoch, a group continues with the share that is furthest behind.
 
     Args:
         manager: this rank's Manager, before its first step.
@@ -96,13 +107,50 @@ class CommittedDataLoader(CommittedData):
         order = f"seed {seed}" if shuffle else "in order"
         names = [f"{name}: group {i} of {groups}, {share.samples} samples, {order}" for i in range(groups)]
         self._share = share
-        source = _Samples(dataset, share, batch_size, rank, epochs, options)
-        super().__init__(manager, names, f"{name}: ", group, source, accumulate)
+        self._samples = _Samples(dataset, share, batch_size, rank, epochs, options)
+        self._current_step = lambda: manager.current_step()
+        self._claims: list[str] = []
+        """The names under which the groups commit their claims. Empty if each group keeps its own share."""
+        if starting_groups() is None:
+            advice = "set launch.max_replicas before the run starts"
+            declare_fixed_split(manager.events, "CommittedDataLoader", groups, advice)
+        else:
+            self._claims = [f"{NOT_DATA}{name}: claim of group {i} of {groups}" for i in range(groups)]
+        super().__init__(manager, names, f"{name}: ", group, self._samples, accumulate)
 
     @property
     def epoch(self) -> int:
         """Epoch of this share's next uncommitted sample, counted from 0."""
-        return self.position // self._share.size(self._share.group)
+        share, position = self._place(self._manager.positions)
+        return position // self._share.size(share)
+
+    def positions(self) -> Mapping[str, int]:
+        """See ``DataOfSteps``."""
+        positions = super().positions()
+        if not (self._claims and positions and self._draw):
+            return positions
+        claim = (self._current_step() + 1) * len(self._claims) + self._draw.share
+        return {**positions, self._claims[self._group]: claim}
+
+    def plan_seek(self) -> Callable[[], None] | None:
+        """See ``Reader``. The deal may change faster than a joiner can read ahead, so it does that only once."""
+        return None if self._claims and self._ahead else super().plan_seek()
+
+    def _place(self, positions: Mapping[str, int]) -> tuple[int, int]:
+        if not self._claims:
+            return super()._place(positions)
+        places = [positions.get(name, 0) for name in self._names]
+        shares = [self._samples.state_of(share, position) for share, position in enumerate(places)]
+        claims = {
+            group: Claim(*divmod(positions[name], len(shares)))
+            for group, name in enumerate(self._claims)
+            if name in positions
+        }
+        share = share_of(self._group, shares, claims, self._current_step())
+        return share, places[share]
+
+    def _open(self, share: int, position: int) -> Iterator[Read]:
+        return self._samples.read(position, share)
 
 
 class _Samples:
@@ -124,9 +172,9 @@ class _Samples:
         self._epochs = epochs
         self._options = options
 
-    def read(self, position: int) -> Iterator[Read]:
-        """See ``Source``. Samples before ``position`` are not read."""
-        share, epochs = self._share, self._epochs
+    def read(self, position: int, group: int | None = None) -> Iterator[Read]:
+        """See ``Source``. Samples before ``position`` are not read. ``group`` selects another group's share."""
+        share, epochs = self._share if group is None else replace(self._share, group=group), self._epochs
         # torch's loader draws a seed for its workers. Keep that draw off the default generator, which the model uses.
         generator = torch.Generator().manual_seed(share.seed + position)
         options: dict[str, Any] = {"generator": generator, **self._options}
@@ -139,6 +187,12 @@ class _Samples:
     def is_over(self, group: int, position: int) -> bool:
         """See ``Source``."""
         return self._epochs is not None and position >= self._epochs * self._share.size(group)
+
+    def state_of(self, group: int, position: int) -> ShareState:
+        """Describe the share of ``group`` at ``position``."""
+        epoch, offset = divmod(position, self._share.size(group))
+        is_over = self.is_over(group, position)
+        return ShareState(is_over, epoch, offset > 0 and not is_over)
 
 
 class _Batches:

@@ -7,6 +7,10 @@ import re
 
 import torch.distributed as dist
 
+from lighthouse.common.events import EventLog
+from torchft_plus.manager.training.outcome import RegistrationError
+from torchft_plus.process.scaling import starting_groups
+
 GROUPS_ENV = "NUM_REPLICA_GROUPS"
 """Set by ``torchft-plus run``, and read by torchft's scripts."""
 
@@ -60,3 +64,19 @@ def group_in_run(group: int | None, groups: int | None, replica_id: str) -> tupl
     if not 0 <= group < groups:
         raise ValueError(f"this is group {group}, but the data is split for {groups} groups, numbered from 0")
     return group, groups
+
+
+def declare_fixed_split(events: EventLog, loader: str, groups: int, advice: str) -> None:
+    """Make the launcher refuse to scale the run, because ``loader`` needs all of its ``groups`` groups.
+
+    Raises:
+        RegistrationError: the run starts with fewer groups, so that part of the data would never be read.
+    """
+    problem = f"{loader} splits the data for exactly {groups} groups"
+    if (starting := starting_groups()) is not None and starting < groups:
+        raise RegistrationError(
+            f"{problem}, but the run starts with {starting}: remove launch.max_replicas, or read the data with"
+            " CommittedDataLoader or ConstantBatch"
+        )
+    if os.environ.get("TORCHFT_PLUS_LAUNCHED"):
+        events.emit("fixed_split", reason=f"{problem}: {advice}")

@@ -9,7 +9,7 @@ from torchft_plus.config import DEFAULT_READER_STATE_EVERY
 from torchft_plus.data.checked_reader import CheckedReader
 from torchft_plus.data.committed import CommittedData, FollowedManager, Read
 from torchft_plus.data.loader import NamedManager
-from torchft_plus.data.place import group_in_run
+from torchft_plus.data.place import declare_fixed_split, group_in_run
 from torchft_plus.manager.training.readers import ReaderState
 
 
@@ -69,6 +69,9 @@ class CommittedStream(CommittedData):
         if note_every < 1:
             raise ValueError(f"note_every is {note_every}: it must be at least 1")
         group, groups = group_in_run(group, groups, manager.replica_id())
+        if epochs is not None:  # The run would wait for ever for the share of a group that is not running.
+            advice = "pass epochs=None, or use CommittedDataLoader or ConstantBatch"
+            declare_fixed_split(manager.events, "a CommittedStream with a number of epochs", groups, advice)
         names = [f"{name}: stream of group {i} of {groups}" for i in range(groups)]
         stateful = hasattr(batches, "state_dict") and hasattr(batches, "load_state_dict")
         self._checked = CheckedReader(

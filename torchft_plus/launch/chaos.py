@@ -11,7 +11,7 @@ from typing import Protocol
 from lighthouse.compat.events import RENAMED_KINDS
 from lighthouse.history.event import Event
 from lighthouse.history.faults import FAULTS
-from torchft_plus.config.chaos import DEFAULT_FOR_S, DEFAULT_JITTER, Chaos, is_drawn, selected
+from torchft_plus.config.chaos import DEFAULT_FACTOR, DEFAULT_FOR_S, DEFAULT_JITTER, Chaos, is_drawn, selected
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +27,7 @@ class Injection:
     """Duration of a temporary fault, in seconds."""
     entry: int | None = field(default=None, compare=False)
     """The index of the ``[[chaos]]`` entry that asked for it."""
+    factor: float = DEFAULT_FACTOR
 
     @property
     def ends_target(self) -> bool:
@@ -155,6 +156,7 @@ class ChaosSchedule:
             self._step,
             chaos.for_s or DEFAULT_FOR_S,
             entry.index,
+            chaos.factor or DEFAULT_FACTOR,
         )
 
 

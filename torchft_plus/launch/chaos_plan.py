@@ -42,6 +42,7 @@ KINDS = {
     "reset": Kind("reset", None, "quorum"),
     "fail_communicator": Kind("fail_communicator", False, "quorum"),
     "slow": Kind("slow", None),
+    "slow_compute": Kind("slow_compute", False),
     "lossy": Kind("lossy", None),
     "full_disk": Kind("full_disk", False, "dropped"),
     "corrupt": Kind("kill", True, "refetched"),
@@ -147,7 +148,16 @@ class ChaosPlan:
             self._draw.randrange(self._ranks) if name in ("kill_rank", "kill_host", "nan", "flip") else None
         )
         fault = Injection(kind.action, group, rank, self._step, for_s)
-        lasts = kind.action in ("stop", "hold_gil", "cut", "slow", "lossy", "full_disk", "clock")
+        lasts = kind.action in (
+            "stop",
+            "hold_gil",
+            "cut",
+            "slow",
+            "slow_compute",
+            "lossy",
+            "full_disk",
+            "clock",
+        )
         self._open = Trial(name, fault.target, now_s, now_s + for_s * lasts)
         self.trials.append(self._open)
         self._resume = Injection("resume", group, None, self._step) if name == "stop" else None

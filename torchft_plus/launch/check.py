@@ -123,6 +123,11 @@ def _check_program(run: RunFile) -> None:
     folders = [*launch.env.get("PYTHONPATH", "").split(os.pathsep), os.getcwd(), *sys.path]
     for name in launch.preload or ():
         _check_module("launch.preload has", name, folders + beside_scripts)
+    for program in launch.restarts.host_check[:1] if launch.is_local else ():
+        if program != "python" and shutil.which(program, path=launch.env.get("PATH")) is None:
+            raise ConfigError(
+                f"launch.host_check: {program} cannot be run: there is no such program, or it is not executable."
+            )
     if not launch.command:
         _check_module("launch.module is", launch.module, folders, whole=launch.is_local)
         return
@@ -190,7 +195,8 @@ def _is_importable(name: str) -> bool:
 
 
 def _gpus_wanted(run: RunFile) -> str:
-    hosts = "(launch.replicas + spare_hosts)" if run.launch.restarts.spare_hosts else "launch.replicas"
+    groups = "launch.max_replicas" if run.launch.max_replicas else "launch.replicas"
+    hosts = f"({groups} + spare_hosts)" if run.launch.restarts.spare_hosts else groups
     return f"{hosts} x ranks_per_replica x gpus_per_rank"
 
 

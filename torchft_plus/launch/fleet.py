@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
@@ -45,7 +45,10 @@ class Updates:
     incarnations: list[tuple[str, pb.IncarnationState]] = field(
         default_factory=list[tuple[str, pb.IncarnationState]]
     )
+    added: list[str] = field(default_factory=list[str])
+    """The hosts that have become part of the run."""
     hosts: list[Arrival | Loss] = field(default_factory=list[Arrival | Loss])
+    checks: list[tuple[str, pb.CheckResult]] = field(default_factory=list[tuple[str, pb.CheckResult]])
 
 
 Runs = Callable[[str, str], bool]
@@ -58,6 +61,8 @@ class Fleet(Protocol):
     hosts: tuple[str, ...]
     own_host: str
     """The address at which the hosts reach the launcher's machine."""
+    can_grow: bool
+    """Whether ``acquire`` can have an effect."""
 
     @property
     def descriptors(self) -> list[int]:
@@ -96,6 +101,14 @@ class Fleet(Protocol):
         """Ask the backend to replace an excluded host with another machine, if it can."""
         ...
 
+    def acquire(self, count: int) -> None:
+        """Ask for ``count`` more hosts, in place of any earlier request. ``poll`` reports them when they are granted."""
+        ...
+
+    def release(self, spares: Sequence[str], most: int) -> list[str]:
+        """Give back up to ``most`` of these hosts, as far as the backend can, and return those."""
+        ...
+
     def close(self, keep_ranks: bool = False) -> bool:
         """Stop all ranks and agents, or leave them to the next launcher. Call it repeatedly until it returns True."""
         ...
@@ -113,7 +126,7 @@ class LocalFleet:
 
     def __init__(self, run: RunFile, folder: Path, environment: Mapping[str, str], events: EventLog) -> None:
         self.hosts = tuple(f"host_{index}" for index in range(run.launch.host_count))
-        self.own_host = "127.0.0.1"
+        self.own_host, self.can_grow = "127.0.0.1", False
         self._agent = HostAgent(run, folder, environment, events)
         self._follower = EventFollower(folder / "events")
         self._host_of: dict[str, str] = {}
@@ -155,7 +168,7 @@ class LocalFleet:
             if state.gone:
                 del self._host_of[state.incarnation]
         # The logs are read after the exits, so that a rank's last events are known when its exit is judged.
-        updates = Updates(self._follower.read(), incarnations)
+        updates = Updates(self._follower.read(), incarnations, checks=self._agent.checker.poll(now_s))
         # The first ranks wait for the zygote, whose imports each of them would otherwise repeat.
         if lighthouse and not (self._is_up or self._agent.importing):
             self._is_up = True
@@ -166,6 +179,11 @@ class LocalFleet:
         return {}
 
     def replace(self, host: str) -> None: ...
+
+    def acquire(self, count: int) -> None: ...
+
+    def release(self, spares: Sequence[str], most: int) -> list[str]:
+        return []
 
     def close(self, keep_ranks: bool = False) -> bool:
         self._follower.close()

@@ -28,6 +28,7 @@ def check_adoptable(run: RunFile, history: RunHistory, folder: Path) -> None:
     ranks = run.launch.ranks_per_replica  # Earlier releases did not log it.
     for key, now, before in (
         ("replicas", run.launch.replicas, groups),
+        ("max_replicas", run.launch.most_replicas, history.description.integer("max_replicas", groups)),
         ("hosts_per_replica", wanted, size),
         ("ranks_per_replica", ranks, history.description.integer("ranks_per_replica", ranks)),
     ):

@@ -50,6 +50,11 @@ class HostWatch:
         else:
             self._hints[change.host] = change.reason
 
+    def forget(self, host: str) -> None:
+        """Forget a host that the run has given back."""
+        self._is_up.pop(host, None)
+        self._hints.pop(host, None)
+
     def watch_silent(self, silences_s: Mapping[str, float], progress: RunProgress, now_s: float) -> None:
         """Declare those unreachable hosts lost that ``lost_hosts`` selects."""
         if all(self._is_up.get(host) is False for host in silences_s):

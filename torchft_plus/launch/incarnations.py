@@ -130,7 +130,7 @@ class Incarnations:
             one = Incarnation(name, fields["id"], tuple(fields["hosts"]), lost=fields["lost"])
             restore_fields(one, fields, 0)
             one.seen_exits.update(fields["seen_exits"])
-            one.handled.update(["spawn"] * fields["announced"])
+            one.handled.update(["spawn"] * fields["announced"], () if one.hosts else ("gone", "over"))
             self.current[name] = self._all[one.id] = one
 
     # --- orders ---------------------------------------------------------------------------------------------
@@ -164,6 +164,13 @@ class Incarnations:
         )
         self.current[replica_id] = incarnation
         self._start(incarnation, predecessor=old.id, dead_rank=rank)
+
+    def forget(self, replica_id: str) -> None:
+        """Detach a group that has left the run from its hosts. Only the number of its incarnations is kept."""
+        if (old := self.current.get(replica_id)) is not None:
+            self._discard(old)
+            self.current[replica_id] = Incarnation(replica_id, old.id + "-gone", (), number=old.number)
+            self.current[replica_id].handled.update(("spawn", "gone", "over"))
 
     def kill_standby(self, replica_id: str) -> None:
         """Kill the standby, and forget it."""

@@ -23,7 +23,7 @@ def quorum_arguments(run: RunFile) -> list[str]:
     table, fault_tolerance = run.lighthouse, run.fault_tolerance
     return [
         f"--min-replicas={table.min_replicas or fault_tolerance.min_replica_size}",
-        f"--expected-replicas={fault_tolerance.group_size}",
+        f"--expected-replicas={run.launch.replicas}",
         f"--join-timeout-ms={table.join_timeout_ms}",
         f"--restart-timeout-ms={table.restart_timeout_ms}",
         f"--timeout-ms={fault_tolerance.timeout_ms}",

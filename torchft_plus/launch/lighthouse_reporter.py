@@ -1,4 +1,4 @@
-"""Sends process exits and the launcher's events to the Lighthouse, from a separate thread."""
+"""Sends process exits and the launcher's events to the Lighthouse and collects scale orders, on a separate thread."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
-from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit, tell_events
+from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, exchange_events, report_exit
 from lighthouse.common.messages import Process
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event, line_of
+from lighthouse.pb import lighthouse_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
 _ATTEMPT_S = 1.0
+_POLL_S = 1.0
+"""The longest time between two requests for orders."""
 _KEPT_EVENTS = 4_000
 
 
@@ -37,8 +40,9 @@ class LighthouseReporter:
         self._job_id = job_id
         self._exits: deque[Process] = deque()
         self._events: deque[Event] = deque(maxlen=_KEPT_EVENTS)
-        self._run: list[Event] = []
-        """The event that describes the run. It is resent with every batch, since the Lighthouse may have restarted."""
+        self._lasting: dict[str, Event] = {}
+        """The events that describe the run. They are resent with every batch, since the Lighthouse may have restarted."""
+        self._orders: deque[pb.ScaleOrder] = deque()
         self._pending, self._closing = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._deliver_all, name="lighthouse-reporter", daemon=True)
         self._thread.start()
@@ -50,10 +54,14 @@ class LighthouseReporter:
 
     def forward(self, event: Event) -> None:
         """Forward one of the launcher's events. Returns at once."""
-        if event.kind == "run":
-            self._run = [event]
+        if event.kind in ("run", "scale"):
+            self._lasting = self._lasting | {event.kind: event}
         self._events.append(event)
         self._pending.set()
+
+    def take_orders(self) -> list[pb.ScaleOrder]:
+        """Return the orders that have arrived since the last call. Each must be answered by an ``answer`` event."""
+        return [self._orders.popleft() for _ in range(len(self._orders))]
 
     def close(self) -> None:
         """Make a last delivery attempt, drop what remains, and stop the thread."""
@@ -62,7 +70,8 @@ class LighthouseReporter:
         self._thread.join(timeout=4 * _ATTEMPT_S)
 
     def _deliver_all(self) -> None:
-        while self._pending.wait():
+        while True:
+            self._pending.wait(_POLL_S)
             self._pending.clear()
             is_last = self._closing.is_set()
             with contextlib.suppress(LighthouseUnreachable):
@@ -87,10 +96,16 @@ class LighthouseReporter:
             except (ValueError, LighthouseRefused) as error:
                 logger.error("The Lighthouse refused the report of the exit of %s: %s", self._exits[0], error)
             self._exits.popleft()
-        if address and (events := [self._events.popleft() for _ in range(len(self._events))]):
-            lines = [line_of(event) for event in (*self._run, *(one for one in events if one.kind != "run"))]
+        if address and (self._events or self._lasting):
+            events, lasting = (
+                [self._events.popleft() for _ in range(len(self._events))],
+                self._lasting.values(),
+            )
+            lines = [line_of(event) for event in (*lasting, *(one for one in events if one.kind != "run"))]
             try:
-                tell_events(address, self._job_id, lines, timeout_s=_ATTEMPT_S, security=self._security)
+                self._orders += exchange_events(
+                    address, self._job_id, lines, timeout_s=_ATTEMPT_S, security=self._security
+                )
             except LighthouseUnreachable:
                 self._events.extendleft(reversed(events))
                 raise

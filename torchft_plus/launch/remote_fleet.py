@@ -42,6 +42,8 @@ class _Agent:
     heard_s: float
     start_at_s: float
     """When the backend should start the agent, unless it has connected by then."""
+    is_added: bool = False
+    """Whether this launcher has added the host, so that no earlier one has had an agent there."""
     delay_s: float = _FIRST_DELAY_S
     stream: Stream | None = None
     hello: pb.HostHello | None = None
@@ -78,7 +80,8 @@ class RemoteFleet:
         earlier_hosts: Sequence[str] = (),
     ) -> None:
         self.hosts = tuple(dict.fromkeys([*earlier_hosts, *backend.hosts]))
-        if len(self.hosts) < run.launch.host_count:
+        self.can_grow = backend.can_grow
+        if len(self.hosts) < run.launch.host_count and not (earlier_hosts and self.can_grow):
             raise ConfigError(
                 f"there are {len(self.hosts)} hosts, but launch.replicas x hosts_per_replica + spare_hosts is"
                 f" {run.launch.host_count}: request more hosts, or lower these keys."
@@ -99,6 +102,7 @@ class RemoteFleet:
         self._agents: dict[str, _Agent] = {}
         self._host_of: dict[Stream, str] = {}
         self._state = pb.LauncherState()
+        self._known = backend.hosts
         self._adopts = bool(earlier_hosts)
         self._id = uuid.uuid4().hex
         self._checked_s = 0.0
@@ -123,8 +127,8 @@ class RemoteFleet:
         return 0
 
     def send(self, host: str, order: pb.HostOrder) -> None:
-        if (stream := self._agents[host].stream) is not None:
-            stream.send(order)
+        if (agent := self._agents.get(host)) is not None and agent.stream is not None:
+            agent.stream.send(order)
 
     def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> Updates:
         """Raises Superseded."""
@@ -133,7 +137,15 @@ class RemoteFleet:
             return updates
         self._state.lighthouse, self._state.calm = lighthouse, calm
         self._check_owner(now_s)
-        for stream, report in self._server.take():
+        received = self._server.take()
+        for host in (report.hello.host for _, report in received if report and report.HasField("hello")):
+            self._backend.admit(host)
+        for host in self._backend.hosts if self._known is not self._backend.hosts else ():
+            if host not in self._agents:
+                self.hosts, self._agents[host] = (*self.hosts, host), _Agent(now_s, now_s, is_added=True)
+                updates.added.append(host)
+        self._known = self._backend.hosts
+        for stream, report in received:
             self._take(stream, report, now_s, updates, runs)
         if self._leave_by_s is None:
             self._keep_agents(now_s, updates)
@@ -149,6 +161,18 @@ class RemoteFleet:
 
     def replace(self, host: str) -> None:
         self._backend.replace(host)
+
+    def acquire(self, count: int) -> None:
+        self._backend.acquire(count)
+
+    def release(self, spares: Sequence[str], most: int) -> list[str]:
+        released = self._backend.release(spares, most)
+        self.hosts = tuple(host for host in self.hosts if host not in released)
+        for host in released:
+            if (stream := self._agents.pop(host).stream) is not None:
+                del self._host_of[stream]
+                stream.end()
+        return released
 
     def close(self, keep_ranks: bool = False) -> bool:
         now_s = time.monotonic()
@@ -207,6 +231,7 @@ class RemoteFleet:
         agent.clock.add(report.sent_s, time.time())
         updates.events += self._take_lines(agent, report, lambda name: runs(host, name))
         updates.incarnations += [(host, state) for state in report.incarnations]
+        updates.checks += [(host, result) for result in report.checks]
         if report.all_incarnations and agent.hello is not None:
             names = frozenset(state.incarnation for state in report.incarnations)
             updates.hosts.append(Arrival(host, names, agent.hello.pid, agent.certain))
@@ -217,6 +242,9 @@ class RemoteFleet:
 
     def _greet(self, stream: Stream, hello: pb.HostHello) -> None:
         agent = self._agents.get(hello.host)
+        if agent is None and hello.host in self._backend.reserve:
+            stream.end()  # It is being released. An agent that was told to leave would never be started again.
+            return
         if agent is None or hello.session in agent.replaced_sessions or self._leave_by_s is not None:
             why = "the run is over" if self._leave_by_s is not None else REPLACED
             why = f"the launcher knows no host {hello.host[:100]!r}" if agent is None else why
@@ -227,7 +255,7 @@ class RemoteFleet:
             del self._host_of[agent.stream]
             agent.stream.end()
         if agent.hello is None:
-            agent.certain = not self._adopts
+            agent.certain = agent.is_added or not self._adopts
         elif agent.hello.session != hello.session:
             agent.replaced_sessions.add(agent.hello.session)
             agent.certain &= agent.hello.machine == hello.machine

@@ -11,7 +11,7 @@ import select
 import signal
 import time
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from types import FrameType
 from typing import Protocol
@@ -28,7 +28,9 @@ from torchft_plus.config import RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.launch.backends.choice import make_fleet
 from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
+from torchft_plus.launch.fleet import Arrival
 from torchft_plus.launch.handover import read_handover, write_handover
+from torchft_plus.launch.host_checks import HostChecks
 from torchft_plus.launch.host_watch import HostWatch
 from torchft_plus.launch.incarnations import Incarnation, Incarnations, signal_name
 from torchft_plus.launch.lighthouse_keeper import LISTEN_DEADLINE_S, LighthouseKeeper
@@ -39,7 +41,10 @@ from torchft_plus.launch.policy.interface import (
     Drained,
     Emit,
     End,
+    Forget,
     GroupGone,
+    HostAdded,
+    HostReleased,
     Kill,
     KillStandby,
     Limits,
@@ -47,8 +52,10 @@ from torchft_plus.launch.policy.interface import (
     Progressed,
     Promote,
     RankExited,
+    Recheck,
     ReplaceRank,
     Say,
+    Scale,
     StandbyExited,
     Start,
     StartStandby,
@@ -57,6 +64,7 @@ from torchft_plus.launch.policy.interface import (
     Unwound,
 )
 from torchft_plus.launch.remote_fleet import Superseded
+from torchft_plus.launch.slow_watch import SlowWatch
 from torchft_plus.launch.start_watch import StartWatch
 from torchft_plus.pb import host_pb2 as pb
 
@@ -129,20 +137,24 @@ class Supervisor:
         self._reporter = LighthouseReporter(
             lambda: self._keeper.address if self._keeper else external, run.fault_tolerance.job_id, security
         )
-        self._incarnations = Incarnations(run.replica_ids, self._fleet, self._log, self._reporter.report)
+        self._incarnations = Incarnations(run.all_replica_ids, self._fleet, self._log, self._reporter.report)
+        wanted = history.scale.texts("groups") if history.scale else run.replica_ids
         if saved:
             self._incarnations.restore(saved["incarnations"])
         else:
             for spawn in history.spawns.values():
-                self._incarnations.adopt(spawn)
+                if spawn.subject in wanted:
+                    self._incarnations.adopt(spawn)
         running = {name: incarnation.hosts for name, incarnation in self._incarnations.current.items()}
         self._policy = RestartPolicy(
-            run.replica_ids,
+            run.all_replica_ids,
             run.launch.ranks_per_replica,
             self._fleet.hosts,
-            _limits(run),
+            _limits(run, self._fleet.can_grow),
             None if saved else running,
+            set(run.all_replica_ids).difference(wanted),
         )
+        self._policy.is_scaled = history.scale is not None
         self._offset_ms = round(1000 * (time.time() - time.monotonic()))
         self._began_s: float = saved.get("began", time.time()) - self._offset_ms / 1000
         self._is_saved = False
@@ -158,7 +170,13 @@ class Supervisor:
             fired=history.record.fired_chaos,
         )
         self._start_watch = StartWatch()
-        self._hosts = HostWatch(run, self._incarnations, self._log, self._decide)
+        self._slow_watch = SlowWatch(run.launch.restarts.slow_after_s)
+        self._checks = HostChecks(
+            run.launch.restarts, self._fleet, self._incarnations, self._log, self._decide
+        )
+        self._hosts = HostWatch(run, self._incarnations, self._log, self._checks.take)
+        self._follows_plan = chaos is not None
+        history.fixed_split = history.fixed_split or saved.get("fixed_split", "")
         self._signals: list[int] = []
         self._last_lines: dict[str, list[str]] = {}
         self._end: End | None = None
@@ -197,6 +215,8 @@ class Supervisor:
         self._log.emit(
             "run",
             groups=list(run.replica_ids),
+            max_replicas=run.launch.most_replicas,
+            ranks_per_replica=run.launch.ranks_per_replica,
             hosts=list(self._fleet.hosts),
             backend=run.launch.cluster.backend,
             steps_wanted=run.commits,
@@ -205,6 +225,8 @@ class Supervisor:
             adopted=bool(self._history.hosts),
             chaos=[describe(entry) for entry in self._chaos_entries],
         )
+        if self._policy.is_scaled:
+            self._log.emit("scale", groups=self._policy.wanted, reason="by an earlier launcher")
 
     def _judge(self) -> Summary:
         assert self._end is not None
@@ -248,6 +270,8 @@ class Supervisor:
             if warning := self._start_watch.warning(now_s):
                 self._observer.say(warning)
             self._inject(now_s)
+            self._checks.tick(now_s)
+            self._scale(now_s)
             self._decide(None, now_s)
             self._save()
             self._watch_lighthouse(now_s)
@@ -262,6 +286,7 @@ class Supervisor:
             "began": self._began_s + self._offset_ms / 1000,
             "policy": self._policy.save(self._offset_ms),
             "incarnations": self._incarnations.save(),
+            "fixed_split": self._history.fixed_split,
         }
         try:
             write_handover(self._folder, state)
@@ -293,8 +318,17 @@ class Supervisor:
             self._take_event(event, now_s)
         for host, state in updates.incarnations:
             self._incarnations.update(host, state)
-        for change in updates.hosts if self._end is None else ():
+        if self._end is not None:
+            return
+        for host in updates.added:
+            self._log.emit("host", host=host, state="added")
+            self._decide(HostAdded(host), now_s)
+        for change in updates.hosts:
+            if isinstance(change, Arrival):
+                self._checks.repeat(change.host)
             self._hosts.take(change, now_s)
+        for host, result in updates.checks:
+            self._checks.finish(host, result, now_s)
 
     def _take_event(self, event: Event, now_s: float) -> None:
         progress = self._history.progress
@@ -306,6 +340,7 @@ class Supervisor:
         self._history.add(event)
         self._chaos.feed(event, now_s)
         self._start_watch.feed(event, now_s)
+        self._slow_watch.feed(event)
         self._observer.see(event)
         if event.replica_id == "launcher":
             self._reporter.forward(event)
@@ -359,6 +394,10 @@ class Supervisor:
                     )  # A stopped process cannot exit.
                 case Kill(replica_id):
                     incarnations.signal(incarnations.current[replica_id], "SIGKILL")
+                case Forget(replica_id):
+                    incarnations.forget(replica_id)
+                case Recheck(host):
+                    self._checks.begin(host, now_s)
                 case Say(text):
                     self._observer.say(text)
                 case Emit(kind, fields):
@@ -367,6 +406,34 @@ class Supervisor:
                         self._fleet.replace(fields["left"])
                 case End():
                     self._end = effect
+
+    # --- scaling --------------------------------------------------------------------------------------------
+
+    def _scale(self, now_s: float) -> None:
+        """Pass scale orders and slow groups to the policy, and its need for hosts to the backend."""
+        for order in self._reporter.take_orders():
+            self._decide(Scale(order.id, order.replicas, self._obstacle_to_scaling()), now_s)
+        if slow := self._slow_watch.poll(self._history, self._policy.is_calm(), now_s):
+            self._decide(replace(slow, obstacle=self._obstacle_to_scaling()), now_s)
+        if not self._fleet.can_grow:
+            return
+        demand = self._policy.host_demand(int(1000 * now_s))
+        self._fleet.acquire(demand.missing)
+        for spares, most in demand.surplus:
+            if released := self._fleet.release(spares, most):
+                for host in released:
+                    self._log.emit("host", host=host, state="released")
+                    self._hosts.forget(host)
+                    self._checks.forget(host)
+                    self._decide(HostReleased(host), now_s)
+                break  # The demand has changed.
+
+    def _obstacle_to_scaling(self) -> str:
+        if self._follows_plan:
+            return "torchft-plus chaos needs all of its groups"
+        if not self._history.progress.step:  # By then each data loader has said whether it can follow.
+            return "the run has not committed a step yet: try again when it has"
+        return self._history.fixed_split
 
     # --- replica groups -------------------------------------------------------------------------------------
 
@@ -479,7 +546,13 @@ class Supervisor:
         if action in SIGNALS:
             self._incarnations.signal(incarnation, SIGNALS[action], rank)
             return
-        fault = pb.InjectFault(incarnation=incarnation.id, action=action, rank=rank, for_s=injection.for_s)
+        fault = pb.InjectFault(
+            incarnation=incarnation.id,
+            action=action,
+            rank=rank,
+            for_s=injection.for_s,
+            factor=injection.factor,
+        )
         is_one = rank is not None or action == "kill_host"
         for host in (
             [incarnation.hosts[(rank or 0) // self._run.launch.ranks_per_host]]
@@ -537,7 +610,7 @@ class Supervisor:
                 self._wait()
 
 
-def _limits(run: RunFile) -> Limits:
+def _limits(run: RunFile, can_get_hosts: bool) -> Limits:
     return Limits(
         restarts=run.launch.restarts,
         stop_grace_ms=round(1000 * run.launch.stop_grace_s),
@@ -545,4 +618,5 @@ def _limits(run: RunFile) -> Limits:
         busy_timeout_ms=run.fault_tolerance.busy_timeout_ms,
         standby_needs_memory=run.standby_memory == "none",
         hosts_per_replica=run.launch.cluster.hosts_per_replica,
+        can_get_hosts=can_get_hosts,
     )

@@ -14,6 +14,7 @@ from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
 from lighthouse.history.run import RunHistory
+from lighthouse.history.stragglers import slow_message
 from lighthouse.history.units import duration, percent, transfer
 from torchft_plus.launch.launcher_page import LauncherPage
 
@@ -53,6 +54,13 @@ def message_of(event: Event, unit: str = "step") -> str | None:
             return f"the zygote is {event.text('state')}{_because(event)}; until there is one, ranks start more slowly"
         case "host":
             return f"host {event.text('host')} is {event.text('state')}{_because(event)}"
+        case "host_check":
+            outcome = "passed" if event.fields.get("passed") else "failed"
+            return f"host {event.text('host')} has {outcome} its check{_because(event)}"
+        case "answer":
+            return f"{'not scaling, because ' if event.fields.get('refused') else ''}{event.text('text')}"
+        case "slow":
+            return slow_message(event)
         case "run" if event.fields.get("adopted"):
             return "this launcher takes over the groups of an earlier one"
         case "ordered":
@@ -198,9 +206,9 @@ class View:
         ]
         if losses := [one.loss for one in training if one.loss is not None]:
             parts.append(f"loss {sum(losses) / len(losses):.4f}")
-        parts.append(f"{len(training)} of {len(progress.replicas)} groups training")
+        parts.append(f"{len(training)} of {len(progress.included)} groups training")
         others: dict[tuple[Activity, str], list[str]] = {}
-        for replica in progress.replicas.values():
+        for replica in progress.included.values():
             if state := self._difference(replica, progress):
                 others.setdefault((replica.state, state), []).append(replica.replica_id)
         return [

@@ -54,6 +54,25 @@ class _Target:
 _target: list[_Target] = []
 
 
+class Slowdown:
+    """Stretches each computation of the training thread by ``factor``, for ``for_s`` seconds."""
+
+    def __init__(self, for_s: float, factor: float) -> None:
+        self._until_s, self._factor = time.monotonic() + for_s, factor
+        self._began_s: float | None = None
+
+    def next_phase(self, phase: str | None) -> None:
+        """End the running computation, if there is one, and begin another if ``phase`` is "compute"."""
+        now_s = time.monotonic()
+        if self._began_s is not None:
+            time.sleep(max(0.0, min((self._factor - 1) * (now_s - self._began_s), self._until_s - now_s)))
+        self._began_s = time.monotonic() if phase == "compute" else None
+
+
+slowdown: Slowdown | None = None
+"""The last ``slow_compute`` fault. ``Runtime.touch`` passes it the training thread's phases."""
+
+
 def listen(state: StateRegistry, communicator: Callable[[], Communicator | None]) -> None:
     """If the launcher has enabled fault injection, serve its orders on a thread that lasts as long as the process.
 
@@ -77,10 +96,14 @@ def forget_state() -> None:
 
 
 def _serve(pipe: int) -> None:
+    global slowdown
     with os.fdopen(pipe) as orders:
         for order in orders:
-            action, for_s = order.split()
+            action, for_s, *factor = order.split()
             logger.warning("injected: %s", action)
+            if action == "slow_compute":
+                slowdown = Slowdown(float(for_s), float(factor[0]))
+                continue
             threading.Thread(target=_FAULTS[action], args=(float(for_s),), name=action, daemon=True).start()
 
 

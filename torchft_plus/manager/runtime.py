@@ -147,6 +147,8 @@ class Runtime:
 
     def touch(self, phase: str | None = None) -> None:
         """Record progress of the training thread, and its new ``phase`` if given. Heartbeats report both."""
+        if faults.slowdown is not None:
+            faults.slowdown.next_phase(phase)
         self._counter += 1
         self._phase = phase or self._phase
 

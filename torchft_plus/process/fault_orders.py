@@ -15,11 +15,11 @@ def pipe_of(folder: Path, pid: int) -> Path:
     return folder / f"faults-{pid}"
 
 
-def send_fault(folder: Path, pid: int, action: str, for_s: float) -> None:
+def send_fault(folder: Path, pid: int, action: str, for_s: float, factor: float = 0.0) -> None:
     """Send a fault to a rank without blocking. A rank that has no Manager yet misses it."""
     with contextlib.suppress(OSError):
         descriptor = os.open(pipe_of(folder, pid), os.O_WRONLY | os.O_NONBLOCK)
         try:
-            os.write(descriptor, f"{action} {for_s}\n".encode())
+            os.write(descriptor, f"{action} {for_s} {factor}\n".encode())
         finally:
             os.close(descriptor)

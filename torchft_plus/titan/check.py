@@ -115,7 +115,7 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
     own = training.get("global_batch_size", -1)
     unit = max(1, training.get("local_batch_size", 8) * shard * degrees["data_parallel_replicate"])
     if own > 0 and own % unit:
-        groups = config.group_size if config.fault_tolerance.enable and not constant else 1
+        groups = config.batch_groups if config.fault_tolerance.enable and not constant else 1
         raise ConfigError(
             f"{config.global_batch_key} is {own * groups}: make it a multiple of {unit * groups}, which is"
             f" {'the tokens of a rank in one pass' if config.batch_in_tokens else 'local_batch_size'}"

@@ -44,6 +44,8 @@ class TitanConfig:
     """The batch sizes in ``tables`` count tokens instead of sequences, as in a recipe of torchtitan 0.4."""
     replica_index: int = 0
     """Which share of the data this group reads, 0 to ``group_size - 1``."""
+    starting_groups: int = 0
+    """``launch.replicas``, or 0 without a launcher."""
     lighthouse: str = ""
     """host:port."""
     security: Security = field(default_factory=Security)
@@ -66,6 +68,11 @@ class TitanConfig:
     def group_size(self) -> int:
         """Number of groups that share the data."""
         return max(1, self.fault_tolerance.group_size)
+
+    @property
+    def batch_groups(self) -> int:
+        """Number of groups over which an elastic global batch counts: those that the run starts with."""
+        return self.starting_groups or self.group_size
 
 
 def read(
@@ -98,6 +105,7 @@ def read(
     config = TitanConfig(
         fault_tolerance=table,
         replica_index=_index(table),
+        starting_groups=run.launch.replicas if run.has_launch else 0,
         lighthouse=_bare_address(given or written),
     )
     if table.enable:
@@ -135,6 +143,12 @@ def for_group(config: TitanConfig) -> TitanConfig:
     _check_enabled(config)
     if config.group_size == 1:
         return config
+    if config.batch_groups < config.group_size and not config.fault_tolerance.batching.is_constant:
+        warning = (
+            f"the data is split for launch.max_replicas = {config.group_size} groups, and the share of a group is read"
+            ' only while that group runs. With fault_tolerance.batch = "constant" any number of groups read all of it'
+        )
+        config = replace(config, warnings=(*config.warnings, warning))
     return share_batch(
         _raise_watchdog_timeouts(replace(config, tables=own_folder(tables, config.replica_name)))
     )
@@ -191,9 +205,9 @@ def _overridden(written: FaultTolerance, config: TitanConfig) -> tuple[str, ...]
 
 def share_batch(config: TitanConfig) -> TitanConfig:
     """Divide ``training.global_batch_size``, which covers all groups, because the stock trainer sees only one group."""
-    training, groups = config.tables.get("training", {}), config.group_size
+    training, groups = config.tables.get("training", {}), config.batch_groups
     size = training.get("global_batch_size", -1)
-    if size <= 0 or config.fault_tolerance.batching.is_constant:
+    if size <= 0 or groups == 1 or config.fault_tolerance.batching.is_constant:
         return config
     key = config.global_batch_key
     if size % groups:

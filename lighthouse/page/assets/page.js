@@ -5,6 +5,7 @@ const ROWS = 32;
 const ACTIONS = {
   drain: ["Drain", "The group leaves after its current step. A launcher moves it to spare hosts, or continues without it."],
   gone: ["Mark dead", "Do this only if the process is certainly dead. A group that is only partitioned could keep training on its own."],
+  scale: ["Scale", "Added groups start and download the state. Removed groups leave after their current step."],
   stop: ["Stop", "All groups leave after their current step. TorchTitan first writes a checkpoint, if checkpoints are enabled."],
 };
 const view = { report: null, mayWrite: false, rows: ROWS, job: "", stream: null };
@@ -97,6 +98,8 @@ function draw() {
   const { report } = view;
   byId("run").hidden = !report?.began;
   byId("stop").hidden = !(view.mayWrite && report?.state === "running");
+  byId("scaling").hidden = byId("stop").hidden || !report.max_replicas;
+  Object.assign(byId("replicas"), { max: report?.max_replicas ?? "", placeholder: report?.replicas ?? "" });
   if (!report?.began) return setStatus("No run has started yet.");
   const state = report.exit_code === null ? "" : `, exit status ${report.exit_code}`;
   const waiting = report.waiting ? `; the Lighthouse is waiting ${report.waiting}` : "";
@@ -162,11 +165,11 @@ async function watch() {
   setTimeout(() => stream === view.stream && watch(), 1000);
 }
 
-function ask(action, group) {
+function ask(action, group, replicas) {
   const [verb, consequence] = ACTIONS[action];
   const dialog = byId("confirm");
-  const body = JSON.stringify({ job: view.report.job_id, action, replica_id: group });
-  update(byId("question"), `${verb}: ${group || view.report.job_id}?`);
+  const body = JSON.stringify({ job: view.report.job_id, action, replica_id: group, replicas });
+  update(byId("question"), `${verb}: ${group || view.report.job_id}${replicas ? ` to ${replicas} group${replicas > 1 ? "s" : ""}` : ""}?`);
   update(byId("consequence"), consequence);
   update(byId("yes"), verb);
   dialog.returnValue = "no";
@@ -186,6 +189,7 @@ function ask(action, group) {
 byId("filter").oninput = onresize = matchMedia("(prefers-color-scheme: dark)").onchange = () => view.report && draw();
 byId("more").onclick = () => { view.rows *= 4; draw(); };
 byId("stop").onclick = () => ask("stop", "");
+byId("scale").onclick = () => byId("replicas").reportValidity() && ask("scale", "", byId("replicas").valueAsNumber);
 byId("groups").onclick = ({ target: { dataset } }) => dataset.action && ask(dataset.action, dataset.group);
 byId("job").onchange = ({ target }) => { view.job = target.value; watch(); };
 view.report = JSON.parse(byId("report").textContent);

@@ -67,13 +67,32 @@ class Backend:
 
     Args:
         hosts: The names of the hosts.
+        reserve: The names of further hosts, which become part of the run when it needs them or their agents connect.
     """
 
     neighbour = "192.0.2.1"
     """The launcher advertises its address on the route to this host. This value selects the default route."""
 
-    def __init__(self, hosts: Sequence[str]) -> None:
+    def __init__(self, hosts: Sequence[str], reserve: Sequence[str] = ()) -> None:
         self.hosts = tuple(hosts)
+        """The run's hosts. Only the launcher's main thread replaces this."""
+        self.reserve = list(reserve)
+        self.can_grow = bool(reserve)
+
+    def acquire(self, count: int) -> None:
+        """Add ``count`` hosts to ``hosts``, now or during a later ``poll``. It replaces earlier requests, and never blocks."""
+        for host in self.reserve[:count]:
+            self.admit(host)
+
+    def admit(self, host: str) -> None:
+        """Add ``host`` to ``hosts`` if it is in the reserve. Called when an agent connects."""
+        if host in self.reserve:
+            self.reserve.remove(host)
+            self.hosts = (*self.hosts, host)
+
+    def release(self, spares: Sequence[str], most: int) -> list[str]:
+        """Give back up to ``most`` of these hosts without blocking, and return those that were removed from ``hosts``."""
+        return []
 
     def start_agent(self, host: str, command: AgentCommand) -> bool:
         """Start an agent on ``host`` without blocking, unless one is already starting. Return whether one was started."""

@@ -18,12 +18,15 @@ from torchft_plus.launch.fleet import Fleet, LocalFleet
 from torchft_plus.launch.remote_fleet import RemoteFleet
 
 
-def numbered_hosts(run: RunFile) -> list[str]:
-    """Return generated host names: "host-G-N" is host N of group G. Spares are rounded up to whole groups."""
+def numbered_hosts(run: RunFile, count: int = 0) -> list[str]:
+    """Return the names of ``count`` hosts, by default of those at the start, rounded up to whole groups.
+
+    "host-G-N" is host N of group G.
+    """
     size = run.launch.cluster.hosts_per_replica
     return [
         f"host-{group}-{number}"
-        for group in range(math.ceil(run.launch.host_count / size))
+        for group in range(math.ceil((count or run.launch.host_count) / size))
         for number in range(size)
     ]
 
@@ -54,4 +57,5 @@ def _backend(run: RunFile, environment: Mapping[str, str]) -> Backend:
         case "monarch":
             return MonarchBackend(numbered_hosts(run), options.monarch_hosts)
         case _:
-            return Backend(numbered_hosts(run))
+            hosts = numbered_hosts(run)
+            return Backend(hosts, numbered_hosts(run, run.launch.most_hosts)[len(hosts) :])

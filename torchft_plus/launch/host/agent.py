@@ -16,6 +16,7 @@ from pathlib import Path
 from lighthouse.common.events import EventLog
 from torchft_plus.config import RunFile
 from torchft_plus.launch.host import prctl
+from torchft_plus.launch.host.checker import Checker
 from torchft_plus.launch.host.incarnation import HostIncarnation, Rank
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.launch.host.process import ChildProcess, reap_orphans
@@ -52,6 +53,7 @@ class HostAgent:
         self._run, self._folder, self._environment, self._events = run, folder, dict(environment), events
         self._command = rank_command(run)
         self._waiting_log = folder / "logs" / "waiting.log"
+        self.checker = Checker(run, folder / "logs", self._environment)
         self._ports = PortPicker()
         self._incarnations: dict[str, HostIncarnation] = {}
         self._reported: dict[str, pb.IncarnationState] = {}
@@ -92,7 +94,10 @@ class HostAgent:
                 incarnation.signal(signal.Signals[order.signal.signal], _rank_of(order.signal))
             case "inject" if incarnation := self._incarnations.get(order.inject.incarnation):
                 for child in incarnation.children(_rank_of(order.inject)):
-                    send_fault(self._folder / "events", child.pid, order.inject.action, order.inject.for_s)
+                    fault = order.inject
+                    send_fault(self._folder / "events", child.pid, fault.action, fault.for_s, fault.factor)
+            case "check" if self._run.launch.restarts.host_check:
+                self.checker.start(order.check)
             case "discard" if incarnation := self._incarnations.get(order.discard):
                 incarnation.discarded = True
                 incarnation.signal(signal.SIGKILL)
@@ -121,7 +126,7 @@ class HostAgent:
         for name in self._incarnations:
             self.obey(pb.HostOrder(discard=name))
         self.poll(0.0)
-        if self._incarnations or not zygote_gone:
+        if not self.checker.close() or self._incarnations or not zygote_gone:
             return False
         prctl.adopt_orphans(False)
         for left in (self._folder / "events").glob("faults-*"):
@@ -139,7 +144,7 @@ class HostAgent:
             events_folder=self._folder / "events",
             master_host=order.master_host,
         )
-        count, replica_id = self._run.launch.ranks_per_host, self._run.replica_ids[order.replica_index]
+        count, replica_id = self._run.launch.ranks_per_host, self._run.all_replica_ids[order.replica_index]
         numbers = range(order.host_rank * count, (order.host_rank + 1) * count)
         logs = {number: self._folder / "logs" / f"{replica_id}.{number}.log" for number in numbers}
         incarnation = self._incarnations[order.incarnation] = HostIncarnation(

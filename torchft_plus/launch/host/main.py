@@ -170,6 +170,11 @@ class _Service:
             self._lines.append(pb.EventLine(log=log, line=line[:_BYTES_IN_A_REPORT]))
             self._read_lines += 1
         self._report(incarnations, is_new, now_s)
+        # A result that is lost with the stream does no harm: the launcher repeats its order.
+        if (checks := self._agent.checker.poll(now_s)) and self._uplink and self._sent_lines is not None:
+            report = pb.HostReport(first_line=self._sent_lines, sent_s=time.time())
+            report.checks.extend(result for _, result in checks)
+            self._uplink.send(report)
         if now_s - self._heard_s > self._run.fault_tolerance.outage_limit_ms / 1000:
             logger.error(
                 "no launcher has answered at %s for outage_limit_ms: stopping the ranks", self._launcher

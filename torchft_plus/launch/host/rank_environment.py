@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,6 +11,7 @@ from torchft_plus.config import TITAN, RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
 from torchft_plus.process import fault_orders
+from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,11 +28,16 @@ class Place:
     master_host: str = "127.0.0.1"
 
 
+def with_own_python(command: Sequence[str]) -> list[str]:
+    """Return ``command``, with this process's interpreter in place of the program "python"."""
+    program, *arguments = command
+    return [sys.executable if program == "python" else program, *arguments]
+
+
 def rank_command(run: RunFile) -> list[str]:
     """Return ``launch.command``, or ``python -m MODULE`` with its arguments."""
     if run.launch.command:
-        program, *arguments = run.launch.command
-        return [sys.executable if program == "python" else program, *arguments]
+        return with_own_python(run.launch.command)
     return [
         sys.executable,
         "-m",
@@ -64,7 +70,8 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
     sizes = {
         "WORLD_SIZE": str(run.launch.ranks_per_replica),
         "LOCAL_WORLD_SIZE": str(run.launch.ranks_per_host),
-        "NUM_REPLICA_GROUPS": str(len(run.replica_ids)),
+        "NUM_REPLICA_GROUPS": str(run.launch.most_replicas),
+        STARTING_GROUPS_VARIABLE: str(run.launch.replicas) if run.launch.is_scalable else "",
     }
     return {
         **defaults,
@@ -77,6 +84,14 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
     }
 
 
+def host_environment(base: Mapping[str, str], run: RunFile, slot: int) -> dict[str, str]:
+    """Return ``common_environment``, in which only one slice of the machine's GPUs is visible."""
+    environment = common_environment(base, run)
+    if gpus := run.launch.ranks_per_host * run.launch.gpus_per_rank:
+        environment |= slice_devices(environment, slot * gpus, gpus)
+    return environment
+
+
 def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: int) -> dict[str, str]:
     """Return a rank's environment: the variables that torchrun would set, and ours.
 
@@ -86,15 +101,10 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         place: where this incarnation of the group runs.
         rank: group rank.
     """
-    launch = run.launch
-    environment = common_environment(base, run)
-    if launch.gpus_per_rank:
-        gpus = launch.ranks_per_host * launch.gpus_per_rank
-        environment |= slice_devices(environment, place.slot * gpus, gpus)
-    return environment | {
+    return host_environment(base, run, place.slot) | {
         "RANK": str(rank),
-        "LOCAL_RANK": str(rank % launch.ranks_per_host),
-        "REPLICA_ID": run.replica_ids[place.replica_index],
+        "LOCAL_RANK": str(rank % run.launch.ranks_per_host),
+        "REPLICA_ID": run.all_replica_ids[place.replica_index],
         "TORCHFT_PLUS_EVENTS": str(place.events_folder),
         **incarnation_variables(place),
     }

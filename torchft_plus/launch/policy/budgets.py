@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
 
@@ -88,6 +89,13 @@ class SpareHosts:
     def count_free(self, now_ms: int) -> int:
         """Return the number of spares that a group may move to now."""
         return sum(host.state is HostState.UP and host.free_from_ms <= now_ms for host in self._hosts)
+
+    def __iter__(self) -> Iterator[Host]:
+        return iter(self._hosts)
+
+    def remove(self, host: Host) -> None:
+        """Remove a spare that the run no longer has."""
+        self._hosts.remove(host)
 
     def take(self) -> Host:
         """Remove and return the host that has been free the longest."""

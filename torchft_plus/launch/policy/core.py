@@ -10,12 +10,14 @@ through these levels as their budgets run out, and each escalation is logged wit
 
 Injected faults do not count against the budgets. Once the first group has finished, nothing is restarted, because a
 restarted group might find no peer to fetch the state from.
+
+The policy knows all groups up to ``launch.max_replicas``. Those that are not part of the run are idle, and have no hosts.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from lighthouse.common import exit_status
 from torchft_plus.launch.policy.budgets import Budget, Host, HostState, doubled
@@ -32,8 +34,11 @@ from torchft_plus.launch.policy.interface import (
     Drained,
     Emit,
     End,
+    Forget,
     GroupGone,
+    HostAdded,
     HostLost,
+    HostReleased,
     HostUp,
     Kill,
     KillStandby,
@@ -45,6 +50,8 @@ from torchft_plus.launch.policy.interface import (
     RankExited,
     ReplaceRank,
     Say,
+    Scale,
+    Slow,
     StandbyExited,
     Start,
     StartStandby,
@@ -52,7 +59,8 @@ from torchft_plus.launch.policy.interface import (
     Terminate,
     Unwound,
 )
-from torchft_plus.launch.policy.placement import Placement
+from torchft_plus.launch.policy.placement import HostDemand, Placement
+from torchft_plus.launch.policy.scaling import choose, count_of, names_of
 from torchft_plus.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 
 ENDS_THE_RUN = {
@@ -83,6 +91,7 @@ class RestartPolicy:
         hosts: the hosts of each group in turn, and then the spares.
         limits: the run file's restart settings.
         running: the hosts of each group that an earlier launcher started. These groups are adopted.
+        idle: the groups that are not part of the run until it is scaled up.
     """
 
     _now_ms: int
@@ -94,9 +103,10 @@ class RestartPolicy:
         hosts: Sequence[str],
         limits: Limits,
         running: Mapping[str, Sequence[str]] | None = None,
+        idle: Collection[str] = (),
     ) -> None:
         self._options = limits.restarts
-        self._placement = Placement(replica_ids, hosts, limits, running or {})
+        self._placement = Placement(replica_ids, hosts, limits, running or {}, idle)
         self.groups = self._placement.groups
         for name in running or ():
             self.groups[name].phase, self.groups[name].until_ms = Phase.RUNNING, None
@@ -106,6 +116,8 @@ class RestartPolicy:
         self._ending = False
         """Whether the run is ending, so that no group is started any more."""
         self._ended = False
+        self.is_scaled = False
+        """Whether groups have been added or removed since the run began."""
         self._status = 0
         self._stop_reason = ""
         self._effects: list[PolicyEffect] = []
@@ -135,6 +147,14 @@ class RestartPolicy:
                 self._place_waiting()
             case HostLost(host, injected):
                 self._host_lost(self._placement.hosts[host], injected)
+            case HostAdded(host):
+                self._placement.add(host)
+            case HostReleased(host):
+                self._placement.remove(host)
+            case Scale():
+                self._scale(event)
+            case Slow():
+                self._slow(self.groups[event.replica_id], event)
             case StopRequested(reason):
                 self._stop(reason)
         return self._take_effects()
@@ -159,6 +179,15 @@ class RestartPolicy:
         )
 
     @property
+    def wanted(self) -> list[str]:
+        """The groups that are meant to run."""
+        return [name for name, group in self.groups.items() if group.is_wanted]
+
+    def host_demand(self, now_ms: int) -> HostDemand:
+        """Return what the backend should add or may take back. A run that was never scaled keeps its hosts."""
+        return self._placement.demand(now_ms) if self.is_scaled and not self._ending else HostDemand(0, ())
+
+    @property
     def is_stopping(self) -> bool:
         """Whether a stop is under way, so that another ``StopRequested`` would kill the groups."""
         return bool(self._stop_reason)
@@ -179,6 +208,7 @@ class RestartPolicy:
             "groups": groups,
             "budget": self._budget.save(offset_ms),
             "end": [self._ending, self._status, self._stop_reason],
+            "scaled": self.is_scaled,
         }
 
     def restore(self, saved: Snapshot, offset_ms: int, now_ms: int) -> None:
@@ -186,6 +216,7 @@ class RestartPolicy:
         self._placement.restore(saved["placement"], offset_ms)
         self._budget.restore(saved["budget"], offset_ms)
         self._ending, self._status, self._stop_reason = saved["end"]
+        self.is_scaled = saved.get("scaled", False)
         for name, group in self.groups.items():
             fields = saved["groups"][name]
             restore_fields(group, fields, offset_ms)
@@ -229,7 +260,9 @@ class RestartPolicy:
             self._charge(group)
             group.refused = event.status == exit_status.REFUSED and group.incarnation.progressed
             all_refused = all(one.refused for one in self.groups.values() if one.phase not in ENDED)
-            if event.status == exit_status.REFUSED and (all_refused or not group.has_trained):
+            if event.status == exit_status.REFUSED and group.is_new:
+                group.failures = self._options.max_restarts + 1
+            elif event.status == exit_status.REFUSED and (all_refused or not group.has_trained):
                 self._status = event.status
         group.suspect.failed_audits += event.status == exit_status.FAILED_AUDIT
         group.incarnation.not_reproducible = event.status == exit_status.NOT_REPRODUCIBLE
@@ -253,14 +286,14 @@ class RestartPolicy:
         elif group.phase in ACTIVE and all(group.incarnation.ended_ranks.values()):
             self._finish(group)
         elif group.phase in ACTIVE:
-            if not (group.incarnation.progressed or injected):
+            if not (group.incarnation.progressed or injected or group.phase is Phase.STOPPING):
                 self._charge(group)
             self._restart_or_give_up(group)
 
     def _progressed(self, group: SupervisedGroup) -> None:
         if group.phase is Phase.RUNNING and not group.incarnation.unwinding:
             group.incarnation.progressed = group.has_trained = True
-            group.failures, group.moved, group.refused = 0, False, False
+            group.failures, group.moved, group.refused, group.is_new = 0, False, False, False
             if self._ending:
                 self._grant_grace(group)  # The group may have more data than the one that finished first.
             else:
@@ -321,6 +354,112 @@ class RestartPolicy:
         group.incarnation = SupervisedIncarnation()
         self._enter(group, Phase.RUNNING)
 
+    # --- scaling, and slow groups ---------------------------------------------------------------------------
+
+    def _scale(self, order: Scale) -> None:
+        added, removed = choose(self.groups.values(), order.replicas)
+        if refusal := self._refusal(order, added, bool(added or removed)):
+            self._effects.append(Emit("answer", {"id": order.id, "refused": True, "text": refusal}))
+            return
+        for group in added:
+            self._add(group)
+        for group in removed:
+            group.incarnation.removed = True
+        text = f"the run already has {count_of(order.replicas, 'group')}"
+        if added or removed:
+            text = f"scaling to {count_of(order.replicas, 'group')}: {names_of(added or removed)} will "
+            text += "join as soon as possible" if added else "leave after the current step"
+            self._announce("by an operator")
+        for group in removed:
+            self._remove(group)
+        self._effects.append(Emit("answer", {"id": order.id, "refused": False, "text": text}))
+
+    def _refusal(self, order: Scale, added: list[SupervisedGroup], changes: bool) -> str:
+        count, least = order.replicas, self._limits.min_replicas
+        if self._ending:
+            return "the run is ending"
+        if count > len(self.groups):
+            return (
+                f"the run can have at most {count_of(len(self.groups), 'group')}: launch.max_replicas sets this limit"
+                " when the run starts"
+            )
+        if count < least:
+            return f"the run needs at least {count_of(least, 'group')} (min_replica_size): stop it instead"
+        if changes and order.obstacle:
+            return order.obstacle
+        if (
+            added
+            and not self._limits.can_get_hosts
+            and (lacking := self._placement.shortage(added, self._now_ms))
+        ):
+            return f"{count_of(count, 'group')} would need {count_of(lacking, 'more working host')} than the run has"
+        return ""
+
+    def _announce(self, reason: str) -> None:
+        self.is_scaled = True
+        self._effects.append(Emit("scale", {"groups": self.wanted, "reason": reason}))
+
+    def _add(self, group: SupervisedGroup) -> None:
+        """Make a group part of the run. One that is still leaving is restarted when it has left."""
+        group.incarnation.removed = False
+        if group.phase in ENDED:
+            self._placement.revive(group)
+            group.incarnation = SupervisedIncarnation()
+            group.failures, group.moved, group.moved_for_speed, group.is_new = 0, False, False, True
+            self._enter(group, Phase.WAITING, 0)
+
+    def _remove(self, group: SupervisedGroup) -> None:
+        if group.phase in WAITS:
+            self._make_idle(group)
+        elif group.phase is Phase.RUNNING:
+            self._ask_to_leave(group)
+
+    def _ask_to_leave(self, group: SupervisedGroup) -> None:
+        """Stop one group while the run continues. It may have to finish a window, or serve its state to a joiner."""
+        limits = self._limits
+        for_ms = max(limits.stop_grace_ms, limits.busy_timeout_ms * group.incarnation.progressed)
+        self._kill_standby(group)
+        self._enter(group, Phase.STOPPING, for_ms)
+        self._effects += [Emit("stopping", {"replica_id": group.replica_id}), Terminate(group.replica_id)]
+
+    def _make_idle(self, group: SupervisedGroup) -> None:
+        self._enter(group, Phase.IDLE)
+        self._effects += [Forget(group.replica_id), *self._placement.vacate(group, self._now_ms)]
+        group.incarnation, group.failures, group.slow_note = SupervisedIncarnation(), 0, ""
+        self._place_waiting()
+
+    def _slow(self, group: SupervisedGroup, event: Slow) -> None:
+        if self._ending or not group.trains or group.incarnation.drained:
+            return
+        action, why_not = self._remedy(group, event)
+        if action == "reported" and group.slow_note == f"{action} {why_not}":
+            return
+        group.slow_note = f"{action} {why_not}"
+        fields = {"replica_id": group.replica_id, "factor": round(event.factor, 2)}
+        self._effects.append(Emit("slow", fields | {"action": action, "reason": why_not}))
+        if action == "reported":
+            return
+        group.incarnation.slow, group.incarnation.removed = True, action == "evicted"
+        if action == "evicted":
+            self._announce(f"because {group.replica_id} was slow")
+        self._ask_to_leave(group)
+
+    def _remedy(self, group: SupervisedGroup, event: Slow) -> tuple[str, str]:
+        """Return what to do about a slow group, and the reason if it is only reported."""
+        wish = self._options.on_slow
+        if wish == "report":
+            return "reported", 'launch.on_slow is "report"'
+        if sum(other.trains for other in self.groups.values()) <= self._limits.min_replicas:
+            return "reported", "too few groups would be left"
+        if not group.moved_for_speed and self._placement.has_room(self._now_ms):
+            return "replaced", ""
+        why = "it has been moved before" if group.moved_for_speed else "no spare is free"
+        if wish == "replace":
+            return "reported", why
+        if not event.is_dispensable:
+            return "reported", f"{why}, and the others would not be faster without it"
+        return ("reported", event.obstacle) if event.obstacle else ("evicted", "")
+
     # --- one rank -------------------------------------------------------------------------------------------
 
     def _may_replace_rank(self, group: SupervisedGroup, event: RankExited) -> bool:
@@ -338,7 +477,8 @@ class RestartPolicy:
     def _place(self, group: SupervisedGroup) -> None:
         """Start an incarnation if all of the group's hosts are up, or can be replaced."""
         self._effects += self._placement.replace_lost(group, self._now_ms)
-        if all(host.state is HostState.UP for host in group.hosts):
+        self._placement.assign(group, self._now_ms)
+        if group.hosts and all(host.state is HostState.UP for host in group.hosts):
             self._begin_incarnation(group)
         elif group.phase is Phase.WAITING:
             self._enter(group, Phase.WAITING_FOR_HOST, round(1000 * self._options.host_wait_s))
@@ -416,7 +556,8 @@ class RestartPolicy:
             or self._placement.hopeless(group)
             or self._placement.reason_to_move(group, self._now_ms)
         )
-        return not (self._ending or group.incarnation.drained or escalates or self._delay_ms(group))
+        leaves = group.incarnation.drained or group.incarnation.removed or group.incarnation.slow
+        return not (self._ending or leaves or escalates or self._delay_ms(group))
 
     def _restart_or_give_up(self, group: SupervisedGroup) -> None:
         if excess := not self._ending and self._run_excess():
@@ -425,10 +566,16 @@ class RestartPolicy:
             self._enter(group, Phase.STOPPED)
         elif self._status:
             self._give_up(group, "rejected its configuration")
+        elif group.incarnation.removed:
+            self._make_idle(group)
         elif group.incarnation.not_reproducible:
             self._give_up(group, "cannot reproduce the other groups' updates")
         elif group.incarnation.drained:
             self._drain(group)
+        elif group.incarnation.slow:
+            self._effects += self._placement.move_slow(group, self._now_ms)
+            group.incarnation.slow = False
+            self._enter(group, Phase.WAITING, 0)
         else:
             if moves := self._placement.move(group, self._now_ms):
                 self._kill_standby(group)
@@ -457,11 +604,15 @@ class RestartPolicy:
         return f"its groups {self._budget.describe()}, more than launch.max_run_failures" if is_over else None
 
     def _give_up(self, group: SupervisedGroup, why: str) -> None:
-        self._enter(group, Phase.GIVEN_UP)
+        self._enter(group, Phase.STOPPED if group.is_new else Phase.GIVEN_UP)
         self._effects.append(Say(f"{group.replica_id} {why}, and will not be restarted; see its log."))
-        left = sum(other.phase is not Phase.GIVEN_UP for other in self.groups.values())
+        wanted = [other for other in self.groups.values() if other.is_wanted]
+        left = sum(
+            other.phase is not Phase.GIVEN_UP and not (other.is_new and other.phase in ENDED)
+            for other in wanted
+        )
         if not self._ending and (self._status or left < self._limits.min_replicas):
-            self._stop(f"The run ends: {left} of {len(self.groups)} groups are left.")
+            self._stop(f"The run ends: {left} of {len(wanted)} groups are left.")
 
     # --- the end --------------------------------------------------------------------------------------------
 
@@ -488,6 +639,8 @@ class RestartPolicy:
         elif group.phase is Phase.RUNNING:
             self._enter(group, Phase.STOPPING, self._limits.stop_grace_ms)
             self._effects += [Emit("stopping", {"replica_id": group.replica_id}), Terminate(group.replica_id)]
+        elif group.phase is Phase.STOPPING and group.until_ms is not None:
+            group.until_ms = min(group.until_ms, self._now_ms + self._limits.stop_grace_ms)
 
     def _kill(self, group: SupervisedGroup) -> None:
         self._enter(group, Phase.KILLED, KILL_DEADLINE_MS)

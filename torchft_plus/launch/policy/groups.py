@@ -19,11 +19,12 @@ class Phase(Enum):
     FINISHED = "finished"
     STOPPED = "stopped with the run"
     GIVEN_UP = "given up"
+    IDLE = "not part of the run"
 
 
 WAITS = (Phase.WAITING, Phase.WAITING_FOR_HOST)
 ACTIVE = (Phase.RUNNING, Phase.STOPPING)
-ENDED = (Phase.FINISHED, Phase.STOPPED, Phase.GIVEN_UP)
+ENDED = (Phase.FINISHED, Phase.STOPPED, Phase.GIVEN_UP, Phase.IDLE)
 
 
 @dataclass(slots=True)
@@ -34,6 +35,10 @@ class SupervisedIncarnation:
     unwinding: bool = False
     """Whether it has taken over ranks of the previous incarnation that have not all unwound yet."""
     drained: bool = False
+    removed: bool = False
+    """Whether the group becomes idle when this incarnation has left."""
+    slow: bool = False
+    """Whether it was asked to leave its hosts because it is slow."""
     not_reproducible: bool = False
     """Such a group contributes one step before it exits with status 80, so no budget would ever stop the restarts."""
     busy_until_ms: int = 0
@@ -48,6 +53,7 @@ class SupervisedGroup:
 
     replica_id: str
     hosts: list[Host]
+    """Empty while the group is idle, and until it has been given hosts."""
     budget: Budget
     suspect: Host
     """The host on which the group's last failure began."""
@@ -65,7 +71,23 @@ class SupervisedGroup:
     """Whether any incarnation has made progress. If so, a later configuration error is treated as transient."""
     refused: bool = False
     """Whether its last incarnation trained and then exited with status 2. If every group did, the script was rejected."""
+    is_new: bool = False
+    """Whether an operator has added it, and it has not trained yet. If it never does, the run continues without it."""
+    moved_for_speed: bool = False
+    """Whether it has moved because it was slow. It does so only once, since its data may be the cause."""
+    slow_note: str = ""
+    """What was last reported about its slowness."""
     incarnation: SupervisedIncarnation = field(default_factory=SupervisedIncarnation)
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether the group is meant to run, even if it cannot."""
+        return self.phase is not Phase.IDLE and not self.incarnation.removed
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the group runs or will be started, and is meant to stay."""
+        return self.is_wanted and self.phase not in ENDED
 
     @property
     def host_names(self) -> tuple[str, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from lighthouse.history.summary import End as End
 from torchft_plus.config.restarts import RestartOptions
@@ -19,6 +20,8 @@ class Limits:
     standby_needs_memory: bool = False
     """A standby can build its model only when its predecessor is gone and has freed the device."""
     hosts_per_replica: int = 1
+    can_get_hosts: bool = False
+    """Whether the backend can add hosts to a running job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +106,43 @@ class HostLost:
     injected: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class HostAdded:
+    """The backend has added a host to the run. It is a spare, and its agent is expected."""
+
+    host: str
+
+
+@dataclass(frozen=True, slots=True)
+class HostReleased:
+    """The backend has given a spare back."""
+
+    host: str
+
+
+@dataclass(frozen=True, slots=True)
+class Scale:
+    """An operator wants ``replicas`` groups. The policy emits an ``answer`` with this ``id``."""
+
+    id: str
+    replicas: int
+    obstacle: str = ""
+    """Why the number of groups cannot change, if the supervisor knows a reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class Slow:
+    """A group has been slow for ``launch.slow_after_s``."""
+
+    replica_id: str
+    factor: float
+    """Its compute time, as a multiple of a typical group's."""
+    is_dispensable: bool
+    """Whether the others would train on more samples per second without it."""
+    obstacle: str = ""
+    """As in ``Scale``."""
+
+
 PolicyEvent = (
     RankExited
     | GroupGone
@@ -113,6 +153,10 @@ PolicyEvent = (
     | Drained
     | HostUp
     | HostLost
+    | HostAdded
+    | HostReleased
+    | Scale
+    | Slow
     | StopRequested
 )
 
@@ -170,6 +214,20 @@ class Kill:
 
 
 @dataclass(frozen=True, slots=True)
+class Forget:
+    """Drop a group's last incarnation, whose hosts may now get another group."""
+
+    replica_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Recheck:
+    """Run ``launch.host_check`` on a host that has become a spare, and report ``HostUp`` if it passes."""
+
+    host: str
+
+
+@dataclass(frozen=True, slots=True)
 class Say:
     """Show a message to the user."""
 
@@ -181,9 +239,20 @@ class Emit:
     """Write a line into the launcher's event log."""
 
     kind: str
-    fields: dict[str, str]
+    fields: dict[str, Any]
 
 
 PolicyEffect = (
-    Start | StartStandby | Promote | ReplaceRank | KillStandby | Terminate | Kill | Say | Emit | End
+    Start
+    | StartStandby
+    | Promote
+    | ReplaceRank
+    | KillStandby
+    | Terminate
+    | Kill
+    | Forget
+    | Recheck
+    | Say
+    | Emit
+    | End
 )

@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 from torchft_plus.launch.policy.budgets import Budget, Host, HostState, SpareHosts
-from torchft_plus.launch.policy.groups import SupervisedGroup
-from torchft_plus.launch.policy.interface import Emit, Limits, PolicyEffect, Say
+from torchft_plus.launch.policy.groups import WAITS, Phase, SupervisedGroup
+from torchft_plus.launch.policy.interface import Emit, Limits, PolicyEffect, Recheck, Say
 from torchft_plus.launch.policy.snapshot import Snapshot, restore_fields, save_fields
+
+
+class HostDemand(NamedTuple):
+    """How the run's hosts differ from those that its groups and ``launch.spare_hosts`` need."""
+
+    missing: int
+    surplus: tuple[tuple[tuple[str, ...], int], ...]
+    """Lists of spares, each with the number of them that the run can do without."""
 
 
 class Placement:
@@ -19,6 +28,7 @@ class Placement:
         hosts: the hosts of each group in turn, and then the spares.
         limits: the run file's restart settings.
         running: the hosts of each group that is already running.
+        idle: the groups that are not part of the run at first.
     """
 
     def __init__(
@@ -27,18 +37,25 @@ class Placement:
         hosts: Sequence[str],
         limits: Limits,
         running: Mapping[str, Sequence[str]],
+        idle: Collection[str] = (),
     ) -> None:
         options = self._options = limits.restarts
+        self._size = limits.hosts_per_replica
         self.window_ms = math.ceil(1000 * options.failure_window_s)
-        self.hosts = {name: Host(name, Budget(options.max_host_failures, self.window_ms)) for name in hosts}
+        self.hosts = {name: self._new_host(name) for name in hosts}
+        self._nowhere = self._new_host("")
+        """The suspect of a group without hosts."""
         taken = {name for names in running.values() for name in names}
         free = [host for host in self.hosts.values() if host.name not in taken]
         self.groups: dict[str, SupervisedGroup] = {}
         for name in replica_ids:
             own = [self.hosts[host] for host in running.get(name, ())]
-            own = own or [free.pop(0) for _ in range(limits.hosts_per_replica)]
+            if not own and name not in idle and len(free) >= self._size:
+                own = [free.pop(0) for _ in range(self._size)]
             budget = Budget(options.max_group_failures, self.window_ms)
-            self.groups[name] = SupervisedGroup(name, own, budget, own[0])
+            self.groups[name] = SupervisedGroup(name, own, budget, own[0] if own else self._nowhere)
+            if name in idle:
+                self.groups[name].phase, self.groups[name].until_ms = Phase.IDLE, None
         self._spares = SpareHosts(free, self.window_ms)
 
     def save(self, offset_ms: int) -> Snapshot:
@@ -52,13 +69,96 @@ class Placement:
 
     def restore(self, saved: Snapshot, offset_ms: int) -> None:
         """Restore the state that ``save`` returned. Hosts that were added since become spares."""
-        for name, fields in saved["hosts"].items():
-            restore_fields(self.hosts[name], fields, offset_ms)
-            self.hosts[name].state = HostState.LOST if fields["lost"] else HostState.EXPECTED
+        spares = [name for name in saved["spares"] if name in self.hosts]
+        spares += [name for name in self.hosts if name not in saved["hosts"]]
+        for name in saved["hosts"].keys() & self.hosts.keys():
+            restore_fields(self.hosts[name], saved["hosts"][name], offset_ms)
+            self.hosts[name].state = HostState.LOST if saved["hosts"][name]["lost"] else HostState.EXPECTED
         for name, group in self.groups.items():
-            group.suspect, *group.hosts = (self.hosts[host] for host in saved["groups"][name])
-        spares = [*saved["spares"], *(name for name in self.hosts if name not in saved["hosts"])]
+            suspect, *own = saved["groups"][name]
+            for host in own:
+                if host not in self.hosts:  # The backend no longer has it.
+                    self.hosts[host] = self._new_host(host)
+                    self.hosts[host].state = HostState.LOST
+            group.suspect, group.hosts = (
+                self.hosts.get(suspect, self._nowhere),
+                [self.hosts[host] for host in own],
+            )
         self._spares = SpareHosts([self.hosts[name] for name in spares], self.window_ms)
+
+    def add(self, name: str) -> None:
+        """Add a host as a spare."""
+        if name not in self.hosts:
+            self.hosts[name] = self._new_host(name)
+            self._spares.add(self.hosts[name], 0)
+
+    def remove(self, name: str) -> None:
+        """Forget a spare."""
+        self._spares.remove(self.hosts.pop(name))
+
+    def demand(self, now_ms: int) -> HostDemand:
+        """Return what the backend should add, or may take back."""
+        needed, wanted = self._needed(), self._options.spare_hosts
+        usable = tuple(host.name for host in self._usable(now_ms))
+        others = tuple(name for name in self._spares.names if name not in usable)
+        beyond = len(usable) + len(others) - needed - wanted
+        surplus = () if needed else ((others, beyond), (usable, len(usable) - wanted))
+        return HostDemand(
+            max(0, needed - len(usable), -beyond), tuple(one for one in surplus if one[0] and one[1] > 0)
+        )
+
+    def shortage(self, added: Collection[SupervisedGroup], now_ms: int) -> int:
+        """Return how many hosts the ``added`` groups would lack. If none, lift exclusions as far as they need that."""
+        lacking = self._needed() - len(self._usable(now_ms))
+        lacking += self._size * sum(not self._keeps_hosts(group) for group in added)
+        excluded = [
+            one for one in self._spares if one.state is not HostState.LOST and one.free_from_ms > now_ms
+        ]
+        if lacking > len(excluded):
+            return lacking - len(excluded)
+        for host in excluded[: max(0, lacking)]:
+            host.free_from_ms = now_ms
+        return 0
+
+    def revive(self, group: SupervisedGroup) -> None:
+        """Prepare a group that has ended for another start. Drained and faulty hosts are not used again."""
+        if not self._keeps_hosts(group):
+            group.hosts, group.suspect = [], self._nowhere
+
+    def assign(self, group: SupervisedGroup, now_ms: int) -> None:
+        """Give spares to a group without hosts, if there are enough."""
+        if not group.hosts and self.has_room(now_ms):
+            group.hosts = [self._spares.take() for _ in range(self._size)]
+            group.suspect = group.hosts[0]
+
+    def has_room(self, now_ms: int) -> bool:
+        """Return whether the free spares suffice for a whole group."""
+        return self._spares.count_free(now_ms) >= self._size
+
+    def vacate(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
+        """Make spares of an idle group's hosts. Those of a slow group are excluded for a time."""
+        self.revive(group)
+        hosts, group.hosts, group.suspect = group.hosts, [], self._nowhere
+        for host in hosts:
+            if group.incarnation.slow:
+                self._spares.exclude(host, now_ms)
+            else:
+                self._spares.add(host, now_ms)
+        return self._recheck(hosts)
+
+    def move_slow(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
+        """Replace all hosts of a slow group with spares, if there still are enough, and exclude them for a time."""
+        if not self.has_room(now_ms):
+            return [Say(f"{group.replica_id} returns to its hosts, because the spares are no longer free.")]
+        old, group.moved_for_speed = list(group.hosts), True
+        moves = [self._exchange(group, host, "is slow") for host in old]
+        for host in old:
+            self._spares.exclude(host, now_ms)
+        return [
+            *moves,
+            *self._recheck(old),
+            Say(f"{group.replica_id} moves to {', '.join(group.host_names)}."),
+        ]
 
     def group_on(self, host: Host) -> SupervisedGroup | None:
         """Return the group that runs on ``host``, or None for a spare."""
@@ -91,7 +191,8 @@ class Placement:
             "permanently" if self._miscomputes(old) else f"for {self._spares.exclude(old, now_ms) / 1000:g} s"
         )
         text = f"{old.name} is excluded {how_long}, and the group moves to {group.suspect.name}"
-        return [moved, Say(f"{group.replica_id} {why}: {text}.")]
+        rechecks = [] if self._miscomputes(old) else self._recheck([old])
+        return [moved, *rechecks, Say(f"{group.replica_id} {why}: {text}.")]
 
     def replace_lost(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
         """Replace the group's lost hosts with spares, while there are any. A lost host that returns becomes a spare."""
@@ -117,6 +218,25 @@ class Placement:
         return Emit(
             "moved", {"replica_id": group.replica_id, "left": old.name, "host": new.name, "reason": why}
         )
+
+    def _new_host(self, name: str) -> Host:
+        return Host(name, Budget(self._options.max_host_failures, self.window_ms))
+
+    def _needed(self) -> int:
+        return self._size * sum(group.phase in WAITS and not group.hosts for group in self.groups.values())
+
+    def _usable(self, now_ms: int) -> list[Host]:
+        """Return the spares that are free, or will be once their agents have connected."""
+        return [one for one in self._spares if one.state is not HostState.LOST and one.free_from_ms <= now_ms]
+
+    def _keeps_hosts(self, group: SupervisedGroup) -> bool:
+        return bool(group.hosts) and not (group.incarnation.drained or self._miscomputes(group.suspect))
+
+    def _recheck(self, hosts: list[Host]) -> list[PolicyEffect]:
+        checked = [host for host in hosts if self._options.host_check and host.state is HostState.UP]
+        for host in checked:
+            host.state = HostState.EXPECTED
+        return [Recheck(host.name) for host in checked]
 
     def _miscomputes(self, host: Host) -> bool:
         return host.failed_audits >= self._options.max_failed_audits

@@ -10,6 +10,9 @@ from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
 
+NOT_DATA = "#"
+"""A position whose name starts with this holds a loader's own bookkeeping, and counts no samples."""
+
 
 class DataOfSteps(Protocol):
     """Data whose position is committed with the steps that trained on it (``Manager.follow``). For the training thread."""
@@ -80,7 +83,8 @@ class StepData:
     def commit(self, outcome: StepOutcome) -> None:
         """Advance the positions by a committed step. Log the samples whose gradients were not applied."""
         for name, end in self._own.items():
-            if outcome.positions.get(name) == end and (outcome.skipped or not outcome.contributed):
+            is_skipped = outcome.positions.get(name) == end and (outcome.skipped or not outcome.contributed)
+            if is_skipped and not name.startswith(NOT_DATA):
                 start = self.positions.get(name, 0)
                 self._events.emit("samples_skipped", step=outcome.head.step, data=name, start=start, end=end)
         self.positions.update(outcome.positions)

@@ -1,0 +1,131 @@
+"""``torchft-plus scale``, the policy for slow groups and ``host_check``, with real trainers under the real launcher."""
+
+from __future__ import annotations
+
+import json
+import time
+import urllib.request
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from cluster_run import PROGRAM, TOKEN, ClusterRun, kill
+
+from lighthouse.calls import fetch_report, scale
+from lighthouse.tools import locate
+from torchft_plus.launch.host.ports import PortPicker
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
+MakeRun = Callable[..., ClusterRun]
+
+
+def scale_to(run: ClusterRun, count: int) -> None:
+    """Scale, and wait until exactly the first ``count`` groups train."""
+    address, security = locate(str(run.folder))
+    since, run.names = time.time(), [f"replica_{index}" for index in range(count)]
+    scale(address, "", count, security=security)
+    run.await_all(since)
+
+
+def test_two_to_four_to_three_groups_train_on_every_sample_once(make_run: MakeRun, tmp_path: Path) -> None:
+    run = make_run(2, "max_replicas = 4")
+    file = tmp_path / "run.toml"
+    file.write_text(file.read_text().replace("stand_in.py", "scaled_trainer.py"))
+    (tmp_path / "hold").touch()
+    run.launch()
+    run.await_all()
+    address, security = locate(str(run.folder))
+    with pytest.raises(ValueError, match="at most 4 groups"):
+        scale(address, "", 5, security=security)
+    assert "replica_2, replica_3" in run.tool("scale", "4", "--address", str(run.folder))
+    run.await_all(names=[f"replica_{index}" for index in range(4)])
+
+    link, _, token = run.tool("dashboard", "--write", str(run.folder)).strip().partition("#token=")
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    order = urllib.request.Request(f"{link}api/action", b'{"action": "scale", "replicas": 3}', headers)
+    since = time.time()
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(order, timeout=60) as reply:
+        assert b"replica_3" in reply.read()
+    run.names.append("replica_2")
+    run.await_all(since)
+    groups = lambda: [one["replica_id"] for one in fetch_report(address, security=security)["groups"]]  # noqa: E731
+    run.until(lambda: groups() == run.names, "the dashboard to drop the removed group")
+    (tmp_path / "hold").unlink()
+
+    assert run.launcher.wait(300) == 0
+    summary = json.loads((run.folder / "summary.json").read_text())
+    assert (summary["failures"], summary["lost_steps"], summary["digests"]["unequal"]) == ([], [], 0)
+    assert summary["digests"]["compared"] > 100
+    assert not [text for text in summary["reservations"] if "stalled" not in text and "waiting" not in text]
+    assert [run.life(f"replica_{index}")["life"] for index in range(4)] == [1] * 4
+    for name in run.names:
+        assert json.loads((tmp_path / f"{name}.json").read_text()) == [2] * 601
+
+
+def test_a_slow_group_moves_to_a_spare_that_has_passed_its_check(make_run: MakeRun) -> None:
+    check = ["sh", "-c", 'echo "no GPU"; test $TORCHFT_PLUS_HOST != host_0']
+    keys = f'max_replicas = 4\non_slow = "replace"\nslow_after_s = 1\nhost_check = {json.dumps(check)}\n'
+    run = make_run(2, f'{keys}[[chaos]]\nat_step = 3\nslow_compute = "replica_1"\nfor_s = 600\nfactor = 4')
+    run.launch()
+    run.until(lambda: run.events("launcher", "moved", reason="is slow"), "the move")
+    run.await_life("replica_1", run.events("launcher", "slow", action="replaced")[0]["time"])
+    assert {host for name in run.names for host in run.life(name)["hosts"]} == {"host_2", "host_3"}
+    summary = run.finish()
+    assert summary["failures"] == [] and not [text for text in summary["reservations"] if "without" in text]
+    texts = {one["kind"]: one["text"] for one in summary["incidents"]}
+    assert texts["slow"].startswith("replica_1 is slow") and texts["host_check"].endswith("status 1: no GPU")
+    assert len(run.events("launcher", "host_check", host="host_1", passed=True)) == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("policy", "action"), [("report", "reported"), ("evict", "evicted")])
+def test_a_slow_group_is_named_or_evicted(make_run: MakeRun, policy: str, action: str) -> None:
+    fault = '[[chaos]]\nat_step = 3\nslow_compute = "replica_2"\nfor_s = 600\nfactor = 4'
+    run = make_run(3, f'on_slow = "{policy}"\nslow_after_s = 4\n{fault}')
+    run.launch()
+    run.until(lambda: run.events("launcher", "slow", replica_id="replica_2", action=action), "the decision")
+    if policy == "evict":
+        run.await_all(time.time(), run.names[:2])
+        scale_to(run, 3)
+    summary = run.finish()
+    assert summary["failures"] == [] and "replica_2" in summary["stragglers"]
+
+
+@pytest.mark.long
+def test_agents_come_late_and_the_next_launcher_keeps_the_number(make_run: MakeRun) -> None:
+    bind = f"127.0.0.1:{PortPicker().pick()}"
+    run = make_run(
+        2, f'max_replicas = 4\nbackend = "agents"\nadopt = true\nbind = "{bind}"\nhost_check = ["true"]'
+    )
+    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
+
+    def start_agent(index: int) -> None:
+        host = f"host-{index}-0"
+        run.start(
+            host, [*PROGRAM, "agent", "run.toml", "--launcher", bind, "--folder", "run", "--host", host]
+        )
+
+    def scale_and_wait(count: int, *late_agents: int) -> None:
+        since, run.names = time.time(), [f"replica_{index}" for index in range(count)]
+        run.tool("scale", str(count), "--address", str(run.folder))
+        for index in late_agents:
+            start_agent(index)
+        run.await_all(since)
+
+    for index in range(3):
+        start_agent(index)
+    run.launch()
+    run.await_all()
+    scale_and_wait(4, 3)
+    scale_and_wait(3)
+    lives, since = [run.life(f"replica_{index}") for index in range(4)], kill([run.launcher.pid])
+    assert "max_replicas is 5" in run.tool("run", "run.toml", "--launch.max_replicas=5", status=2)
+    run.launch()
+    run.until(lambda: len(run.events("launcher", "host", since, state="up")) == 4, "the agents")
+    run.await_all(time.time())
+    assert [run.life(f"replica_{index}") for index in range(4)] == lives
+    scale_and_wait(1)
+    scale_and_wait(2)
+    assert not run.events("launcher", "host", state="lost")
+    summary = run.finish()
+    assert summary["failures"] == [] and not [text for text in summary["reservations"] if "without" in text]

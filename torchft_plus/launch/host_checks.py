@@ -1,0 +1,102 @@
+"""Keeps a host from the restart policy until it has passed ``launch.host_check``."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from lighthouse.common.events import EventLog
+from torchft_plus.config.restarts import RestartOptions
+from torchft_plus.launch.fleet import Fleet
+from torchft_plus.launch.incarnations import Incarnations
+from torchft_plus.launch.policy.interface import HostLost, HostUp
+from torchft_plus.pb import host_pb2 as pb
+
+FIRST_RETRY_S, LONGEST_RETRY_S = 30.0, 600.0
+_ANSWER_S = 30.0
+"""How long after the command's deadline the agent's answer may arrive."""
+
+
+@dataclass(slots=True)
+class _Check:
+    due_s: float
+    """When to give up on the answer, or after a failure, when to try again."""
+    id: str = ""
+    """Empty while no command is running."""
+    retry_s: float = FIRST_RETRY_S
+
+
+class HostChecks:
+    """Sits between ``HostWatch`` and the policy. A host that fails counts as lost, and is checked again later.
+
+    Args:
+        options: the run file's settings.
+        fleet: the hosts.
+        incarnations: the groups' incarnations. A host that is running one is not checked.
+        log: the launcher's event log.
+        decide: passes an event and the time to the policy.
+    """
+
+    def __init__(
+        self,
+        options: RestartOptions,
+        fleet: Fleet,
+        incarnations: Incarnations,
+        log: EventLog,
+        decide: Callable[[HostUp | HostLost, float], None],
+    ) -> None:
+        self._options, self._fleet, self._incarnations = options, fleet, incarnations
+        self._log, self._decide = log, decide
+        self._checks: dict[str, _Check] = {}
+
+    def take(self, event: HostUp | HostLost, now_s: float) -> None:
+        """Pass a change of a host's state on, or begin a check if the host has connected."""
+        self.forget(event.host)
+        if isinstance(event, HostUp) and self._options.host_check and not self._is_in_use(event.host):
+            self.begin(event.host, now_s)
+        else:
+            self._decide(event, now_s)
+
+    def begin(self, host: str, now_s: float) -> None:
+        """Run the command on ``host``."""
+        check = self._checks.setdefault(host, _Check(now_s))
+        check.id, check.due_s = uuid.uuid4().hex, now_s + self._options.host_check_timeout_s + _ANSWER_S
+        self.repeat(host)
+
+    def repeat(self, host: str) -> None:
+        """Resend an unanswered order, which may have been lost with the agent's connection."""
+        if (check := self._checks.get(host)) is not None and check.id:
+            order = pb.CheckHost(check=check.id, host=host, slot=self._fleet.slot_of(host))
+            self._fleet.send(host, pb.HostOrder(check=order))
+
+    def forget(self, host: str) -> None:
+        """Stop checking ``host``."""
+        self._checks.pop(host, None)
+
+    def finish(self, host: str, result: pb.CheckResult, now_s: float) -> None:
+        """Handle an agent's answer."""
+        if (check := self._checks.get(host)) is None or check.id != result.check:
+            return
+        self._log.emit("host_check", host=host, passed=not result.failure, reason=result.failure)
+        if result.failure:
+            check.id, check.due_s = "", now_s + check.retry_s
+            check.retry_s = min(2 * check.retry_s, LONGEST_RETRY_S)
+            self._decide(HostLost(host), now_s)
+        else:
+            self.forget(host)
+            self._decide(HostUp(host), now_s)
+
+    def tick(self, now_s: float) -> None:
+        """Repeat the failed checks that are due, and fail those without an answer."""
+        for host, check in [one for one in self._checks.items() if now_s >= one[1].due_s]:
+            if check.id:
+                self.finish(host, pb.CheckResult(check=check.id, failure="its agent did not answer"), now_s)
+            else:
+                self.begin(host, now_s)
+
+    def _is_in_use(self, host: str) -> bool:
+        return any(
+            host in one.hosts and host not in one.lost and not one.is_gone
+            for one in self._incarnations.current.values()
+        )

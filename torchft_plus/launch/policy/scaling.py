@@ -1,0 +1,39 @@
+"""Chooses the groups to add and to remove when an operator scales a run. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from torchft_plus.launch.policy.groups import Phase, SupervisedGroup
+
+
+class Change(NamedTuple):
+    """The groups that a scale order affects. At least one of the lists is empty."""
+
+    added: list[SupervisedGroup]
+    removed: list[SupervisedGroup]
+
+
+def choose(groups: Collection[SupervisedGroup], count: int) -> Change:
+    """Return the change after which ``count`` groups run.
+
+    Groups that are not training are removed first, and then those with the highest numbers. Groups that are still leaving
+    are added first, since they have hosts, and drained or abandoned ones last.
+    """
+    live = sorted((group for group in groups if group.is_live), key=lambda group: not group.trains)
+    others = sorted(
+        (group for group in groups if not group.is_live),
+        key=lambda group: (group.is_wanted, group.phase is Phase.IDLE),
+    )
+    return Change(others[: max(0, count - len(live))], live[count:])
+
+
+def count_of(number: int, noun: str) -> str:
+    """Return "1 group" or "2 groups"."""
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def names_of(groups: Collection[SupervisedGroup]) -> str:
+    """Return the groups' names for a message, or their number if there are many."""
+    return count_of(len(groups), "group") if len(groups) > 8 else ", ".join(one.replica_id for one in groups)
