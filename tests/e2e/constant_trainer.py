@@ -62,6 +62,10 @@ def main() -> None:
     if how := os.environ.get("TRAINER_WRONG"):
         model[0].bias.register_hook(lambda gradient: spoil(gradient, how))
     read: list[tuple[int, int]] = []
+    results = Path(os.environ["TORCHFT_PLUS_EVENTS"]).parent
+    # The speeds come from this clock, so the machine's load moves no shard. A file makes a group slow.
+    now_s = [0.0]
+    manager._loop.meter.now_s = lambda: now_s[0]
 
     def noting_load(shard: int, position: int) -> torch.Tensor:
         read.append((shard, position))
@@ -69,6 +73,7 @@ def main() -> None:
 
     def backward(rows: torch.Tensor, tokens: float) -> torch.Tensor:
         time.sleep(setting("micro_batch_ms", 3) / 1000)
+        now_s[0] += 0.3 if (results / f"slow-{manager.replica_id()}").exists() else 0.1
         loss = summed_loss(model, rows) / tokens
         loss.backward()
         if setting("die_in_top_up") and len(read) > len(plan.shards):
@@ -82,6 +87,7 @@ def main() -> None:
         load=noting_load,
         count=lambda all_: sum(map(len, all_)),
         backward=backward,
+        open_shard=load,
         per_rank=True,
         **setting("options", {}),
     )
@@ -96,10 +102,7 @@ def main() -> None:
                 manager.record_or_step([optimizer], optimizer.step)
     finally:
         result = manager.current_step(), nn.utils.parameters_to_vector(model.parameters()).detach()
-        torch.save(
-            result,
-            Path(os.environ["TORCHFT_PLUS_EVENTS"], f"../{manager.replica_id()}.{os.environ['RANK']}.pt"),
-        )
+        torch.save(result, results / f"{manager.replica_id()}.{os.environ['RANK']}.pt")
         manager.shutdown()
 
 

@@ -92,6 +92,31 @@ def test_kills_and_returns_change_nothing(
     assert_as_without_failures(cluster, ranks)
 
 
+def until_shares(cluster: Cluster, **shares: int) -> None:
+    def has(group: str) -> bool:
+        return [one.get("units") for one in cluster.events(group, "commit")[-1:]] == [shares[group]]
+
+    until(lambda: all(map(has, shares)), 90, f"the shares did not become {shares}", cluster)
+
+
+@pytest.mark.parametrize(("ranks", "kills"), [(1, 3), pytest.param(2, 20, marks=LONG)])
+def test_a_straggler_and_kills_change_nothing(make_cluster: MakeCluster, ranks: int, kills: int) -> None:
+    cluster, chance = prepared(make_cluster, 3), random.Random(kills)
+    bring_in(cluster, "abc", ranks)
+    for slow in "ab":
+        (cluster.folder / f"slow-{slow}").touch()
+    until_shares(cluster, a=1, b=1, c=4)
+    assert cluster.events("c", "shards_moved")
+    (cluster.folder / "slow-a").unlink()
+    for number in range(kills):
+        time.sleep(0.05 * chance.random())
+        cluster.kill(victim := "cba"[number % 3])
+        bring_in(cluster, victim, ranks)
+    (cluster.folder / "slow-b").unlink()
+    until_shares(cluster, a=2, b=2, c=2)
+    assert_as_without_failures(cluster, ranks)
+
+
 def test_a_group_dies_while_it_tops_up_for_another(make_cluster: MakeCluster) -> None:
     cluster = prepared(make_cluster, 2)
     bring_in(cluster, "ab")

@@ -15,6 +15,7 @@ class ShardOptions:
     on_death: Literal["top_up", "short"] = aliased("top_up", values={"recompute": "top_up", "skip": "short"})
     max_micro_batches: int = number(0, 0)
     active_groups: int = number(0, 0)
+    balance: bool = True
     audit_every: int = number(0, 0)
     audit_tolerance: float = number(0.0, 0)
 

@@ -13,6 +13,7 @@ from torch.distributed.fsdp import FSDPModule
 from torchft_plus.config.batch import ShardOptions
 from torchft_plus.config.strict_table import load_table
 from torchft_plus.data.fingerprint import probe
+from torchft_plus.data.shard_opener import ShardOpener
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.pb import peer_pb2 as pb
@@ -54,13 +55,17 @@ class ConstantBatch(Generic[B]):
             of the group unless ``per_rank`` is set.
         backward: runs the forward and backward for a micro-batch's summed loss divided by the given number, and returns
             this rank's part of that quotient.
+        open_shard: prepares ``load`` for a shard from about the given position on, for example by opening its files.
+            It is called on a helper thread, possibly twice, before a shard moves here from a slower group. ``load`` is
+            not called for that shard meanwhile. It must not use collectives.
         stride: how far one micro-batch advances the position of its shard.
         attach: False if the caller has already attached a gradient reduction.
         per_rank: how a group of several ranks combines its gradients. True: they are averaged, and ``count`` returns
             the mean of the ranks' tokens. Plain ranks, which this class then averages, may each return their own count.
             False or None: the script sums the gradients, and ``count`` returns the sum. None warns if the model is
             under FSDP2 or DDP, which average.
-        options: ``on_death``, ``max_micro_batches``, ``active_groups``, ``audit_every``, ``audit_tolerance``.
+        options: ``on_death``, ``max_micro_batches``, ``active_groups``, ``balance``, ``audit_every``,
+            ``audit_tolerance``.
 
     Raises:
         ValueError: an option is unknown or out of range.
@@ -76,6 +81,7 @@ class ConstantBatch(Generic[B]):
         load: Callable[[int, int], B],
         count: Callable[[Sequence[B]], float],
         backward: Callable[[B, float], torch.Tensor],
+        open_shard: Callable[[int, int], object] | None = None,
         stride: int = 1,
         attach: bool = True,
         per_rank: bool | None = None,
@@ -95,11 +101,13 @@ class ConstantBatch(Generic[B]):
             top_up=chosen.on_death == "top_up",
             max_micro_batches=min(chosen.max_micro_batches, shards),
             active_groups=min(chosen.active_groups, shards),
+            balance=chosen.balance,
             audit_every=chosen.audit_every,
             audit_tolerance=chosen.audit_tolerance,
         )
         self._audited = [load(0, 0)] if chosen.audit_every else []
         self._step = manager.use_shards(self._policy)
+        self._opener = ShardOpener(open_shard, stride)
         self._tokens = self._loss_sum = 0.0
         if attach:
             parameters, buffers = list(model.named_parameters()), persistent_buffers(model)
@@ -121,6 +129,11 @@ class ConstantBatch(Generic[B]):
                 "per_rank=False if the gradients are summed"
             )
 
+    @property
+    def opening(self) -> set[int]:
+        """The shards whose readers must stay open although this group does not hold them yet."""
+        return {*self._step.coming, *self._opener.running}
+
     def run(
         self, plan: StepPlan, scalars: Callable[[Mapping[str, int]], Mapping[str, float]] = lambda _: {}
     ) -> StepOutcome:
@@ -140,10 +153,16 @@ class ConstantBatch(Generic[B]):
         if self._audited and not plan.catching_up and plan.step % self._policy.audit_every == 0:
             self._audit(plan.step)
         committed, shards, positions = self._manager.positions, plan.shards, dict[str, int]()
+        self._opener.advance(self._step.coming, committed)
         while True:
             starts = {shard: committed.get(str(shard), 0) for shard in shards}
+            if not starts.keys().isdisjoint(self._opener.running):
+                self._opener.wait()
             if starts:
-                self._accumulate([self._load(shard, start) for shard, start in starts.items()])
+                with self._step.computing():
+                    self._accumulate([self._load(shard, start) for shard, start in starts.items()])
+            coming = [shard for shard in self._step.coming if str(shard) not in positions]
+            self._step.opened(self._opener.advance(coming, committed))
             positions |= {str(shard): start + self._stride for shard, start in starts.items()}
             own = {"loss": self._loss_sum / (self._tokens or 1), "loss_sum": self._loss_sum}
             outcome = self._manager.finish_step({**scalars(positions), **own}, positions)
@@ -164,6 +183,7 @@ class ConstantBatch(Generic[B]):
         self._loss_sum += float(torch.stack(losses).sum()) * tokens * self._loss_share
 
     def _audit(self, step: int) -> None:
+        self._opener.wait()  # A loader that opens may draw from the random generator that the audit has seeded.
         tokens, sketch = float(self._count(self._audited)) or 1.0, self._policy.audit_tolerance > 0
         self._step.micro_batch_begins(0.0, last=False)
         self._step.audited(probe(self._model, lambda: self._backward(self._audited[0], tokens), step, sketch))

@@ -47,6 +47,8 @@ from torchft_plus.weights.tensors import Tensors
 
 logger = logging.getLogger(__name__)
 
+_WINDOW_POLL_S = 0.01
+
 
 class Manager:
     """Run one rank of a replica group.
@@ -245,6 +247,7 @@ class Manager:
     def inner_step_done(self) -> None:
         """Report progress to hang detection, and let joining groups read the state of the last sync."""
         self._runtime.touch("compute")
+        self._loop.meter.inner_steps += 1
         if not self._loop.core.catching_up:
             self._runtime.server.publish(self._loop.core.head)
 
@@ -267,6 +270,22 @@ class Manager:
         """
         poll = pb.RankPoll(count=inner_steps, ready=ready, least_peers=least_peers, grace_ms=grace_ms)
         return self._loop.poll(poll, self._runtime.stall_limit_ms)
+
+    def wait_for_window(self, inner_steps: int, seconds: float, least_peers: int = 1) -> None:
+        """Wait until ``least_peers`` other groups have reached their sync, for at most ``seconds``.
+
+        A group that has no time for another inner step calls this, because its arrival at the sync would end the other
+        groups' windows. Like ``window_is_due``, this is a collective over the ranks of the group.
+        """
+        meter = self._loop.meter
+        end_s = time.monotonic() + seconds
+        meter.pause(True)
+        try:
+            while not self.window_is_due(inner_steps, time.monotonic() >= end_s, least_peers):
+                self._runtime.touch("compute")
+                time.sleep(max(0.0, min(end_s - time.monotonic(), _WINDOW_POLL_S)))
+        finally:
+            meter.pause(bool(self._activity))
 
     def leave_if_told(self) -> None:
         """Raise ``Left`` if this group was asked to leave (SIGTERM), without waiting for the sync.

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import hashlib
 import threading
-from collections.abc import Generator, Sequence
+import time
+from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Protocol
 
@@ -51,6 +52,10 @@ class RecordedOperations:
     """
 
     def __init__(self) -> None:
+        self.clock: Callable[[], float] = time.monotonic
+        self.waited_s = 0.0
+        """The total time for which the script has waited for results."""
+        self._counted_s = 0.0
         self._lock = threading.RLock()
         self._works: list[RecordedWork] = []
         self._communicator: Communicator | None = None
@@ -114,6 +119,7 @@ class RecordedOperations:
         if not self._known:
             self._known = True
             self.look_after()
+        self._counted_s = self.clock()
         return work
 
     def is_empty(self) -> bool:
@@ -218,12 +224,20 @@ class RecordedOperations:
         """Count the caller as waiting for a result within the block."""
         with self._lock:
             self._waiting += 1
+            self._counted_s = self.clock()
         try:
             self.demand()
             yield
         finally:
             with self._lock:
                 self._waiting -= 1
+                self.count_wait()
+
+    def count_wait(self) -> None:
+        """Count the time since the script last started an operation or a wait, or got a result, as waiting."""
+        now_s = self.clock()
+        self.waited_s += now_s - self._counted_s
+        self._counted_s = now_s
 
     def failed(self) -> None:
         """Handle an operation that failed or lacks a communicator. Without a repeater it has no result before ``post``."""

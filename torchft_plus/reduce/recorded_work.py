@@ -47,6 +47,10 @@ class WorkOwner(Protocol):
         """Count the caller as waiting for a result within the block."""
         ...
 
+    def count_wait(self) -> None:
+        """Report that a result has arrived for which the caller polls or holds a future."""
+        ...
+
     def failed(self) -> None:
         """Report a failed operation, so that it is posted again if possible."""
         ...
@@ -339,8 +343,10 @@ class RecordedWork(Work):
                 self._settled.set()  # the waiter now needs the GIL, so do no more work for it on this thread
         if failed:
             self._owner.failed()
-        elif future is not None:
-            run_callbacks(self.complete)
+        elif future is not None or self._polled:
+            self._owner.count_wait()
+            if future is not None:
+                run_callbacks(self.complete)
 
 
 NEUTRAL: dict[ReduceOp.RedOpType, Callable[[torch.dtype], float | int]] = {

@@ -21,7 +21,7 @@ from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.semi_sync.fragment import Fragment
 from torchft_plus.semi_sync.fragment_reduction import FragmentReduction
-from torchft_plus.semi_sync.schedule import Schedule, TimedWindow
+from torchft_plus.semi_sync.schedule import Forecast, Schedule, TimedWindow, forecast
 from torchft_plus.state.model.registry import StateRegistry
 
 logger = logging.getLogger(__name__)
@@ -44,6 +44,8 @@ class WindowManager(Protocol):
         self, inner_steps: int, ready: bool = False, least_peers: int = 1, grace_ms: int = 0
     ) -> bool: ...
 
+    def wait_for_window(self, inner_steps: int, seconds: float, least_peers: int = 1) -> None: ...
+
     def launch_step(self, weight: float) -> None: ...
 
     def finish_step(
@@ -55,6 +57,8 @@ class WindowManager(Protocol):
     def report_error(self, e: Exception) -> None: ...
 
     def current_step(self) -> int: ...
+
+    def replica_id(self) -> str: ...
 
     def timeout_ms(self) -> int: ...
 
@@ -108,7 +112,9 @@ class OuterLoop:
         self._clock = clock
         self._opened = False
         self._inner_steps = 0
-        self._started_s = 0.0
+        self._started_s = self._synced_s = 0.0
+        self._forecast: Forecast | None = None
+        """Set in a timed window if this group was slow in the last one. Equal on all ranks of the group."""
         self._launched = False
         self._launched_weight = 0.0
         self._not_finite = False
@@ -199,6 +205,7 @@ class OuterLoop:
                 return None
             self._launch()
             if ends_early:
+                self._let_others_finish()
                 return self._sync(scalars, positions)
         if self._inner_steps < self._schedule.window:
             return None
@@ -215,12 +222,32 @@ class OuterLoop:
             # Groups that start a run together lag only by their download of the initial state, so they are waited for.
             grace_ms = 0 if self._manager.current_step() else self._manager.timeout_ms() // 4
             return self._manager.window_is_due(self._inner_steps, grace_ms=grace_ms)
+        now_s, steps = self._clock(), self._inner_steps
+        ready = now_s - self._started_s >= timed.seconds
+        if self._forecast is not None and not ready:
+            ready = not self._forecast.has_time(
+                now_s - self._synced_s, steps, (now_s - self._started_s) / steps
+            )
         return self._manager.window_is_due(
-            self._inner_steps,
-            ready=self._clock() - self._started_s >= timed.seconds,
+            steps,
+            ready=ready,
             least_peers=timed.least_groups,
             grace_ms=int(1000 * timed.grace_seconds),
         )
+
+    def _let_others_finish(self) -> None:
+        """Stay away from the sync until the faster groups are expected there, so that their windows keep their length."""
+        if self._timed is not None and self._forecast is not None:
+            end_s = min(self._synced_s + self._forecast.seconds, self._started_s + self._timed.seconds)
+            self._manager.wait_for_window(self._inner_steps, end_s - self._clock(), self._timed.least_groups)
+
+    def _note_speeds(self, outcome: StepOutcome) -> None:
+        self._forecast = None
+        if self._timed is not None and outcome.speeds:
+            self._synced_s = self._clock()
+            steps_s = {name: speed.seconds / speed.units for name, speed in outcome.speeds.items()}
+            if own_s := steps_s.pop(self._manager.replica_id(), None):
+                self._forecast = forecast(self._timed, self._schedule.window, own_s, list(steps_s.values()))
 
     def _turn(self) -> int:
         return self._schedule.fragment(self._manager.current_step())
@@ -251,6 +278,7 @@ class OuterLoop:
         turn = self._turn()
         self._not_finite = False
         outcome = self._manager.finish_step(None if scalars is None else scalars(), positions)
+        self._note_speeds(outcome)
         if not outcome.refused:
             self._conclude(turn, outcome)
             self._not_finite = not outcome.contributed and self._launched_weight > 0

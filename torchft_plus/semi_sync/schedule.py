@@ -6,7 +6,12 @@ same fragment as the others (F36).
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
+
+_SLOWER = 1.2
+"""A group ends its window by a forecast only if its inner steps take this many times as long as the fast groups'."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +41,32 @@ class TimedWindow:
             raise ValueError(f"sync_min_groups is {self.least_groups}: it must be at least 1")
         if self.grace_seconds < 0:
             raise ValueError(f"sync_grace_seconds is {self.grace_seconds}: it must be at least 0")
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """When the faster groups will reach their next sync, in ``seconds`` after the last, and their total ``inner_steps``."""
+
+    seconds: float
+    inner_steps: float
+
+    def has_time(self, elapsed_s: float, done: int, step_s: float) -> bool:
+        """Return whether another inner step of ``step_s``, after ``done`` steps, adds more than the others lose by waiting."""
+        return (elapsed_s + step_s - self.seconds) * (self.inner_steps + done) < self.seconds
+
+
+def forecast(timed: TimedWindow, window: int, own_s: float, others_s: Sequence[float]) -> Forecast | None:
+    """Predict the next sync for a slow group, from the time of an inner step in this group and in each other one.
+
+    Returns None if this group is not slow, or if the others are meant to wait for it for a grace time.
+    """
+    if timed.grace_seconds or len(others_s) < timed.least_groups:
+        return None
+    arrivals = sorted((math.ceil(min(window, timed.seconds / one)) * one, one) for one in others_s)
+    seconds, step_s = arrivals[timed.least_groups - 1]
+    if own_s < _SLOWER * step_s:
+        return None
+    return Forecast(seconds, sum(min(window, seconds / one) for one in others_s))
 
 
 def timed_window(

@@ -145,9 +145,17 @@ def _with_constant_batch(settings: Settings) -> Settings:
         active_groups=random.choice((0, 0, 1, 2)),
         audit_every=random.choice((0, 1, 4)),
     )
+    batch.balance = random.random() < 0.8
+    if random.random() < 0.5:
+        first = random.randint(1, 12)
+        slow = (f"replica_{random.randrange(settings.groups)}", first, first + random.randint(5, 40), 4.0)
+        settings = settings.but(slowdowns=(slow,))
+        compute_ms = (5, 15)
+    else:
+        compute_ms = (5, 50)
     moments = ("top_up", "top_up", "top_up", "block", "vote", "quorum", "fault")
     return settings.but(
-        batch=batch, window=0, compute_ms=(5, 50), moments=moments, aimed_chance=0.5, faults=12
+        batch=batch, window=0, compute_ms=compute_ms, moments=moments, aimed_chance=0.5, faults=12
     )
 
 

@@ -123,12 +123,19 @@ class Trainer:
         gradients, replica = self._gradients, self._replica
         batches = () if gradients.own is None else gradients.own.batches
         batches += tuple((str(shard), replica.positions.get(str(shard), 0)) for shard in shards)
+        meter = self._loop.meter
+        since_s = meter.now_s()
         for shard in shards:
             self.runtime.touch("compute")
             self._loop.weigh(len(batches), at_once=shard == shards[-1])
             self._forward()
             gradients.own = Gradient(batches, replica.content)
             self._post_in_backward()
+        meter.compute_s += meter.now_s() - since_s
+        if coming := self._core.coming:
+            self._world.hit("a shard is announced")
+            # Each rank needs its own time to open a reader.
+            self._core.opened(coming if self._world.calm or self._world.chance(0.7) else coming[1:])
 
     def _open(self) -> bool:
         """Begin a step. Return True if the group has just caught up."""
@@ -178,19 +185,26 @@ class Trainer:
 
     def _forward(self, stall_ms: int = 0) -> None:
         self._meet("forward")
-        sleep(self._life, self._world.between(self._settings.pace.compute_ms) + stall_ms)
+        pace, step = self._settings.pace, self._core.head.step + 1
+        compute_ms = self._world.between(pace.compute_ms)
+        for name, first, last, factor in pace.slowdowns:
+            if name == self.view.group.process.replica_id and first <= step <= last:
+                compute_ms = round(compute_ms * factor)
+        sleep(self._life, compute_ms + stall_ms)
 
     def _rest_of_window(self, caught_up: bool) -> float:
         """Run the remaining inner steps and return the window's weight.
 
         A group that has just caught up may end its window early, with the others, and then has weight 0.
         """
+        self._loop.meter.inner_steps = min(1, self._settings.window)
         for inner in range(1, self._schedule.window):
             self.runtime.touch("compute")
             self.runtime.server.publish(self._core.head)
             if caught_up and self._loop.poll(pb.RankPoll(count=inner), self.runtime.stall_limit_ms):
                 return 0.0
             self._forward()
+            self._loop.meter.inner_steps += 1
         return 1.0
 
     def _apply(self, outcome: StepOutcome, result: tuple[Gradient, ...]) -> None:

@@ -44,6 +44,8 @@ class Pace:
     delay_ms: tuple[int, int] = (0, 8)
     slow_message_chance: float = 0.02
     slow_message_ms: int = 200
+    slowdowns: tuple[tuple[str, int, int, float], ...] = ()
+    """Each entry makes a group slower: its name, the first and the last step, and the factor."""
     clock_drift: float = 0.0
     """The fraction by which a clock may run fast or slow."""
     settle_ms: tuple[int, int] = (0, 0)

@@ -21,8 +21,8 @@ def nothing_is_topped_up(m: pytest.MonkeyPatch) -> None:
 
 @mutation("F44: of two groups with the same shard one takes its contribution back", "shards")
 def shard_counts_twice(m: pytest.MonkeyPatch) -> None:
-    def lenient(policy, work, distrusted):
-        found = cover(policy, work, distrusted)
+    def lenient(policy, work, distrusted, by_speed):
+        found = cover(policy, work, distrusted, by_speed)
         return replace(found, excluded=found.excluded.intersection(distrusted))
 
     m.setattr(voting, "cover", lenient)

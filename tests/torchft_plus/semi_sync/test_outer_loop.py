@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
+import pytest
 import torch
 from torch import nn
 
 from lighthouse.common.messages import Head
-from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.manager.training.outcome import Speed, StepOutcome, StepPlan
 from torchft_plus.semi_sync.fragment import Fragment
 from torchft_plus.semi_sync.outer_loop import OuterLoop
 from torchft_plus.semi_sync.schedule import Schedule, TimedWindow
@@ -119,3 +121,61 @@ def test_a_window_that_ends_by_time_counts_by_its_tokens() -> None:
         loop.inner_step_done(tokens=tokens)
     assert manager.weights == [12.0, 5.0]
     assert manager.polls == [(1, False, 3, 500), (2, True, 3, 500), (1, False, 3, 500), (2, True, 3, 500)]
+
+
+class BesideFastGroups(InSync):
+    """Two other groups take a second for each inner step, and this one takes ``step_s``."""
+
+    def __init__(self, window: int, step_s: float) -> None:
+        super().__init__()
+        self.window, self.step_s = window, step_s
+        self.now_s = self.synced_s = 0.0
+        self.windows: list[tuple[float, float]] = []
+        """The time at which this group arrived at each sync, and its weight."""
+
+    def replica_id(self) -> str:
+        return "own"
+
+    def window_is_due(
+        self, inner_steps: int, ready: bool = False, least_peers: int = 1, grace_ms: int = 0
+    ) -> bool:
+        return ready or self.now_s - self.synced_s > self.window + grace_ms / 1000
+
+    def wait_for_window(self, inner_steps: int, seconds: float, least_peers: int = 1) -> None:
+        self.now_s += max(0.0, seconds)
+
+    def finish_step(self, *given: Any) -> StepOutcome:
+        steps, fast = self.weights[-1], Speed(self.window, self.window, 0)
+        self.windows.append((self.now_s - self.synced_s, steps))
+        self.synced_s = self.now_s = max(self.now_s, self.synced_s + self.window)
+        speeds = {"own": Speed(steps * self.step_s, steps, 0), "b": fast, "c": fast}
+        return replace(super().finish_step(), speeds=speeds)
+
+
+def second_window(window: int, step_s: float, **timed: Any) -> tuple[float, float]:
+    named = list(nn.Linear(2, 1).named_parameters())
+    manager, fragment = (
+        BesideFastGroups(window, step_s),
+        Fragment(named, torch.optim.SGD(dict(named).values())),
+    )
+    timing = TimedWindow(1_000, **timed)
+    loop = OuterLoop(manager, [fragment], Schedule(window), timed=timing, clock=lambda: manager.now_s)
+    loop.open()
+    while len(manager.windows) < 2:
+        manager.now_s += step_s
+        loop.inner_step_done()
+    return manager.windows[1]
+
+
+@pytest.mark.parametrize("step_s", [2.95, 3.0, 3.05])
+def test_a_slow_group_fits_its_inner_steps_into_the_others_window(step_s: float) -> None:
+    for window in range(3, 31):
+        seconds, steps = second_window(window, step_s)
+        assert seconds >= window - 1e-9, "an earlier arrival would end the others' windows"
+        assert (2 * window + steps) / (3 * seconds) >= 0.72
+
+
+def test_a_grace_time_is_still_given_and_an_equal_group_takes_all_steps() -> None:
+    assert second_window(6, 3.0, grace_seconds=4) == (12, 4)
+    assert second_window(6, 3.0, least_groups=2) == (6, 2)
+    assert second_window(6, 1.125) == (6.75, 6)

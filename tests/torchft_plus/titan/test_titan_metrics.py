@@ -17,11 +17,11 @@ if importlib.util.find_spec("torchtitan") is None:  # It brings TensorBoard.
 from titan_runs import shown
 
 from lighthouse.common.messages import Head
-from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.manager.training.outcome import Speed, StepOutcome
 from torchft_plus.titan.metrics.curve import Curve, Row, Term
 from torchft_plus.titan.metrics.ledger import CLOCK, Ledger
 from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink
-from torchft_plus.titan.metrics.throughput import REPORTS_PER_STEP, Throughput
+from torchft_plus.titan.metrics.throughput import Throughput
 
 TERM = Term("run", "1", 0, 0)
 
@@ -64,21 +64,16 @@ def test_goodput_and_failures(
 
 def play(work: Sequence[tuple[float, int]], steps: int) -> tuple[dict[str, float], list[str]]:
     """Each group takes its seconds for its tokens in every step; returns what the first one logs and says."""
-    groups = [Throughput(group, len(work), 10) for group in range(len(work))]
+    throughput = Throughput()
+    speeds = {f"replica_{group}": Speed(seconds, 1, tokens) for group, (seconds, tokens) in enumerate(work)}
     said: list[str] = []
     for step in range(1, steps + 1):
-        scalars = {name: value for group in groups for name, value in group.report(step).items()}
-        assert len(scalars) <= 2 * REPORTS_PER_STEP
-        now = step * max(work)[0]
-        first, *_ = [group.commit(step, scalars, now) for group in groups]
-        said += first
-        for group, own in zip(groups, work, strict=True):
-            group.measured(*own)
-    return groups[0].take_values(), said
+        said += throughput.commit(step, {} if step % 10 else speeds, step * max(work)[0])
+    return throughput.take_values(), said
 
 
 @pytest.mark.parametrize("groups", [2, 3, 101])
-def test_a_slow_group_is_named_once_by_a_few_scalars_a_step(groups: int) -> None:
+def test_a_slow_group_is_named_once(groups: int) -> None:
     values, said = play([(1.5 if group == 1 else 1, 1000) for group in range(groups)], 130)
     assert (values.pop("ft/slowest_group"), values.pop("ft/slowest_group_wait")) == (1, pytest.approx(1 / 3))
     assert len(values) == groups and values["ft_groups/tokens_per_second/0"] == 1000

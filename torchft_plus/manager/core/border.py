@@ -19,7 +19,7 @@ MAX_REPOSTS = 1_000_000_000
 _IN_MESH = frozenset({"block", "vote", "fenced", "waiting", "rendezvous", "moving"})
 _IN_TREE = frozenset({"tally", "progress", "hellos", "fenced", "waiting", "rendezvous", "moving"})
 _IN_TOTAL = frozenset({"weight", "heaviest", "ranks", "scalars"})
-_IN_OWN = frozenset({"positions", "reader_states", "work"})
+_IN_OWN = frozenset({"positions", "reader_states", "work", "speeds"})
 
 
 class Border:

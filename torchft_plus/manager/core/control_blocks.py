@@ -44,6 +44,7 @@ class Summary:
     reader_states: tuple[pb.ReaderState, ...]
     trial: bool
     """A member takes its first step after an exact recovery, and is checked in the next one."""
+    speeds: tuple[pb.GroupSpeed, ...] = ()
 
     @property
     def skip_reason(self) -> str:
@@ -129,6 +130,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         refetching=refetching,
         reader_states=tuple(state for block in contributing for state in block.reader_states),
         trial=any(block.returned for block in blocks),
+        speeds=tuple([speed for block in blocks for speed in block.speeds[:]]),
     )
 
 

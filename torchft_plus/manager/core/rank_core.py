@@ -7,7 +7,7 @@ and tracks what it has posted, with which weight, and what it still has to repor
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -56,6 +56,7 @@ class _Step:
     weight: float = 0.0
     top_up: tuple[int, ...] = ()
     """Shards assigned to this group in addition to those of its plan."""
+    opened: Sequence[int] = ()
     fingerprint: pb.Fingerprint | None = None
     abstention: str | None = None
     finite: bool = True
@@ -101,6 +102,8 @@ class RankCore:
         self.batch = pb.BatchPolicy()
         self.shards: tuple[int, ...] = ()
         """With a constant batch, this group's shards for the step after the head (rule M13)."""
+        self.coming: tuple[int, ...] = ()
+        """Shards that this group gets once all its ranks have opened their readers."""
         self._patience_ms = patience_ms
         self._round = 0
         self._step = _Step()
@@ -137,7 +140,8 @@ class RankCore:
         if body == "commit":
             self.head, self._round = to_head(command.commit.head), 0
             self.leaving, self.digest_slices = command.commit.leaving, command.commit.digest_slices
-            self.shards = tuple(command.commit.shards[:])
+            if self.batch.shards:
+                self.shards, self.coming = tuple(command.commit.shards[:]), tuple(command.commit.coming[:])
             self.unverified, self.check_may_come = False, command.commit.joiners
             self.check_comes = command.commit.trial
             self.phase = RankPhase.BETWEEN_STEPS
@@ -173,6 +177,7 @@ class RankCore:
                 command.join.epoch,
             )
             self.phase, self._reported_fetch, self.shards = RankPhase.BETWEEN_STEPS, None, ()
+            self.coming = ()
         elif body == "boundary":
             self.catching_up, self._reported_fetch = not command.boundary.replay, None
             self.unverified = command.boundary.unverified
@@ -238,6 +243,10 @@ class RankCore:
     def audited(self, fingerprint: pb.Fingerprint) -> None:
         """Record this rank's gradient fingerprint for the step's audit."""
         self._step.fingerprint = fingerprint
+
+    def opened(self, shards: Sequence[int]) -> None:
+        """Record the coming shards whose readers are ready on this rank."""
+        self._step.opened = shards
 
     def reposted(self) -> None:
         """Record that the script's reductions were posted again, on the adopted quorum's communicator."""
@@ -318,6 +327,7 @@ class RankCore:
         report.weight, report.finite, report.reposts = step.weight, step.finite, step.reposts
         if self.batch.shards:
             report.MergeFrom(pb.RankPosted(shards=self.shards + step.top_up, fingerprint=step.fingerprint))
+            report.opened.extend(step.opened)
         step.report = report
         return [pb.RankFrame(posted=report)]
 

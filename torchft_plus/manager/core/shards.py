@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
+from torchft_plus.manager.core import balance
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -23,6 +24,10 @@ class Coverage:
     """The number of shards in the sum."""
     next_step: dict[int, list[int]]
     """The shards of each in-sync member in the step after this one."""
+    moved: Sequence[balance.Move] = ()
+    """The moves in ``next_step`` that are due to the members' speeds."""
+    announced: Sequence[balance.Move] = ()
+    """Moves that follow once their targets have opened the readers."""
 
     @property
     def is_final(self) -> bool:
@@ -56,7 +61,12 @@ def assign(
     return shares
 
 
-def cover(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], distrusted: Collection[int] = ()) -> Coverage:
+def cover(
+    policy: pb.BatchPolicy,
+    work: Sequence[pb.ShardWork],
+    distrusted: Collection[int] = (),
+    by_speed: bool = False,
+) -> Coverage:
     """Compare the shards that the members have computed with the whole batch.
 
     Args:
@@ -64,6 +74,7 @@ def cover(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], distrusted: Coll
         work: The work of all in-sync members, in rank order. If two have the same shard, the later one is
             excluded (F44).
         distrusted: Members to exclude regardless of their shards.
+        by_speed: All members of the quorum assign shards by speed. Otherwise all spread them evenly.
     """
     counted: dict[int, Sequence[int]] = {}
     taken, excluded, dropped = set[int](), set[int](), set[int]()
@@ -75,7 +86,12 @@ def cover(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], distrusted: Coll
         else:
             counted[one.replica_rank] = one.shards
             taken.update(one.shards)
-    shares = assign(policy, counted, dropped - taken) if policy.top_up else {}
+    missing = set(range(policy.shards)) - taken - dropped if policy.top_up else set[int]()
+    if by_speed and any(one.cost_us for one in work):
+        helpers = [one for one in work if one.replica_rank in counted] if missing else []
+        top_ups = balance.top_ups(policy, helpers, missing) if helpers else {}
+        return Coverage(frozenset(excluded), top_ups, len(taken), *balance.deal(policy, work))
+    shares = assign(policy, counted, dropped - taken) if missing else {}
     top_ups = {
         rank: more for rank, share in shares.items() if (more := [one for one in share if one not in taken])
     }

@@ -25,6 +25,7 @@ from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.pins import Pins
 from torchft_plus.manager.core.replica import OpenVote, Replica, Sync
 from torchft_plus.manager.core.shards import Coverage, cover
+from torchft_plus.manager.core.speeds import Speedometer
 from torchft_plus.manager.core.tally import blocks_of
 from torchft_plus.manager.core.verification import (
     MAX_DIGESTS,
@@ -59,6 +60,7 @@ class Voting:
         self._pins = pins
         self._watch = watch
         self._out = out
+        self._speed = Speedometer(member.group)
         self.scale_exponent = 0
         """See ``reduce/scale.py``."""
         self._rounds: defaultdict[tuple[int, int], Round] = defaultdict(Round)
@@ -229,6 +231,7 @@ class Voting:
                 dropped=not finite,
                 fingerprints=[report.fingerprint for report in reports if report.HasField("fingerprint")],
             )
+        self._speed.fill(block, reports)
         attempt.phase, attempt.since_ms = Phase.POSTED, now_ms
         attempt.heard.add_block(member.rank, block, member.topology.members)
         member.send(pb.PeerFrame(block=block))
@@ -324,7 +327,7 @@ class Voting:
                 f" {self._group.address}) computed a gradient that differs from the majority's: test their hosts",
                 exit_status.FAILED_AUDIT,
             )
-        return cover(policy, work, verdict.distrusted)
+        return cover(policy, work, verdict.distrusted, all(block.balances for block in blocks))
 
     def _next_round(self) -> pb.Attempt:
         audited = self.attempt.audited
@@ -431,12 +434,15 @@ class Voting:
             digest_slices=summary.digest_slices if self._replica.returned_at is None else 0,
             trial=summary.trial and not summary.skip,
             joiners=bool(summary.bases),
+            speeds=summary.speeds,
         )
         sharing: dict[str, object] = {}
         if coverage:
             command.micro_batches = coverage.covered
             command.shards.extend(shares.get(self._member.rank, ()))
-            sharing = {"micro_batches": coverage.covered, "spare": shares.get(self._member.rank) == []}
+            self._follow_moves(coverage, command)
+            spare = shares.get(self._member.rank) == [] and not command.coming
+            sharing = {"micro_batches": coverage.covered, "spare": spare}
         self._follow_fetches(head, summary)
         states, ranks = summary.reader_states, self._group.group_world_size
         self._out.add(
@@ -455,11 +461,21 @@ class Voting:
             retries=retries,
             scalars=script_scalars(summary.scalars),
             **sharing,
+            **self._speed.fields,
         )
         self._retries = 0
         for key in [key for key in self._rounds if key[0] <= head.step]:
             del self._rounds[key]
         self._begin()
+
+    def _follow_moves(self, coverage: Coverage, command: pb.CommitCommand) -> None:
+        """Announce the shards that this group is about to get because of its speed, and log those that it gets now."""
+        rank, names = self._member.rank, self._member.names
+        command.coming.extend(move.shard for move in coverage.announced if move.target == rank)
+        if moves := [move for move in coverage.moved if move.target == rank]:
+            sources = sorted({names[move.source] for move in moves})
+            shards = sorted(move.shard for move in moves)
+            self._out.emit("shards_moved", step=command.head.step, shards=shards, source=sources)
 
     def _follow_fetches(self, head: Head, summary: Summary) -> None:
         """Update the pins before the commit, so that the ranks keep the new head from its boundary on (rule M6)."""

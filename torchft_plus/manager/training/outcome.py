@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from lighthouse.common.messages import Head
 from torchft_plus.compat.old_names import with_old_names
@@ -22,6 +23,17 @@ class StepPlan:
     """This group has just caught up, so its state has been replaced since the last step."""
     shards: tuple[int, ...] = ()
     """With a constant batch, the shards from each of which this group computes the next micro-batch."""
+
+
+class Speed(NamedTuple):
+    """A group's averages for one step, over the steps since the previous report."""
+
+    seconds: float
+    """The time of its own work, without its waits for other groups."""
+    units: float
+    """Micro-batches with a constant batch, inner steps with DiLoCo or LocalSGD, and otherwise 1."""
+    tokens: float
+    """The scalar "tokens" of ``finish_step``, summed over the group's ranks; 0 if there is none."""
 
 
 @with_old_names
@@ -61,6 +73,11 @@ class StepOutcome:
     """With a constant batch, the number of micro-batches in the step."""
     top_up: tuple[int, ...] = ()
     """The step is still open: compute these shards too, and finish it again. ``ConstantBatch`` does that."""
+    speeds: dict[str, Speed] = field(default_factory=dict[str, Speed])
+    """The speeds of the groups that have computed, by replica id, and equal in all groups.
+
+    They are reported in every tenth step and in every sync of DiLoCo or LocalSGD. In other steps this is empty.
+    """
 
 
 class ManagerError(RuntimeError):

@@ -25,8 +25,9 @@ from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.core.control_blocks import to_head
 from torchft_plus.manager.core.rank_core import Begin, Post, RankCore, RankEffect, RankPhase, done
 from torchft_plus.manager.training.fetcher import Fetcher
-from torchft_plus.manager.training.outcome import Ended, Left, ManagerError, StepOutcome
+from torchft_plus.manager.training.outcome import Ended, Left, ManagerError, Speed, StepOutcome
 from torchft_plus.manager.training.retrier import Retrier
+from torchft_plus.manager.training.step_meter import StepMeter
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.recorded import RecordedOperations
 from torchft_plus.reduce.recorded_work import PATIENCE_S
@@ -105,7 +106,9 @@ class StepLoop:
         self._now_s = system.now_s
         self.core = RankCore(round(1000 * PATIENCE_S))
         """This rank's state machine."""
+        self.meter = StepMeter(system.now_s)
         self._recorded = recorded
+        recorded.clock = system.now_s
         self.reductions: list[Reduction] = [recorded]
         self._retrier = Retrier(mailbox, self.retry, system)
         recorded.repeat_by(self)
@@ -164,6 +167,7 @@ class StepLoop:
             elif command.HasField("boundary"):
                 break
         self.recovering(pb.RankRecovery.NONE)
+        self.meter.discard()
         return not self.core.catching_up
 
     def recovering(self, activity: pb.RankRecovery.Activity) -> None:
@@ -172,6 +176,7 @@ class StepLoop:
 
     def busy(self, activity: str) -> None:
         """Report that this rank starts an activity other than training. An empty ``activity`` ends it."""
+        self.meter.pause(bool(activity))
         self._carry_out(self.core.busy(activity))
 
     def try_to_leave(self, timeout_ms: int) -> bool:
@@ -254,6 +259,7 @@ class StepLoop:
 
     def start_over(self) -> None:
         """Discard the step's inputs, because the caller will compute the step again."""
+        self.meter.compute_s = 0.0
         with self._lock:
             effects = self.core.start_over(any(reduction.has_posted() for reduction in self.reductions))
         self._drop_inputs()
@@ -359,11 +365,14 @@ class StepLoop:
                         f"rank needs it for step {self.core.head.step + 1}. Check its log for an error, and make all "
                         "ranks of a group take the same steps"
                     )
-                left_ms = math.ceil(min(WAIT_SLICE_MS, end_ms - 1000 * self._now_s()))
+                since_s = self._now_s()
+                left_ms = math.ceil(min(WAIT_SLICE_MS, end_ms - 1000 * since_s))
                 if left_ms <= 0:
                     return
                 if not self._mailbox.wait(mark, left_ms) and not self._agent.alive:
                     raise ManagerError(f"the agent thread has ended: {self._agent.failure}")
+                if not only:  # A poll waits for this group's other ranks.
+                    self.meter.waited_s += self._now_s() - since_s
 
     def _take(self, command: pb.Command | None) -> StepOutcome | None:
         return None if command is None else self._carry_out(self.core.command(command))
@@ -416,6 +425,7 @@ class StepLoop:
         )
         report.MergeFrom(self._from_script)
         self._sentinel.fill(report)
+        self.meter.fill(report, self._recorded.waited_s)
         self._carry_out(self.core.posted(report))
         operations = tuple(operation for part in parts for operation in part.operations)
         _Running(operations, report.attempt, self._agent.report)
@@ -457,6 +467,7 @@ class StepLoop:
             reduction.set_scale(exponent)
 
     def _commit(self, command: pb.CommitCommand) -> StepOutcome:
+        self.meter.restart(self._recorded.waited_s)
         if command.contributed:
             # Free a shard kept from the last incarnation. A fetch would use it up, but a group that resumed from a
             # checkpoint made none.
@@ -482,6 +493,11 @@ class StepLoop:
             positions=dict(command.positions),
             reader_states=tuple(command.reader_states),
             micro_batches=command.micro_batches,
+            speeds={
+                one.replica_id: Speed(one.own_us / 1e6, one.units, one.tokens)
+                for one in command.speeds[:]
+                if one.own_us and 0 < one.units < math.inf
+            },
         )
 
     def _forget_state(self) -> None:
@@ -490,6 +506,7 @@ class StepLoop:
         self._whole.reset()
 
     def _join(self) -> StepOutcome:
+        self.meter.discard()
         self._forget_state()
         self._fetcher.reset()
         self._catch_up.begin(self.core.head)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import fields
 from itertools import islice, repeat
 
@@ -35,26 +35,42 @@ class ShardReaders:
         self._context, self._shards = context, shards
         self._open: dict[int, ShareReader] = {}
         self._used: list[ShareReader] = []
+        self._opening: tuple[int, ...] = ()
         self.handover_expected = False
         """If True, each step carries the readers' states, so that a group that takes over a shard rereads nothing."""
 
-    def step_begins(self, shards: Sequence[int]) -> None:
+    def step_begins(self, shards: Collection[int]) -> None:
         """Close the readers of the shards that are not in ``shards``."""
-        for shard in self._open.keys() - set(shards):
+        for shard in set(self._open).difference(shards):
             self._open.pop(shard).close()
         self._used = []
 
+    def close(self) -> None:
+        """Close all readers, except one that the helper thread is opening."""
+        self.step_begins(self._opening)
+
+    def open_shard(self, shard: int, position: int) -> None:
+        """Open the reader of a shard that another group still holds. Called on a helper thread."""
+        self._opening = (shard,)
+        try:
+            self._reader(shard).prepare(position)
+        finally:
+            self._opening = ()
+
+    def _reader(self, shard: int) -> ShareReader:
+        if shard not in self._open:
+            loader = self._context.build_loader(Share(shard, self._shards))
+            self._open[shard] = ShareReader(self._context, loader, str(shard))
+        return self._open[shard]
+
     def load(self, shard: int, position: int) -> list[Batch]:
         """Return the batches of one micro-batch: several with a pipeline."""
-        context, share = self._context, Share(shard, self._shards)
-        if shard not in self._open:
-            self._open[shard] = ShareReader(context, context.build_loader(share), str(shard))
-        reader = self._open[shard]
+        reader = self._reader(shard)
         if position == reader.batches.position:
             reader.batches.commit()
         reader.seek(position)
         self._used.append(reader)
-        return list(islice(reader.batches.step(), context.batches_per_step))
+        return list(islice(reader.batches.step(), self._context.batches_per_step))
 
     def given(self) -> list[Batch]:
         """Return the batches of the current step."""
@@ -95,6 +111,7 @@ class ConstantSteps(GradientSteps):
             load=self._readers.load,
             count=lambda loaded: context.valid_tokens_of([batch for batches in loaded for batch in batches]),
             backward=self._backward,
+            open_shard=self._readers.open_shard,
             stride=context.batches_per_step,
             attach=False,
             **{field.name: getattr(self._options, field.name) for field in fields(ShardOptions)},
@@ -103,7 +120,7 @@ class ConstantSteps(GradientSteps):
     def _start_step(self) -> StepPlan:
         manager = self._context.manager
         self._plan = manager.start_step()
-        self._readers.step_begins(self._plan.shards)
+        self._readers.step_begins({*self._plan.shards, *self._batch.opening})
         self._readers.handover_expected = manager.quorum_size() > manager.num_participants()
         return self._plan
 
@@ -125,4 +142,4 @@ class ConstantSteps(GradientSteps):
 
     def close(self) -> None:
         """See ``StepMode``."""
-        self._readers.step_begins(())
+        self._readers.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, replace
@@ -19,8 +18,6 @@ from torchft_plus.titan.training.context import Context
 
 logger = logging.getLogger(__name__)
 
-_MIN_CYCLE_STEPS = 10
-
 
 class FaultToleranceMetrics:
     """One rank's part in the metrics of the run. Its ``StepMode`` calls ``started``, ``with_report`` and ``finished``.
@@ -31,7 +28,7 @@ class FaultToleranceMetrics:
     """
 
     def __init__(self, context: Context, window: int | None = None) -> None:
-        plugin, checkpoints = context.plugin, context.port.checkpoints
+        checkpoints = context.port.checkpoints
         self._context = context
         self._folder = "" if checkpoints is None else checkpoints.folder
         self._windowed, self._window = window is not None, window or 1
@@ -39,15 +36,12 @@ class FaultToleranceMetrics:
         self._copies = context.port.token_copies
         """How many times the scalar "tokens" counts each token, because several ranks hold the same batch."""
         self._ledger = Ledger()
-        self._throughput = Throughput(
-            plugin.replica_index, plugin.group_size, math.ceil(_MIN_CYCLE_STEPS / self._window)
-        )
+        self._throughput = Throughput(self._window)
         self._term: Term | None = None
         self._unsent: dict[str, float] = {}
         """Scalars to send with the next step that this group contributes to."""
         self._catching_up_since: float | None = None
-        self._computing_since: float | None = None
-        self._computed_at = self._own_tokens = 0.0
+        self._own_tokens = 0.0
         self._logged: tuple[float, float] | None = None
         """The ledger's seconds and tokens at the last logged step."""
 
@@ -99,10 +93,9 @@ class FaultToleranceMetrics:
             positions: The data positions, as for ``finish_step``.
         """
         manager = self._context.manager
-        self._computed_at = time.monotonic()
         self._own_tokens = scalars.get("tokens", 0.0) * self._ranks / self._copies
         before = manager.positions
-        report = self._unsent | self._throughput.report(manager.current_step() + 1)
+        report = dict(self._unsent)
         report[BATCHES] = sum(position - before.get(name, 0) for name, position in positions.items())
         if not self._ledger.start_id:
             report[CLOCK] = time.time()
@@ -113,8 +106,6 @@ class FaultToleranceMetrics:
 
     def finished(self, outcome: StepOutcome, quorum_id: int) -> None:
         """Record the outcome of a step that ran under ``quorum_id``."""
-        now = time.monotonic()
-        since, self._computing_since = self._computing_since, now if outcome.contributed else None
         if outcome.refused:
             self._unsent[REFUSALS] = self._unsent.get(REFUSALS, 0.0) + 1
             self._update_curves(outcome, writes=False)
@@ -122,11 +113,9 @@ class FaultToleranceMetrics:
         context, layout = self._context, self._context.port.layout
         tokens = outcome.scalars.get("tokens", 0.0) / self._copies
         self._ledger.commit(outcome, quorum_id, tokens, time.time())
-        slow = self._throughput.commit(outcome.head.step, outcome.scalars, now)
+        slow = self._throughput.commit(outcome.head.step, outcome.speeds, time.monotonic())
         if outcome.contributed:
             self._unsent = {}
-            if since is not None:
-                self._throughput.measured(self._computed_at - since, self._own_tokens)
         elif tokens and not (self._own_tokens or outcome.catching_up):
             # A hot spare may be the writer, so it shows the throughput of the groups that compute.
             readers = outcome.contributors * self._ranks / (layout.cp * layout.tp * layout.pp)

@@ -61,6 +61,14 @@ class ShareReader:
 
         return seek
 
+    def prepare(self, position: int) -> None:
+        """Bring the loader to ``position`` on any thread, so that a later ``seek`` has only the rest to read."""
+        manager = self._context.manager
+        self.batches = CommittedBatches(self._load, self._context.port.timed)
+        self._checked.adopt(manager.reader_states, bare=True)
+        # Steps are committed meanwhile, and a position before the adopted state would be read from the start.
+        self._checked.seek(max(position, manager.positions.get(self.name, 0)))
+
     def states(self, newest: bool = False) -> Mapping[str, ReaderState]:
         """See ``Reader``. With ``newest``, a state is shared even if none is due."""
         return self._checked.states(self.batches.position, newest)

@@ -1,0 +1,42 @@
+"""Readers of announced shards open in the background, and count as ready only near their committed position."""
+
+from __future__ import annotations
+
+import queue
+import time
+
+import pytest
+
+from torchft_plus.data.shard_opener import ShardOpener
+
+
+def until_ready(opener: ShardOpener, coming: list[int], positions: dict[str, int]) -> None:
+    deadline_s = time.monotonic() + 60
+    while opener.advance(coming, positions) != coming:
+        assert time.monotonic() < deadline_s
+        time.sleep(0.001)
+
+
+@pytest.mark.parametrize(("position", "calls"), [(14, [(3, 10)]), (90, [(3, 10), (3, 90)])])
+def test_a_reader_that_was_slow_to_open_catches_up_first(position: int, calls: list[tuple[int, int]]) -> None:
+    gate, seen = queue.Queue(), []
+    opener = ShardOpener(lambda *given: seen.append(given) or gate.get(timeout=60), stride=1)
+    assert opener.advance([3], {"3": 10}) == opener.advance([3], {"3": 11}) == []
+    assert opener.running == {3: 10}
+    gate.put(None), gate.put(None)
+    until_ready(opener, [3], {"3": position})
+    assert seen == calls and not opener.running
+
+
+def test_a_shard_that_is_announced_again_is_opened_again() -> None:
+    seen = []
+    opener = ShardOpener(lambda *given: seen.append(given), stride=1)
+    until_ready(opener, [3], {})
+    assert opener.advance([], {}) == []
+    until_ready(opener, [3], {"3": 50})
+    assert seen == [(3, 0), (3, 50)]
+
+
+def test_an_error_reaches_the_training_thread() -> None:
+    with pytest.raises(ZeroDivisionError):
+        until_ready(ShardOpener(lambda shard, position: shard / position, stride=1), [3], {})

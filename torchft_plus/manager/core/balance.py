@@ -1,0 +1,236 @@
+"""Assigns the shards of a constant batch by speed (rule M13). A pure function of one round's blocks.
+
+Members whose speed cannot be told from the median's are *typical*. They count as exactly equal, and get even shares.
+Shards start to move only if that shortens the step even at the unfavourable ends of the estimates' margins, so noise
+moves nothing. A shard is first announced to its receiver, and moves once the receiver has opened its reader, if the
+move is still worthwhile then.
+
+All members must get the same result, so the arithmetic uses only operations that IEEE 754 rounds exactly. A change of
+these rules needs a new flag beside ``ControlBlock.balances``.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from torchft_plus.pb import peer_pb2 as pb
+
+_MARGIN = 0.4
+"""The relative error of an estimate from one step. It is three standard errors of a median if steps vary by 10 %."""
+_LEAST_GAIN = 0.03
+_NOISE_US = 5_000
+"""A smaller difference between two members' steps may be one time slice of a busy machine."""
+_EXCHANGE_FACTOR = 1.3
+"""An active member is exchanged for a spare only if it is slower by this factor."""
+
+
+class Move(NamedTuple):
+    """A shard that changes hands because of the members' speeds. Members are identified by replica rank."""
+
+    shard: int
+    source: int
+    target: int
+
+
+class Deal(NamedTuple):
+    """The assignment for the next step."""
+
+    shares: dict[int, list[int]]
+    moved: list[Move]
+    """Moves that ``shares`` includes."""
+    announced: list[Move]
+    """Moves that wait for their readers."""
+
+
+@dataclass(slots=True)
+class _Member:
+    rank: int
+    work: pb.ShardWork
+    held: list[int]
+    measured_us: int
+    """0 if unknown."""
+    cost: float = 1.0
+    """The time of a micro-batch that the assignment assumes."""
+    spread: float = 1.0
+    """The true time is within this factor of ``cost``. Exactly 1 for a typical member."""
+
+    @property
+    def is_untried(self) -> bool:
+        return not self.held and (not self.measured_us or self.work.retry)
+
+
+def top_ups(
+    policy: pb.BatchPolicy, counted: Sequence[pb.ShardWork], missing: Collection[int]
+) -> dict[int, list[int]]:
+    """Distribute the ``missing`` shards of a step among the ``counted`` members, in proportion to their speeds."""
+    members = _members(policy, counted)[0]
+    _fill(_active(policy, members), missing, policy.max_micro_batches or policy.shards)
+    return {one.rank: more for one in members if (more := [shard for shard in one.held if shard in missing])}
+
+
+def deal(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Deal:
+    """Assign the shards of the next step to the members of ``work``, which is in rank order."""
+    members, free = _members(policy, work)
+    active = _active(policy, members)
+    most = policy.max_micro_batches or policy.shards
+    if len(active) < len(members):
+        ranks = {member.rank for member in active}
+        for member in members:
+            if member.rank not in ranks:
+                free.update(member.held)
+                member.held = []
+    if free:
+        _fill(active, free, most)
+    moved: list[Move] = []
+    announced: list[Move] = []
+    if exchange := _exchange(members, active):
+        slow, spare = exchange
+        is_ready = set(slow.held).issubset(spare.work.opened)
+        (moved if is_ready else announced).extend(Move(shard, slow.rank, spare.rank) for shard in slow.held)
+        if is_ready:
+            slow.held, spare.held = [], slow.held
+    elif _is_uneven(active, most):
+        moved, announced = _level(active, most)
+    return Deal({member.rank: member.held for member in members}, moved, announced)
+
+
+def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list[_Member], set[int]]:
+    """Return the members with their assumed costs, and the shards that none holds."""
+    members = [_Member(one.replica_rank, one, one.shards[:], one.cost_us) for one in work]
+    free, most = set(range(policy.shards)), policy.max_micro_batches or policy.shards
+    # A shard that was computed again for a member that abstained stays with the member whose gradient counted.
+    for member in sorted(members, key=lambda member: member.work.abstains):
+        if len(member.held) > most or not free.issuperset(member.held):
+            member.held = [shard for shard in member.held if shard in free][:most]
+        free.difference_update(member.held)
+    measured = [member for member in members if member.measured_us]
+    if not (working := [member for member in measured if member.held] or measured):
+        return members, free
+    median = sorted(working, key=lambda member: member.measured_us)[(len(working) - 1) // 2]
+    typical_us, share = median.measured_us, len(median.held)
+    least_us, common = _NOISE_US / max(1, share), _margin(median) + _LEAST_GAIN
+    for member in measured:
+        if (difference_us := abs(member.measured_us - typical_us)) <= least_us or member.is_untried:
+            continue
+        margin = _margin(member)
+        # Hysteresis: it takes a larger difference to lose an even share than to stay without one.
+        limit = margin + common if abs(len(member.held) - share) <= 1 else margin
+        if difference_us > limit * min(member.measured_us, typical_us):
+            member.cost, member.spread = member.measured_us / typical_us, 1 + margin
+    return members, free
+
+
+def _margin(member: _Member) -> float:
+    return _MARGIN / math.sqrt(member.work.samples or 1)
+
+
+def _active(policy: pb.BatchPolicy, members: list[_Member]) -> list[_Member]:
+    """Return the members that may compute: those that hold shards, and then the fastest of the others."""
+    limit = min(policy.active_groups or policy.shards, policy.shards)
+    if len(members) <= limit:
+        return members
+    return sorted(members, key=lambda one: (not one.held, one.cost, one.rank))[:limit]
+
+
+def _fill(active: Sequence[_Member], shards: Collection[int], most: int) -> None:
+    """Give each of ``shards`` to the member that would finish it first, until each holds ``most``."""
+    takers = [((len(one.held) + 1) * one.cost, one.rank, one) for one in active if len(one.held) < most]
+    heapq.heapify(takers)
+    for shard in sorted(shards):
+        if not takers:
+            return
+        _, rank, member = heapq.heappop(takers)
+        member.held.append(shard)
+        if len(member.held) < most:
+            heapq.heappush(takers, ((len(member.held) + 1) * member.cost, rank, member))
+
+
+def _exchange(members: Sequence[_Member], active: Sequence[_Member]) -> tuple[_Member, _Member] | None:
+    """Return a slow active member and the spare that should replace it, or None.
+
+    A spare without a recent measurement is assumed to be as fast as the fastest member has been.
+    """
+    if len(active) == len(members) or not all(member.held for member in active):
+        return None
+    if not (measured := [member for member in active if member.measured_us]):
+        return None
+    best_us = min(member.work.best_us or member.measured_us for member in members if member.measured_us)
+
+    def at_most_us(spare: _Member) -> float:
+        return best_us if spare.is_untried else spare.measured_us * (1 + _margin(spare))
+
+    def at_least_us(member: _Member) -> float:
+        return member.measured_us / (1 + _margin(member))
+
+    spare = min((member for member in members if not member.held), key=at_most_us)
+    slow = max(measured, key=at_least_us)
+    gain_us = (at_least_us(slow) - at_most_us(spare)) * len(slow.held)
+    is_worthwhile = at_least_us(slow) > _EXCHANGE_FACTOR * at_most_us(spare) and gain_us > _NOISE_US
+    return (slow, spare) if is_worthwhile else None
+
+
+def _is_uneven(active: Sequence[_Member], most: int) -> bool:
+    """Return True if some member certainly finishes later than another would with one more shard."""
+    latest = max([len(one.held) * one.cost / one.spread for one in active], default=0.0)
+    return any((len(one.held) + 1) * one.cost * one.spread < latest for one in active if len(one.held) < most)
+
+
+def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]]:
+    """Move shards from the members that finish last to those that finish first. Returns (moved, announced)."""
+    counts = _counts(active, most)
+    surplus = {
+        shard: member
+        for member in active
+        if counts[member.rank] < len(member.held)
+        for shard in reversed(member.held)
+    }
+    # The number of shards that each member has to give up, or to receive if negative.
+    excess = {member.rank: len(member.held) - counts[member.rank] for member in active}
+    takers = [member for member in active if excess[member.rank] < 0]
+    moved: list[Move] = []
+    announced: list[Move] = []
+
+    def hand_over(shard: int, taker: _Member, moves: list[Move]) -> None:
+        giver = surplus.pop(shard, None)
+        if giver is not None and excess[giver.rank] > 0:
+            excess[giver.rank] -= 1
+            excess[taker.rank] += 1
+            moves.append(Move(shard, giver.rank, taker.rank))
+            if moves is not announced:
+                giver.held.remove(shard)
+                taker.held.append(shard)
+
+    for taker in takers:
+        for shard in taker.work.opened:
+            if excess[taker.rank]:
+                hand_over(shard, taker, moved)
+    for taker in takers:
+        # A group that has just joined starts at once, and that is not a move because of speed.
+        is_new = not taker.measured_us and not taker.held
+        while excess[taker.rank]:
+            hand_over(next(iter(surplus)), taker, [] if is_new else announced)
+    return moved, announced
+
+
+def _counts(active: Sequence[_Member], most: int) -> dict[int, int]:
+    """Return the numbers of shards with which the last member finishes soonest, changing as few as possible."""
+    counts = {member.rank: len(member.held) for member in active}
+    # A member that was too slow for any shard is tried with one, because it may still be.
+    limits = {one.rank: 1 if one.is_untried and one.measured_us else most for one in active}
+    givers = [(-len(one.held) * one.cost, one.rank, one.cost) for one in active if one.held]
+    takers = [((len(one.held) + 1) * one.cost, one.rank, one.cost) for one in active if len(one.held) < most]
+    heapq.heapify(givers)
+    heapq.heapify(takers)
+    while givers and takers and takers[0][0] < -givers[0][0]:
+        (_, giver, giver_cost), (_, taker, taker_cost) = heapq.heappop(givers), heapq.heappop(takers)
+        counts[giver] -= 1
+        counts[taker] += 1
+        if counts[giver]:
+            heapq.heappush(givers, (-counts[giver] * giver_cost, giver, giver_cost))
+        if counts[taker] < limits[taker]:
+            heapq.heappush(takers, ((counts[taker] + 1) * taker_cost, taker, taker_cost))
+    return counts
