@@ -12,6 +12,10 @@ from lighthouse.common.addresses import join_address
 from lighthouse.common.web_api import ApiError, call_json
 
 ACCOUNT_VARIABLE = "TORCHFT_PLUS_SERVICE_ACCOUNT"
+RUN_VARIABLE = "TORCHFT_PLUS_RUN"
+"""The run's name. It is set only in the launcher's pod."""
+RUN_UID = "${TORCHFT_PLUS_RUN_UID}"
+"""In the launcher's ``launch.folder``, this stands for the UID of the run's ConfigMap."""
 _MERGE_PATCH = {"Content-Type": "application/merge-patch+json"}
 _ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 

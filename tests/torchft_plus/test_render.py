@@ -285,7 +285,7 @@ def test_a_host_requests_the_catch_up_memory_of_all_its_ranks(call: Call) -> Non
 
 @pytest.mark.parametrize(
     ("words", "is_amd"),
-    [("H100", False), ("M60", False), ("MI300X", True), ("X --fault_tolerance.process_group rccl", True)],
+    [("H100", False), ("A10G", False), ("MI300X", True), ("X --fault_tolerance.process_group rccl", True)],
 )
 def test_skypilot_installs_a_torch_for_the_accelerator(call: Call, words: str, is_amd: bool) -> None:
     setup = yaml.safe_load(call(f"skypilot --accelerator {words}"))["setup"]

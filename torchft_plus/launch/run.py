@@ -18,6 +18,7 @@ from rich.text import Text
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from lighthouse.common.command_line import complain
+from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
 from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
 from lighthouse.history.run import RunHistory
@@ -26,7 +27,7 @@ from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
-from torchft_plus.launch.backends.kubernetes import RUN_UID, RUN_VARIABLE, KubernetesRun
+from torchft_plus.launch.backends.kubernetes import KubernetesRun
 from torchft_plus.launch.chaos import Schedule
 from torchft_plus.launch.check import check
 from torchft_plus.launch.event_folder import read_history

@@ -11,9 +11,9 @@ from pathlib import PurePosixPath
 from posixpath import join, normpath
 from typing import Any, Literal
 
+from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES
 from lighthouse.rpc import DEFAULT_PORT
-from torchft_plus.launch.backends.kubernetes import RUN_UID, RUN_VARIABLE
 from torchft_plus.render import LAUNCHER_PORT
 from torchft_plus.render.pod_patch import apply_patches
 

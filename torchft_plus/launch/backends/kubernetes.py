@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from lighthouse.common.kubernetes import RUN_VARIABLE as RUN_VARIABLE
 from lighthouse.common.kubernetes import KubernetesApi
 from lighthouse.common.web_api import ApiError
 from torchft_plus.config import ConfigError
@@ -20,10 +21,6 @@ from torchft_plus.launch.fleet import Loss
 
 logger = logging.getLogger(__name__)
 
-RUN_VARIABLE = "TORCHFT_PLUS_RUN"
-"""The run's name. It is set only in the launcher's pod."""
-RUN_UID = "${TORCHFT_PLUS_RUN_UID}"
-"""In the launcher's ``launch.folder``, this stands for ``KubernetesRun.uid``."""
 RUN_LABEL = "torchft-plus/run"
 GROUP_LABEL = "torchft-plus/group"
 """With one JobSet for all groups, JobSet's Job index is used instead."""
