@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from torchft_plus.reduce.layout import BucketLayout
 
@@ -38,10 +38,14 @@ class BucketOrder:
         """True if every bucket of this round is posted."""
         return self.posted == len(self.buckets)
 
-    def first_unready(self, is_full: Callable[[int], bool]) -> int:
-        """Return the index of the first bucket that is not ready. A bucket with requests waits for the end of the backward."""
+    def first_unready(self, missing: Sequence[int]) -> int:
+        """Return the place of the first bucket that is not ready. A bucket with requests waits for the end of the backward.
+
+        Args:
+            missing: the number of gradients that each bucket still waits for.
+        """
         place, end = self.posted, len(self.buckets) - (self._layout.sleeping > 0)
-        while place < end and is_full(self.buckets[place]):
+        while place < end and not missing[self.buckets[place]]:
             place += 1
         return place
 

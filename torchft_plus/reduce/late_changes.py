@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
@@ -11,11 +11,12 @@ from torchft_plus.reduce.fingerprints import content, read, version
 
 
 class LateChanges:
-    """Compares each gradient as its hook saw it with what it is at the end of the backward.
+    """Compares gradients at the end of the backward with what they were when a hook could have posted them.
 
-    Version counters are compared in every step. They miss writes through ``.data`` and by collectives, so the first
-    backward with nonzero weight also compares contents, and any hook that runs after the reducer's is assumed to change
-    its gradient.
+    The first backward with nonzero weight is *thorough*: it records each gradient in its own hook, with its content,
+    because version counters miss writes through ``.data`` and by collectives. Later steps record the version counters of
+    a bucket when a hook posts it, since the bucket includes any earlier change. Any hook that runs after the reducer's is
+    assumed to change its gradient.
 
     Args:
         parameters: the reducer's parameters.
@@ -25,27 +26,36 @@ class LateChanges:
     def __init__(self, parameters: Sequence[torch.Tensor], hooks: Sequence[int]) -> None:
         self.found = False
         """Buckets must wait for the end of the backward from now on."""
+        self.thorough = True
+        """Whether ``fired`` must be called in every hook."""
         self._parameters: Sequence[Any] = parameters
         self._hooks = hooks
-        self._versions: dict[int, tuple[int, int] | None] = {}
-        self._contents: dict[int, torch.Tensor | None] | None = {}
+        self._at_hook: dict[int, tuple[tuple[int, int] | None, torch.Tensor | None]] = {}
+        self._posted: list[int] = []
+        self._posted_versions: list[tuple[int, int] | None] = []
 
     def fired(self, index: int) -> None:
         """Record the gradient of parameter ``index`` as the reducer's hook sees it."""
-        if self.found:
-            return
-        parameter = self._parameters[index]
-        self._versions[index] = _version(parameter)
-        if self._contents is not None:
-            self._contents[index] = content(parameter.grad)
-        if next(reversed(parameter._post_accumulate_grad_hooks)) != self._hooks[index]:
-            self.found = True
+        if not self.found:
+            self._at_hook[index] = self._versions([index])[0], content(self._parameters[index].grad)
+            self.found = self._has_later_hooks([index])
+
+    def may_post(self, indices: Sequence[int]) -> bool:
+        """Return whether a hook may post the gradients of these parameters now, and if so record them."""
+        self.found = self.found or self._has_later_hooks(indices)
+        if not self.found:
+            self._posted += indices
+            self._posted_versions += self._versions(indices)
+        return not self.found
+
+    def forget_posted(self) -> None:
+        """Forget what hooks have posted, because it will be posted again."""
+        self._posted, self._posted_versions = [], []
 
     def forget(self) -> None:
-        """Forget the recorded gradients, which were dropped or will be posted again."""
-        self._versions.clear()
-        if self._contents:
-            self._contents.clear()
+        """Forget all recorded gradients, which were dropped or will be posted again."""
+        self._at_hook.clear()
+        self.forget_posted()
 
     def check(self, counts: bool) -> bool:
         """Return, at the end of a backward, whether a gradient may have changed since a hook could have posted it.
@@ -53,19 +63,34 @@ class LateChanges:
         Args:
             counts: whether the gradients have nonzero weight, and so come from a real model.
         """
-        if not self._versions:
+        if not self._posted and not self._at_hook:
             return False
-        parameters = self._parameters
-        changed = self.found or any(_version(parameters[at]) != seen for at, seen in self._versions.items())
-        if self._contents and not changed:
-            now = [content(parameters[at].grad) for at in self._contents]
-            changed = read(list(self._contents.values())) != read(now)
+        self.found = self.found or self._versions(self._posted) != self._posted_versions
+        if self._at_hook and not self.found:
+            versions, contents = zip(*self._at_hook.values(), strict=True)
+            now = [content(self._parameters[at].grad) for at in self._at_hook]
+            self.found = self._versions(self._at_hook) != list(versions) or read(contents) != read(now)
+        self.thorough = self.thorough and not (self.found or (counts and self._at_hook))
         self.forget()
-        if counts:
-            self._contents = None
-        self.found = changed
-        return changed
+        return self.found
 
+    def _versions(self, indices: Iterable[int]) -> list[tuple[int, int] | None]:
+        """Return ``version`` of each gradient, inlined for plain tensors."""
+        parameters, plain = self._parameters, torch.Tensor
+        gradients = [parameters[at].grad for at in indices]
+        return [
+            (id(one), one._version) if type(one) is plain else None if one is None else version(one)  # pyright: ignore[reportPrivateUsage]
+            for one in gradients
+        ]
 
-def _version(parameter: torch.Tensor) -> tuple[int, int] | None:
-    return None if parameter.grad is None else version(parameter.grad)
+    def _has_later_hooks(self, indices: Sequence[int]) -> bool:
+        parameters, own = self._parameters, self._hooks
+        # A parameter nearly always has only the reducer's hook, and a length is much cheaper than an iterator.
+        return bool(
+            [
+                at
+                for at in indices
+                if len(hooks := parameters[at]._post_accumulate_grad_hooks) > 1
+                and next(reversed(hooks)) != own[at]
+            ]
+        )

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -11,6 +14,8 @@ from torch.nn import Parameter
 from torchft_plus.reduce.layout import TensorSpec
 
 REDUCIBLE = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
+_DENSE = {torch.strided}
+_layout_of, _shape_of = attrgetter("layout"), attrgetter("shape")
 
 
 def local_part(tensor: torch.Tensor) -> torch.Tensor:
@@ -52,13 +57,59 @@ def local_gradient(name: str, parameter: Parameter) -> torch.Tensor | None:
     gradient = local_part(parameter.grad)
     if gradient.layout != torch.strided:
         raise ValueError(f"the gradient of {name} is {gradient.layout}: use dense gradients (sparse=False)")
-    expected = local_part(parameter.detach()).shape
+    expected = local_part(parameter).shape
     if gradient.shape != expected:
         raise ValueError(
             f"the gradient of {name} has the local shape {tuple(gradient.shape)}, but its parameter has {tuple(expected)}: "
             "redistribute it to the parameter's placements"
         )
     return gradient
+
+
+class GradientList:
+    """Reads the gradients of several parameters, and checks them together, without a Python call for each.
+
+    Args:
+        named: the parameters, with their names.
+        shapes: the local shape that each gradient must have.
+    """
+
+    def __init__(self, named: Sequence[tuple[str, Parameter]], shapes: Sequence[tuple[int, ...]]) -> None:
+        self.named = named
+        self._parameters = [parameter for _, parameter in named]
+        self._shapes = list(shapes)
+
+    def any(self) -> bool:
+        """Return whether any of the parameters has a gradient."""
+        return bool([True for parameter in self._parameters if parameter.grad is not None])
+
+    def read(self) -> list[torch.Tensor | None]:
+        """Return the local part of each gradient, or None for a parameter that has none.
+
+        Raises:
+            ValueError: a gradient is not dense, or has the wrong local shape.
+        """
+        gradients: list[Any] = [parameter.grad for parameter in self._parameters]
+        present, shapes = gradients, self._shapes
+        if set(map(type, gradients)) != {torch.Tensor}:
+            gradients = [one._local_tensor if isinstance(one, DTensor) else one for one in gradients]  # pyright: ignore[reportPrivateUsage]
+            present = [one for one in gradients if one is not None]
+            shapes = [shape for shape, one in zip(shapes, gradients, strict=True) if one is not None]
+        if set(map(_layout_of, present)) <= _DENSE and list(map(_shape_of, present)) == shapes:
+            return gradients
+        return [_with_shape(*named, shape) for named, shape in zip(self.named, self._shapes, strict=True)]
+
+
+def _with_shape(name: str, parameter: Parameter, shape: tuple[int, ...]) -> torch.Tensor | None:
+    gradient = local_gradient(name, parameter)
+    if gradient is None or gradient.shape == shape:
+        return gradient
+    if gradient.numel() == math.prod(shape) and gradient.is_contiguous():
+        return gradient.view(shape)
+    raise ValueError(
+        f"parameter {name} had the local shape {shape} when the model was wrapped, and has {tuple(gradient.shape)} now: "
+        "resize it before the model is wrapped"
+    )
 
 
 def set_gradient(parameter: Parameter, local: torch.Tensor) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from operator import attrgetter
 
 import torch
 from torch import nn
@@ -13,9 +14,10 @@ from torch.distributed import ReduceOp
 from torchft_plus.communicators.base import Communicator, Operation
 from torchft_plus.reduce.layout import BucketLayout, TensorSpec, plan
 from torchft_plus.reduce.local_tensors import REDUCIBLE, local_part
-from torchft_plus.reduce.staging import StagedBucket
+from torchft_plus.reduce.staging import StagedBucket, unpack
 
 _INTEGERS = frozenset({torch.uint8, torch.int8, torch.int32, torch.int64})
+_kind_of = attrgetter("shape", "dtype", "device")
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +96,8 @@ class ModelBuffers:
         entries = [_entry(place) for place in self._reduced]
         self.layout: BucketLayout = plan(entries, flags=False)
         self._entries = entries
+        self._kinds = list(map(_kind_of, self.reduced()))
+        self._saved_kinds: list[object] = []
         self._buckets = [
             StagedBucket(bucket, self._tensor(bucket.slots[0].index).device) for bucket in self.layout.buckets
         ]
@@ -101,13 +105,12 @@ class ModelBuffers:
     @torch.no_grad()
     def save(self) -> None:
         """Remember all buffers as they are before the forward."""
-        held = [place.tensor() for place in self._all]
-        if len(self._saved) != len(held) or not all(map(_alike, self._saved, held)):
-            self._saved = [torch.empty(0) if tensor is None else tensor.clone() for tensor in held]
-            return
-        for saved, tensor in zip(self._saved, held, strict=True):
-            if tensor is not None:
-                saved.copy_(tensor)
+        held = [torch.empty(0) if tensor is None else tensor for tensor in _bound_to(self._all)]
+        kinds = list(map(_kind_of, held))
+        if kinds != self._saved_kinds:
+            self._saved, self._saved_kinds = [tensor.clone() for tensor in held], kinds
+        elif held:
+            torch._foreach_copy_(self._saved, held)  # pyright: ignore[reportPrivateUsage]
 
     def saved(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Return each buffer (its local shard, for a DTensor) with its saved copy. Empty before the first ``save``."""
@@ -134,8 +137,9 @@ class ModelBuffers:
     @torch.no_grad()
     def post(self, communicator: Communicator, factor: float) -> tuple[Operation, ...]:
         """Post the reduced buffers. Floats are multiplied by ``factor``, which is 0 if this replica does not contribute."""
+        bound = self._checked()
         for staged in self._buckets:
-            tensors: list[torch.Tensor | None] = [self._tensor(slot.index) for slot in staged.bucket.slots]
+            tensors = [bound[slot.index] for slot in staged.bucket.slots]
             if staged.bucket.dtype in REDUCIBLE:
                 staged.pack(tensors, factor)
                 staged.post(communicator)
@@ -152,12 +156,17 @@ class ModelBuffers:
         Args:
             factor: turns the sum of a floating-point buffer into its mean.
         """
+        bound = self._checked()
         for staged in self._buckets:
-            for slot, view in zip(staged.bucket.slots, staged.views(), strict=True):
-                if staged.bucket.dtype in REDUCIBLE:
-                    torch.mul(view, factor, out=self._tensor(slot.index))
-                else:
-                    self._tensor(slot.index).copy_(view)
+            tensors = [bound[slot.index] for slot in staged.bucket.slots]
+            unpack([(staged, tensors)], factor if staged.bucket.dtype in REDUCIBLE else 1)
+
+    def _checked(self) -> list[torch.Tensor | None]:
+        """Return ``_tensor`` of every reduced buffer, but not detached, and without a Python call for each."""
+        bound = _bound_to(self._reduced)
+        if [None if tensor is None else _kind_of(tensor) for tensor in bound] == self._kinds:
+            return bound
+        return list(self.reduced())
 
     def _tensor(self, index: int) -> torch.Tensor:
         """Return the currently bound tensor, which must have the shape, dtype and device type that the layout expects."""
@@ -175,8 +184,8 @@ class ModelBuffers:
 
     def _count_bound(self) -> int:
         """Count the buffers that hold a tensor. Cheap enough for every step."""
-        return sum(
-            1 for buffers in self._bound if buffers for tensor in buffers.values() if tensor is not None
+        return len(
+            [1 for buffers in filter(None, self._bound) for one in buffers.values() if one is not None]
         )
 
     def check(self) -> None:
@@ -185,8 +194,7 @@ class ModelBuffers:
         Raises:
             ValueError: a buffer has changed its shape, dtype or device since the model was wrapped, or was added since.
         """
-        for index in range(len(self._reduced)):
-            self._tensor(index)
+        self._checked()
         if self._module is None or self._count_bound() == self._number:
             return
         for place in persistent_buffers(self._module):
@@ -197,6 +205,11 @@ class ModelBuffers:
                     'with buffers="local"'
                 )
         self._number = self._count_bound()
+
+
+def _bound_to(places: Sequence[BufferPlace]) -> list[torch.Tensor | None]:
+    bound = [place.owner._buffers.get(place.key) for place in places]  # pyright: ignore[reportPrivateUsage]
+    return [one if one is None or type(one) is torch.Tensor else local_part(one.detach()) for one in bound]
 
 
 def _persistent_places(module: nn.Module) -> list[BufferPlace]:

@@ -15,39 +15,41 @@ class Readiness:
 
     def __init__(self, bucket_of: Sequence[int], buckets: int) -> None:
         self._bucket_of = bucket_of
-        self._buckets = buckets
-        self._learned: list[int] | None = None
-        self._counts = [0] * len(bucket_of)
-        self._missing = [0] * buckets
+        self._has_learned = False
+        self._learned = [0] * len(bucket_of)
+        self._expected = [1] * buckets
+        """How many parameters of each bucket fired in the last step. Until that is known, no bucket becomes full."""
+        self.begin()
 
     def begin(self) -> None:
         """Reset the counts for a new step. Parameters that did not fire in the last step are not waited for."""
         self._counts = [0] * len(self._bucket_of)
-        self._missing = [0] * self._buckets
-        for bucket, expected in zip(self._bucket_of, self._learned or (), strict=False):
-            self._missing[bucket] += expected > 0
+        self.missing = self._expected.copy()
+        """How many parameters of each bucket are expected to fire again. A bucket is full at 0."""
 
-    def fired(self, index: int) -> int:
-        """Count one firing of parameter ``index``; returns its bucket."""
-        self._counts[index] += 1
-        bucket = self._bucket_of[index]
-        if self._learned is not None and self._counts[index] == self._learned[index]:
-            self._missing[bucket] -= 1
-        return bucket
-
-    def is_full(self, bucket: int) -> bool:
-        """True if no parameter of ``bucket`` is expected to fire again; False while nothing has been learned."""
-        return self._learned is not None and self._missing[bucket] == 0
+    def fired(self, indices: Sequence[int]) -> set[int]:
+        """Count one firing of each of these parameters, and return their buckets."""
+        counts, learned, bucket_of = self._counts, self._learned, self._bucket_of
+        for index in indices:
+            count = counts[index] = counts[index] + 1
+            if count == learned[index]:
+                self.missing[bucket_of[index]] -= 1
+        return set(map(bucket_of.__getitem__, indices))
 
     def as_often_as_learned(self) -> bool:
         """True if no parameter is expected to fire again in this step (also if nothing is known yet)."""
-        return self._learned is None or not any(self._missing)
+        return not self._has_learned or not any(self.missing)
 
     def any_fired(self) -> bool:
         """True if this step has had (a part of) a backward."""
-        return any(self._counts)
+        return self._counts.count(0) < len(self._counts)
 
     def learn(self) -> None:
         """Adopt this step's complete counts as the prediction, unless no hook fired, as on a joiner."""
-        if self.any_fired():
-            self._learned = list(self._counts)
+        if self._counts == self._learned or not self.any_fired():
+            return
+        self._learned, self._expected = self._counts.copy(), [0] * len(self._expected)
+        for bucket, count in zip(self._bucket_of, self._counts, strict=True):
+            self._expected[bucket] += count > 0
+        if not self._has_learned:
+            self._has_learned, self.missing = True, [0] * len(self._expected)

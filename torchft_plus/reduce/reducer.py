@@ -16,6 +16,7 @@ from torch.nn import Parameter
 
 from torchft_plus.communicators.base import Communicator, Operation
 from torchft_plus.compat.old_names import with_old_names
+from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.bucket_order import BucketOrder
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.finite import are_finite, extremes
@@ -28,8 +29,8 @@ from torchft_plus.reduce.layout import (
     with_sleeping,
 )
 from torchft_plus.reduce.local_tensors import (
+    GradientList,
     gradient_entry,
-    local_gradient,
     local_part,
     may_be_averaged,
     set_gradient,
@@ -38,7 +39,7 @@ from torchft_plus.reduce.model_buffers import BufferPlace, ModelBuffers
 from torchft_plus.reduce.readiness import Readiness
 from torchft_plus.reduce.reduction import AttachedReduction, Posted
 from torchft_plus.reduce.scale import average_factor, contribution_factor
-from torchft_plus.reduce.staging import CompressedBucket, StagedBucket, read_flags, scaled_copy
+from torchft_plus.reduce.staging import CompressedBucket, StagedBucket, read_absent, unpack
 from torchft_plus.reduce.streams import streams_for
 
 logger = logging.getLogger(__name__)
@@ -58,7 +59,8 @@ class GradientReducer:
 
     Local gradients (local shards, for DTensors) are packed into flat buckets and summed over the replicas. Hooks count
     the gradients, and launch full buckets in a fixed order. ``post`` launches the rest. ``.grad`` keeps the local
-    gradient until the step is committed, so that everything can be posted again after a failure.
+    gradient until the step is committed, so that everything can be posted again after a failure. Most hooks only append
+    to a list, which is counted once it is long enough to fill the next bucket.
 
     A presence flag is reduced with each gradient. A gradient that no replica had stays None everywhere; one that any
     replica had exists everywhere afterwards. Frozen parameters cost nothing until they are unfrozen (see
@@ -76,7 +78,8 @@ class GradientReducer:
             refused.
         module: the module that owns ``buffers``. Pass it to detect persistent buffers that are added later.
         before_gradient: called with the index and the parameter before a gradient is counted, on the thread that
-            accumulates it. Its exceptions propagate out of the backward.
+            accumulates it. Its exceptions propagate out of the backward. If it returns True, it may be skipped until a
+            gradient of another graph task arrives.
         codec: compress the gradients, for example with ``codec.codec("int8")``. Staging is then float32. Counts,
             weights and buffers stay exact. A lone replica sends nothing, so its gradient is unchanged.
         error_feedback: add the codec's rounding error from the last committed step to each step's gradients. Needs
@@ -103,7 +106,7 @@ class GradientReducer:
         module: nn.Module | None = None,
         codec: Codec | None = None,
         error_feedback: bool = False,
-        before_gradient: Callable[[int, torch.Tensor], None] | None = None,
+        before_gradient: Callable[[int, torch.Tensor], bool | None] | None = None,
         late_changes: bool = False,
         after_backward: Literal["auto", "always", "never"] = "auto",
     ) -> None:
@@ -135,6 +138,13 @@ class GradientReducer:
         device = local_part(self._parameters[0][1].detach()).device
         self._streams = streams_for(device)
         self._buckets = [self._staged(bucket) for bucket in self._layout.buckets]
+        own = [[slot for slot in one.slots if slot.index < len(entries)] for one in self._layout.buckets]
+        self._members = [[slot.index for slot in slots] for slots in own]
+        """The parameters of each bucket, by index."""
+        self._lists = [
+            GradientList([self._parameters[slot.index] for slot in slots], [slot.shape for slot in slots])
+            for slots in own
+        ]
         self._readiness = Readiness(self._layout.bucket_of, len(self._buckets))
         self._buffers = ModelBuffers(buffers, local_buffers, module)
         self._buffer_operations: tuple[Operation, ...] | None = None
@@ -144,6 +154,15 @@ class GradientReducer:
         self._scale_exponent = 0
         self._before_gradient = before_gradient
         self._order = BucketOrder(self._layout)
+        self._current_stream = self._streams.current
+        self._task: int | None = None
+        self._stream = 0
+        """With ``_task``, where the last gradient came from. Further ones from there need no checks of their own."""
+        self._for_each = before_gradient
+        self._arrived: list[int] = []
+        """Parameters whose hooks have fired and are not counted yet. Hooks append without the lock."""
+        self._due = 0
+        """The length of ``_arrived`` at which a hook must count."""
         self._retry = self._stale = self._held = self._in_step = False
         self._hook_failure: Exception | None = None
         self._finite: bool | None = None
@@ -211,9 +230,7 @@ class GradientReducer:
                 self._buffers.save()
             self._in_step = True
             self._weight = weight
-            self._readiness.begin()
-            if self._late is not None:
-                self._late.forget()
+            self._forget_gradients()
             self._streams.produced()
             self._restart(communicator)
 
@@ -228,6 +245,7 @@ class GradientReducer:
                 raise self._hook_failure
             if self._predecessor is not None:
                 self._predecessor.post(communicator)
+            self._count()
             if communicator is not self._communicator or self._retry:
                 self._restart(communicator)
             self._check_late_changes()
@@ -261,9 +279,7 @@ class GradientReducer:
         """Mark what was posted as stale, because the script has dropped this step's gradients and computes new ones."""
         with self._lock:
             self._stale = self._stale or self._order.posted > 0
-            self._readiness.begin()
-            if self._late is not None:
-                self._late.forget()
+            self._forget_gradients()
 
     @torch.no_grad()
     def write_back(self, total_weight: float) -> None:
@@ -276,23 +292,21 @@ class GradientReducer:
         self._streams.produced()
         # The training stream may have much queued, which the host need not wait for.
         with self._streams.packing([]):
-            all_flags = read_flags(self._posted())
-        averages: list[tuple[torch.Tensor, torch.Tensor]] = []
-        for staged, flags in zip(self._posted(), all_flags, strict=True):
-            for slot, view, present in zip(staged.bucket.slots, staged.views(), flags, strict=True):
-                if slot.index >= len(self._parameters):
-                    continue
-                name, parameter = self._parameters[slot.index]
-                gradient = local_gradient(name, parameter)
-                if not present:
-                    parameter.grad = None
-                elif gradient is None:
-                    set_gradient(parameter, (view * scale).to(self._dtypes[slot.index]))
-                else:
-                    averages.append((gradient, view))
+            all_absent = read_absent(self._posted())
+        parts: list[tuple[StagedBucket, list[torch.Tensor | None]]] = []
+        for bucket, absent in zip(self._order.buckets, all_absent, strict=True):
+            staged, listed = self._buckets[bucket], self._lists[bucket]
+            gradients = listed.read()
+            for place in absent:
+                if place < len(gradients):
+                    listed.named[place][1].grad = gradients[place] = None
+            for place in [at for at, one in enumerate(gradients) if one is None and at not in absent]:
+                average = (staged.views()[place] * scale).to(self._dtypes[self._members[bucket][place]])
+                set_gradient(listed.named[place][1], average)
+            parts.append((staged, gradients + [None] * (len(staged.bucket.slots) - len(gradients))))
             if isinstance(staged, CompressedBucket):
                 staged.commit()
-        scaled_copy(averages, scale)
+        unpack(parts, scale)
         self._buffers.write_back(scale)
 
     @torch.no_grad()
@@ -334,13 +348,14 @@ class GradientReducer:
     def flush(self) -> None:
         """Post all buckets at the end of a backward, unless more backwards are expected in this step."""
         with self._lock:
+            self._count()
             self._check_late_changes()
-            if self._communicator is not None and not self._held and self._readiness.as_often_as_learned():
+            if not self._held and self._readiness.as_often_as_learned() and self._may_launch():
                 self._guarded_launch(len(self._order.buckets))
 
     def hold(self, held: bool) -> None:
         """While ``held``, hooks only count, because more micro-batches follow."""
-        self._held = held
+        self._held, self._due = held, 0
 
     def note_replaced(self, module: nn.Module) -> None:
         """Exempt from registration the parameters that ``module`` no longer holds, for example after weight tying."""
@@ -381,24 +396,67 @@ class GradientReducer:
     # --- internals ---------------------------------------------------------------------------------------------------
 
     def _fired(self, index: int, parameter: torch.Tensor) -> None:
-        """Count an accumulated gradient, on any thread. Posting must not raise here, or the backward would lose gradients."""
-        if self.paused or self._streams.capturing():
-            return
-        if self._before_gradient is not None:
-            self._before_gradient(index, parameter)
-        with self._lock:
-            bucket = self._readiness.fired(index)
-            if self._late is not None:
-                self._late.fired(index)
-            place = self._order.places.get(bucket)
-            if place is None:
-                return  # the bucket is asleep: ``post`` requests it
-            if place < self._order.posted:
-                self._stale = True
+        """Note an accumulated gradient, on any thread. The backward evicts Python from the caches, so every call counts."""
+        if current_task() != self._task or self._current_stream() != self._stream:
+            if not self._enter(index, parameter):
                 return
+        elif self._for_each is not None:
+            self._for_each(index, parameter)
+        self._arrived.append(index)
+        if len(self._arrived) >= self._due:
+            self._post_full(index)
+
+    def _enter(self, index: int, parameter: torch.Tensor) -> bool:
+        """Handle the first gradient from a graph task and stream, and return whether it belongs to a step."""
+        self._task = None
+        if self.paused or self._streams.capturing():
+            return False
+        is_informed = self._before_gradient is None or self._before_gradient(index, parameter) is True
+        with self._lock:
             self._streams.produced()
-            if self._overlaps():
-                self._guarded_launch(self._order.first_unready(self._readiness.is_full))
+            self._for_each = None if is_informed else self._before_gradient
+            self._stream, self._due = self._current_stream(), 0
+            self._task = None if (task := current_task()) == -1 else task
+        return True
+
+    def _post_full(self, index: int) -> None:
+        """Count, and post the full buckets. Posting must not raise here, or the backward would lose gradients."""
+        with self._lock:
+            self._count()
+            order, missing, late = self._order, self._readiness.missing, self._late
+            if late is not None and late.thorough:
+                late.fired(index)
+            if self._overlaps() and self._may_launch() and not self._streams.capturing():
+                for place in range(order.posted, order.first_unready(missing)):
+                    if late is not None and not late.may_post(self._members[order.buckets[place]]):
+                        break
+                    if not self._guarded_launch(place + 1):
+                        break
+            if late is not None and late.thorough:
+                self._due = 0
+            elif self._overlaps() and self._has_peers() and not order.is_complete():
+                self._due = missing[order.buckets[order.posted]]
+            else:
+                self._due = len(self._parameters)
+
+    def _count(self) -> None:
+        """Count the gradients that have arrived. Call before posting: one that is counted after its bucket makes it stale."""
+        if not (arrived := self._arrived[:]):
+            return
+        del self._arrived[: len(arrived)]
+        places, posted = self._order.places, self._order.posted
+        # A bucket without a place is asleep, and ``post`` requests it.
+        if any(places.get(bucket, posted) < posted for bucket in self._readiness.fired(arrived)):
+            self._stale = True
+            if self._late is not None:
+                self._late.forget_posted()
+
+    def _forget_gradients(self) -> None:
+        self._arrived.clear()
+        self._due = 0
+        self._readiness.begin()
+        if self._late is not None:
+            self._late.forget()
 
     def _overlaps(self) -> bool:
         """Return whether a hook may post a bucket while the backward is still running."""
@@ -412,23 +470,22 @@ class GradientReducer:
         if self._late is not None and self._late.check(counts=self._weight > 0):
             self._stale = self._stale or self._order.posted > 0
 
-    def _guarded_launch(self, end: int) -> None:
+    def _has_peers(self) -> bool:
         communicator = self._communicator
-        if (
-            communicator is None
-            or communicator.error is not None
-            or self._hook_failure is not None
-            or _alone(communicator)
-        ):
-            return
-        if self._predecessor is not None and not self._predecessor.is_posted():
-            return
+        return communicator is not None and not _alone(communicator) and communicator.error is None
+
+    def _may_launch(self) -> bool:
+        """Return whether there are peers to post to, and it is this reduction's turn."""
+        is_next = self._predecessor is None or self._predecessor.is_posted()
+        return is_next and self._hook_failure is None and self._has_peers()
+
+    def _guarded_launch(self, end: int) -> bool:
         try:
             self._launch(end)
         except Exception as error:  # noqa: BLE001 - re-raised by post(), on the training thread
             self._hook_failure = error
+        return self._hook_failure is None
 
-    @torch.no_grad()
     def _launch(self, end: int) -> None:
         """Pack and post the buckets up to ``end``, in their order."""
         communicator = self._communicator
@@ -439,12 +496,12 @@ class GradientReducer:
             if communicator.error is not None:
                 staged.refuse(communicator.error)
             else:
-                with self._streams.packing(self._streams.producers()):
+                with torch.no_grad(), self._streams.packing(self._streams.producers()):
                     if isinstance(staged, CompressedBucket):
                         staged.divide_by(
                             1 / contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
                         )
-                    staged.pack(self._gradients(staged), self._factor(communicator))
+                    staged.pack(self._gradients(bucket), self._factor(communicator))
                     if self.check_finite:
                         staged.note_extremes(self.check_finite == "sample")
                     staged.post(communicator)
@@ -454,16 +511,14 @@ class GradientReducer:
         """Return this rank's weight, scaled down so that the sum cannot overflow if the average fits."""
         return contribution_factor(self._weight, communicator.spec.world_size, self._scale_exponent)
 
-    def _gradients(self, staged: StagedBucket) -> list[torch.Tensor | None]:
+    def _gradients(self, bucket: int) -> list[torch.Tensor | None]:
         if self._weight == 0:
             return []
-        held = len(self._parameters)
-        return [
-            local_gradient(*self._parameters[slot.index])
-            if slot.index < held
-            else self._request(self._layout.always + slot.index - held, staged)
-            for slot in staged.bucket.slots
-        ]
+        gradients, layout = self._lists[bucket].read(), self._layout
+        if bucket == layout.always - 1:
+            sleeping = range(layout.always, len(layout.buckets))
+            gradients += [self._request(one, self._buckets[bucket]) for one in sleeping]
+        return gradients
 
     def _request(self, bucket: int, staged: StagedBucket) -> torch.Tensor | None:
         """Return the content of the slot that requests the sleeping ``bucket``, or None for no request."""
@@ -486,8 +541,7 @@ class GradientReducer:
 
     def _is_asked_for(self, bucket: int) -> bool:
         """Return whether this replica contributes a gradient in ``bucket``."""
-        slots = self._layout.buckets[bucket].slots
-        return self._weight > 0 and any(self._parameters[slot.index][1].grad is not None for slot in slots)
+        return self._weight > 0 and self._lists[bucket].any()
 
     def _posted(self) -> list[StagedBucket]:
         """Return the buckets of this step."""
@@ -495,7 +549,9 @@ class GradientReducer:
 
     def _restart(self, communicator: Communicator | None) -> None:
         self._order.restart(communicator)
-        self._communicator = communicator
+        self._communicator, self._due = communicator, 0
+        if self._late is not None:
+            self._late.forget_posted()
         self._retry = self._stale = False
         self._buffer_operations = None
         self._hook_failure = self._finite = None
@@ -511,7 +567,7 @@ class GradientReducer:
     def _is_finite_locally(self) -> bool:
         if not self.check_finite:
             return True
-        gradients = (local_gradient(*named) for named in self._parameters)
+        gradients = (one for listed in self._lists for one in listed.read())
         sample = self.check_finite == "sample"
         return are_finite([value for one in gradients if one is not None for value in extremes(one, sample)])
 

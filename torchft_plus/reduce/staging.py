@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
 import torch
 from torch.distributed import ReduceOp
@@ -17,6 +18,10 @@ from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.compressed import CompressedReduction
 from torchft_plus.reduce.finite import extremes
 from torchft_plus.reduce.layout import Bucket
+
+SMALL_ELEMENTS = 8192
+"""On a CPU, a second pass over a tensor of this size costs about as much as one call from Python."""
+_dtype_of = attrgetter("dtype")
 
 
 def scaled_copy(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], factor: float) -> None:
@@ -38,11 +43,37 @@ def scaled_copy(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], factor: floa
             torch._foreach_mul_(targets, factor)
 
 
-def read_flags(buckets: Sequence[StagedBucket]) -> list[list[bool]]:
-    """Return, per bucket, which tensors any replica contributed. Needs at most one copy from the device, usually none."""
+def read_absent(buckets: Sequence[StagedBucket]) -> list[set[int]]:
+    """Return, per bucket, the places of the tensors that no replica had. Needs at most one copy from the device, usually none."""
     unknown = [staged.flags() for staged in buckets if not staged.had_all]
     counts = iter(torch.cat([flags.to(unknown[0].device) for flags in unknown]).tolist() if unknown else ())
-    return [[staged.had_all or next(counts) > 0 for _ in staged.bucket.slots] for staged in buckets]
+    return [
+        set() if staged.had_all else {at for at in range(len(staged.bucket.slots)) if not next(counts) > 0}
+        for staged in buckets
+    ]
+
+
+def unpack(parts: Sequence[tuple[StagedBucket, list[torch.Tensor | None]]], factor: float) -> None:
+    """Set the tensors of each bucket to ``factor`` times their reduced values. The staging is undefined afterwards.
+
+    This takes two kernel launches for each dtype on a GPU.
+    """
+    batches: dict[torch.dtype, tuple[list[torch.Tensor], list[torch.Tensor], list[torch.Tensor]]] = {}
+    pairs: list[tuple[torch.Tensor, torch.Tensor]] = []
+    for staged, tensors in parts:
+        views, present = staged._present(tensors)
+        if present and staged._copies_at_once(present, factor):
+            values, targets, sources = batches.setdefault(staged.bucket.dtype, ([], [], []))
+            values.append(staged._values)
+            targets += present
+            sources += views
+        else:
+            pairs += zip(present, views, strict=True)
+    for values, targets, sources in batches.values():
+        if factor != 1:
+            torch._foreach_mul_(values, factor)
+        torch._foreach_copy_(targets, sources)
+    scaled_copy(pairs, factor)
 
 
 class StagedBucket:
@@ -58,6 +89,9 @@ class StagedBucket:
         self._device = device
         self._flat: torch.Tensor | None = None
         self._views: list[torch.Tensor] = []
+        self._values = self._flags = torch.empty(0)
+        self._scales_whole = device.type != "cpu" or bucket.flags_offset <= SMALL_ELEMENTS * len(bucket.slots)
+        """Whether one more pass over the bucket is cheaper than scaling each tensor as it is copied."""
         self.extremes: tuple[torch.Tensor, ...] = ()
         self.had_all = False
         """Whether this replica contributed every tensor, so that no flag of the sum can be 0."""
@@ -72,26 +106,27 @@ class StagedBucket:
         Factor 1 skips the multiplication. Factor 0 treats all tensors as absent.
         """
         flat = self._writable()
-        pairs = [
-            (view, tensor)
-            for view, tensor in zip(self._views, tensors, strict=factor != 0)
-            if tensor is not None
-        ]
-        self.had_all = factor != 0 and len(pairs) == len(self._views)
-        flags = self.flags()
+        views, present = self._present(tensors) if factor != 0 else ([], [])
+        self.had_all = len(present) == len(self._views)
+        flags = self._flags
         if not self.had_all:
             flat.fill_(absent)
-        if factor == 0 or not pairs:
+        if not present:
             flags.zero_()
             return
-        scaled_copy(pairs, factor)
+        if absent == 0 and self._copies_at_once(present, factor):
+            torch._foreach_copy_(views, present)
+            if factor != 1:
+                self._values.mul_(factor)
+        else:
+            scaled_copy(list(zip(views, present, strict=True)), factor)
         flags.fill_(1)
-        if len(flags) and not self.had_all:
+        if not self.had_all and len(flags):
             torch._foreach_zero_([flags[place] for place, tensor in enumerate(tensors) if tensor is None])
 
     def note_extremes(self, sample: bool) -> None:
         """Queue the computation of the minimum and maximum packed value, into ``extremes``."""
-        self.extremes = extremes(self._memory()[: self.bucket.flags_offset], sample)
+        self.extremes = extremes(self._values, sample)
 
     def post(self, communicator: Communicator, op: ReduceOp.RedOpType = ReduceOp.SUM) -> None:
         """Start the reduction."""
@@ -103,11 +138,22 @@ class StagedBucket:
 
     def flags(self) -> torch.Tensor:
         """Return the presence flags. After the reduction they count the contributors that had each tensor."""
-        return self._memory()[self.bucket.flags_offset :]
+        return self._flags
 
     def views(self) -> list[torch.Tensor]:
         """Return the views of the reduced tensors, in slot order."""
         return self._views
+
+    def _present(self, tensors: list[torch.Tensor | None]) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        """Return the views of the tensors that are not None, and those tensors."""
+        present = [tensor for tensor in tensors if tensor is not None]
+        if len(present) == len(self._views):
+            return self._views, present
+        return [view for view, one in zip(self._views, tensors, strict=True) if one is not None], present
+
+    def _copies_at_once(self, tensors: list[torch.Tensor], factor: float) -> bool:
+        """Return whether to copy with one call and scale the whole bucket. Between dtypes, that could round twice."""
+        return factor == 1 or (self._scales_whole and set(map(_dtype_of, tensors)) == {self.bucket.dtype})
 
     def _memory(self) -> torch.Tensor:
         assert self._flat is not None, "pack() comes first"
@@ -118,11 +164,14 @@ class StagedBucket:
             # Drop the references first, so that the allocator can reuse the old memory if the communicator has released
             # it.
             self._flat, self._views = None, []
+            self._values = self._flags = torch.empty(0)
             self._flat = torch.empty(self.bucket.elements, dtype=self.bucket.dtype, device=self._device)
             self._views = [
                 self._flat[slot.offset : slot.offset + slot.elements].view(slot.shape)
                 for slot in self.bucket.slots
             ]
+            offset = self.bucket.flags_offset
+            self._values, self._flags = self._flat[:offset], self._flat[offset:]
             self._user = ended()
         return self._flat
 
@@ -162,9 +211,11 @@ class CompressedBucket(StagedBucket):
         self._absent = []
         if not self._contributes:
             return
-        values = self._memory()[: self.bucket.flags_offset]
+        values = self._values
         if self._residual is not None:
             values.add_(self._residual, alpha=1 / self._divisor)
+        if self.had_all:
+            return
         for slot, tensor in zip(self.bucket.slots, tensors, strict=True):
             if tensor is None:
                 place = slice(slot.offset, slot.offset + slot.elements)

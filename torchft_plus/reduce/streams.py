@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -12,6 +14,9 @@ from torchft_plus.device.threads import side_stream
 
 class Streams(Protocol):
     """The stream operations that a reduction needs from its device."""
+
+    current: Callable[[], int]
+    """Returns a number that identifies the current stream. It runs no Python, because every gradient hook calls it."""
 
     def mark(self) -> Any:
         """Return a mark of the work queued on the current stream so far."""
@@ -45,6 +50,9 @@ class Streams(Protocol):
 class HostStreams:
     """No-op streams for the CPU, which runs operations synchronously."""
 
+    def __init__(self) -> None:
+        self.current: Callable[[], int] = int
+
     def mark(self) -> Any:
         return None
 
@@ -76,7 +84,9 @@ class CudaStreams:
 
     def __init__(self, device: torch.device) -> None:
         self._stream = side_stream(device, "packing")
-        self._producers: set[torch.cuda.Stream] = set()
+        self._producers: dict[int, torch.cuda.Stream] = {}
+        raw_stream: Callable[[int], int] = torch._C._cuda_getCurrentRawStream  # pyright: ignore[reportPrivateUsage]
+        self.current: Callable[[], int] = partial(raw_stream, self._stream.device.index)
 
     def mark(self) -> Any:
         event = torch.cuda.Event()
@@ -84,10 +94,11 @@ class CudaStreams:
         return event
 
     def produced(self) -> None:
-        self._producers.add(torch.cuda.current_stream(self._stream.device))
+        if (handle := self.current()) not in self._producers:
+            self._producers[handle] = torch.cuda.current_stream(self._stream.device)
 
     def producers(self) -> list[Any]:
-        return [stream.record_event() for stream in self._producers]
+        return [stream.record_event() for stream in self._producers.values()]
 
     def packing(self, marks: list[Any]) -> AbstractContextManager[Any]:
         for event in marks:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn
+from operator import attrgetter
+from typing import Any, NoReturn, cast
 
 import torch
 from torch.distributed import PrefixStore, ReduceOp, Store
@@ -15,12 +17,13 @@ from torchft_plus.communicators.backends import backend
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec, Operation
 from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.gloo import GlooBackend
-from torchft_plus.reduce.layout import TensorSpec, plan
+from torchft_plus.reduce.layout import Bucket, TensorSpec, plan
 from torchft_plus.reduce.staging import scaled_copy
 
 _POLL_S = 0.002
 _LOOK_S = 0.1
 _CLOSE_S = 1.0
+_kind_of = attrgetter("shape", "dtype", "device")
 
 
 class WithinGroup:
@@ -96,22 +99,21 @@ class WithinGroup:
     def average(self, tensors: Sequence[torch.Tensor], share: float = 1.0) -> None:
         """Replace floating tensors by the mean over the ranks of ``share`` times each, and others by the maximum."""
         tensors = [one for one in tensors if one.numel()]
-        entries = [TensorSpec("", tuple(one.shape), one.dtype, one.device.type) for one in tensors]
-        for bucket in plan(entries, flags=False).buckets:
+        for bucket in _buckets(tuple(map(_kind_of, tensors))):
             own = [tensors[slot.index] for slot in bucket.slots]
             padded = -(-bucket.elements // self._ranks) * self._ranks
             floating = bucket.dtype.is_floating_point
             flat = torch.zeros(padded, dtype=bucket.dtype if floating else torch.int64, device=own[0].device)
-            views = [
-                flat[slot.offset : slot.offset + slot.elements].view(slot.shape) for slot in bucket.slots
-            ]
-            if share or not floating:
-                scaled_copy(list(zip(views, own, strict=True)), share if floating else 1)
+            views: list[torch.Tensor] = cast(Any, torch._C)._nn.unflatten_dense_tensors(flat, own)  # pyright: ignore[reportPrivateUsage]
+            if share == 1 or not floating:
+                torch._foreach_copy_(views, own)  # pyright: ignore[reportPrivateUsage]
+            elif share:
+                scaled_copy(list(zip(views, own, strict=True)), share)
             if floating:
                 self._mean(flat)
             else:
                 self._wait(self.connect(flat.device).allreduce(flat, ReduceOp.MAX))
-            scaled_copy(list(zip(own, views, strict=True)), 1)
+            torch._foreach_copy_(own, views)  # pyright: ignore[reportPrivateUsage]
 
     def close(self, wait: bool) -> None:
         """Free the communicators. With ``wait``, slower ranks get a moment to finish their last operation."""
@@ -145,6 +147,12 @@ class WithinGroup:
     def _fail(self, reason: str) -> NoReturn:
         self._check(reason)
         raise CommunicatorError(f"the ranks of this group cannot reach each other: {reason}")
+
+
+@functools.lru_cache(maxsize=8)
+def _buckets(kinds: tuple[tuple[torch.Size, torch.dtype, torch.device], ...]) -> tuple[Bucket, ...]:
+    entries = [TensorSpec("", tuple(shape), dtype, device.type) for shape, dtype, device in kinds]
+    return plan(entries, flags=False).buckets
 
 
 def _ending(operation: Operation) -> threading.Event:

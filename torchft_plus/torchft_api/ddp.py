@@ -337,14 +337,15 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         del gradient
         forward.task = self._watch.enter()
 
-    def _gradient_arrives(self, index: int, parameter: torch.Tensor) -> None:
-        """Handle an accumulated gradient. May run on any thread."""
+    def _gradient_arrives(self, index: int, parameter: torch.Tensor) -> bool:
+        """Handle an accumulated gradient, on any thread. Return True if the task's further gradients need no handling."""
         task = current_task()
         if task != self._task:
             self._task = task
             self._stays_local = not self._task_ends_step()
         if self._stays_local and parameter.grad is not None:
             self._seen[index] = version(parameter.grad)
+        return not self._stays_local
 
     @untraced
     def _task_ends_step(self) -> bool:

@@ -69,6 +69,8 @@ class SameData:
     def notes(self) -> dict[str, float]:
         """Return this rank's additions to the step's scalars. Call before the gradients are averaged."""
         manager, self._own = self._manager, ""
+        if not manager.attached:
+            return {}
         groups_due = self._groups_due and manager.num_participants() > 1
         if not (groups_due or self._ranks_due) or not manager.is_participating():
             return {}

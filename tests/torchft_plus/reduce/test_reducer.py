@@ -3,6 +3,7 @@ from __future__ import annotations
 import copy
 import logging
 import signal
+import sys
 import time
 
 import pytest
@@ -13,6 +14,7 @@ from reduction_cases import CASES, Net, data
 from torch import nn
 from torch._C._distributed_c10d import HashStore
 
+import torchft_plus
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.gloo import GlooBackend
@@ -509,3 +511,77 @@ def test_on_a_gpu_packing_follows_the_gradients_streams() -> None:
         reducer.write_back(2.0)
         for parameter, local in zip(model.parameters(), before, strict=True):
             assert torch.equal(parameter.grad, local)  # type: ignore[arg-type]
+
+
+def _summed_step(model: nn.Module, reducer: GradientReducer, backward=_backward) -> bool:
+    """One step beside a peer with zero gradients. Returns whether the round had to be repeated."""
+    communicator = HeldCommunicator()
+    model.zero_grad()
+    reducer.begin(communicator, 1.0)
+    backward(model)
+    reducer.flush()
+    if stale := reducer.post(communicator).stale:
+        communicator.end()
+        reducer.retry()
+        assert not reducer.post(communicator).stale
+    communicator.end()
+    local = [parameter.grad.clone() for parameter in model.parameters()]
+    reducer.write_back(2.0)
+    for parameter, own in zip(model.parameters(), local, strict=True):
+        assert torch.equal(parameter.grad, own / 2)
+    return stale
+
+
+@pytest.mark.parametrize("bucket_bytes", [1, 200, 1 << 20])
+@pytest.mark.parametrize("how", ["in place", "replaced", "hook through data", "another backward"])
+def test_a_gradient_that_starts_to_change_after_its_hook_in_a_later_step_is_averaged_as_changed(
+    how: str, bucket_bytes: int
+) -> None:
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(6)))
+    reducer = GradientReducer(list(model.named_parameters()), bucket_bytes=bucket_bytes, late_changes=True)
+    assert not any(_summed_step(model, reducer) for _ in range(3))
+    weight = model[4].weight
+
+    def backward(model: nn.Module) -> None:
+        _backward(model)
+        if how == "in place":
+            weight.grad.mul_(3)
+        elif how == "replaced":
+            weight.grad = weight.grad * 3
+        elif how == "another backward":
+            weight.sum().backward()
+
+    if how == "hook through data":
+        weight.register_post_accumulate_grad_hook(lambda one: (one.grad.data.mul_(3), None)[1])
+    _summed_step(model, reducer, backward)
+    assert not _summed_step(model, reducer, backward)
+    assert reducer._late.found == (how != "another backward")
+
+
+def test_a_step_runs_one_python_function_for_each_parameter() -> None:
+    def calls(layers: int) -> int:
+        model = nn.Sequential(*(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)) for _ in range(layers)))
+        reducer = GradientReducer(
+            list(model.named_parameters()), buffers=persistent_buffers(model), module=model, check_finite=True
+        )
+        files: list[str] = []
+        _summed_step(model, reducer)
+        sys.setprofile(lambda frame, event, _: event == "call" and files.append(frame.f_code.co_filename))
+        try:
+            _summed_step(model, reducer)
+        finally:
+            sys.setprofile(None)
+        return sum(file.startswith(torchft_plus.__path__[0]) for file in files)
+
+    assert calls(30) - calls(10) == 20 * 4
+
+
+def test_a_parameter_that_is_resized_after_wrapping_is_refused() -> None:
+    parameter = nn.Parameter(torch.ones(4))
+    reducer = GradientReducer([("w", parameter)])
+    parameter.data = torch.ones(1)
+    parameter.grad = torch.ones(1)
+    reducer.begin(communicator := HeldCommunicator(), 1.0)
+    with pytest.raises(ValueError, match=r"parameter w had the local shape \(4,\)"):
+        reducer.post(communicator)

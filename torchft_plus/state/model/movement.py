@@ -123,10 +123,10 @@ def _looks(tensors: Sequence[torch.Tensor]) -> list[tuple[int, int]]:
             local = tensor.detach()
             if not is_plain_memory(local) or local.numel() == 0:
                 continue
-            part = bytes_of(local)[:CONTENT_BYTES]
             if lies_on_host(local):
-                contents[index] = xxhash.xxh3_64_intdigest(memory_of(part))
+                contents[index] = xxhash.xxh3_64_intdigest(memory_of(local)[:CONTENT_BYTES])
             else:
+                part = bytes_of(local)[:CONTENT_BYTES]
                 sums[index] = (
                     part.to(torch.int64) * torch.arange(1, len(part) + 1, device=part.device)
                 ).sum()
