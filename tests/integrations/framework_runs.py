@@ -17,7 +17,11 @@ PRELOAD = (
     *(f"torchft_plus.integrations.{name}" for name in ("transformers", "accelerate", "lightning")),
     "transformers.models.gpt2.modeling_gpt2",
     "transformers.trainer",
+    "torch.distributed.fsdp",
+    "torch.distributed.checkpoint.state_dict",
     "trl.trainer.sft_trainer",
+    "torchft_plus.rl.trl",
+    "transformers.models.llama.modeling_llama",
 )
 
 

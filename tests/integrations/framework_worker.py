@@ -24,10 +24,12 @@ from framework_recipe import (
 )
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
 
 from torchft_plus.integrations.accelerate import Accelerator
-from torchft_plus.integrations.lightning import FaultTolerantStrategy
+from torchft_plus.integrations.lightning import FaultTolerantModelParallelStrategy, FaultTolerantStrategy
 from torchft_plus.integrations.transformers import FaultTolerantMixin, Trainer
 
 
@@ -44,6 +46,12 @@ class Probe:
         with (self.folder / f"{kind}.jsonl").open("a") as file:
             file.write(json.dumps({"name": self.name, **fields}) + "\n")
 
+    def training_begins(self, model):
+        sharded = [isinstance(one, DTensor) for one in model.parameters()]
+        assert any(sharded) == bool(self.options.get("fsdp"))
+        if any(self.folder.glob(f"fault-{self.name}-*")):
+            (self.folder / "returned").touch()
+
     def step_ended(self, manager, counter):
         if manager is None or (outcome := manager.last_outcome) is self.seen or outcome.refused:
             return
@@ -58,6 +66,10 @@ class Probe:
         elif fault and not (mark := self.folder / f"fault-{self.name}-{step}").exists():
             mark.touch()
             os.kill(os.getpid(), getattr(signal, fault))
+        if step == self.options.get(
+            "wait_for_return_at"
+        ):  # The next checkpoint may replace the one that it loads.
+            wait_for(self.folder / "returned")
         # The others slow down more and more until the missing group is back.
         back = outcome.contributors == int(os.environ["NUM_REPLICA_GROUPS"])
         self.pause_s = 0.02 if back else min(5.0, self.pause_s * 1.4)
@@ -65,7 +77,10 @@ class Probe:
             time.sleep(self.pause_s)
 
     def finish(self, model, **fields):
-        weights = {name: one.detach() for name, one in model.named_parameters()}
+        weights = {
+            name: one.detach().full_tensor() if isinstance(one, DTensor) else one.detach()
+            for name, one in model.named_parameters()
+        }
         torch.save(weights, self.folder / f"weights-{self.name}.pt")
         self.write("ends", **fields)
 
@@ -89,8 +104,47 @@ def with_scaler(accelerator):
     accelerator.unscale_gradients = lambda: accelerator.scaler.unscale_(accelerator._optimizers[0].optimizer)
 
 
+def allow_fsdp_on_cpus():
+    """Accelerate ignores its FSDP plugin on CPUs. Select it as on GPUs; all its FSDP2 code then runs unchanged."""
+    initialize = accelerate.state.AcceleratorState.__init__
+
+    def with_fsdp(state, *args, fsdp_plugin=None, **kwargs):
+        initialize(state, *args, fsdp_plugin=fsdp_plugin, **kwargs)
+        if fsdp_plugin is not None:
+            state.distributed_type = accelerate.PartialState().distributed_type = (
+                accelerate.DistributedType.FSDP
+            )
+            state.fsdp_plugin = fsdp_plugin
+
+    accelerate.state.AcceleratorState.__init__ = with_fsdp
+
+
+def fsdp_arguments(options):
+    """Return the training arguments for ``options["fsdp"]``, which is the checkpoint format: "full" or "sharded"."""
+    if not options.get("fsdp"):
+        return {}
+    allow_fsdp_on_cpus()
+    return {"fsdp": True, "fsdp_config": {"state_dict_type": f"{options['fsdp'].upper()}_STATE_DICT"}}
+
+
+class Tally:
+    """A script's own state."""
+
+    def __init__(self):
+        self.steps = 0
+
+    def state_dict(self):
+        return {"steps": self.steps}
+
+    def load_state_dict(self, state):
+        self.steps = state["steps"]
+
+
 def run_trainer(options, probe):
     class Hooks(transformers.TrainerCallback):
+        def on_train_begin(self, args, state, control, **kwargs):
+            probe.training_begins(model)
+
         def on_step_end(self, args, state, control, **kwargs):
             probe.step_ended(getattr(trainer, "manager", None), state.global_step)
 
@@ -121,7 +175,7 @@ def run_trainer(options, probe):
             tokenizer_object=words, eos_token="0", pad_token="0"
         )
         model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", fan_in_fan_out=True))
-    optimizer = make_optimizer(model)
+    optimizers = (optimizer := make_optimizer(model)), make_scheduler(optimizer)
     arguments = config(
         probe.folder / "out",
         use_cpu=True,
@@ -141,16 +195,20 @@ def run_trainer(options, probe):
         save_steps=4,
         save_total_limit=2,
         report_to=["tensorboard"] if options.get("tensorboard") else [],
+        **fsdp_arguments(options),
     )
     trainer = kind(
         model,
         args=arguments,
         train_dataset=data,
         eval_dataset=held_out,
-        optimizers=(optimizer, make_scheduler(optimizer)),
+        optimizers=(None, None) if options.get("fsdp") else optimizers,
         compute_metrics=lambda _: {"distance": evaluation_metric(trainer.state.global_step, options)},
         callbacks=[Hooks(), Curve(), transformers.EarlyStoppingCallback(options.get("patience", 100))],
         **more,
+    )
+    trainer.optimizer, trainer.lr_scheduler = (
+        optimizers  # With FSDP, Trainer does not take them as arguments.
     )
     if options.get("scaler"):
         with_scaler(trainer.accelerator)
@@ -166,7 +224,11 @@ def run_accelerate(options, probe):
         def log(self, values, step):
             probe.write("curve", step=step, **values)
 
-    stock = options.get("stock")
+    stock, own_counter, plugin = options.get("stock"), options.get("own_counter"), None
+    if fsdp := fsdp_arguments(options):
+        plugin = accelerate.FullyShardedDataParallelPlugin(
+            fsdp_version=2, auto_wrap_policy="transformer_based_wrap", **fsdp["fsdp_config"]
+        )
     accelerator = (accelerate.Accelerator if stock else Accelerator)(
         cpu=True,
         mixed_precision="bf16" if options.get("bf16") else "no",
@@ -174,10 +236,11 @@ def run_accelerate(options, probe):
         dataloader_config=accelerate.DataLoaderConfiguration(use_seedable_sampler=True, data_seed=SEED),
         project_config=accelerate.utils.ProjectConfiguration(str(probe.folder / "out"), None, True, 2),
         log_with=[Curve()],
+        fsdp_plugin=plugin,
     )
     if options.get("scaler"):
         with_scaler(accelerator)
-    manager = getattr(accelerator, "manager", None)
+    manager = None if stock else accelerator._job.manager
     model = make_model()
     model.gradient_checkpointing_enable()
     optimizer = make_optimizer(model)
@@ -189,8 +252,13 @@ def run_accelerate(options, probe):
         make_scheduler(optimizer, accelerator.num_processes),
     )
     accelerator.init_trackers("test")
+    tally = Tally()
+    if options.get("tally"):
+        accelerator.register_for_checkpointing(tally, scheduler)
+    torch.manual_seed(accelerator.process_index)
     if options.get("resume"):
         accelerator.load_state()
+    probe.training_begins(model)
     step, stop = 0, False
     for _ in loader.epochs(options["epochs"]) if options.get("resume") else range(options["epochs"]):
         model.train()
@@ -204,9 +272,10 @@ def run_accelerate(options, probe):
                 scheduler.step()
                 optimizer.zero_grad()
             if accelerator.sync_gradients:
-                step = step + 1 if stock else accelerator.completed_steps
+                step = step + 1 if stock or own_counter else accelerator.completed_steps
+                tally.steps += 1
                 accelerator.log({"loss": loss.item()}, step=step)
-                if step % 4 == 0 and not stock:
+                if step % 4 == 0 and not (stock or own_counter):
                     accelerator.save_state()
                 probe.step_ended(manager, step)
                 if stop := accelerator.check_trigger() or step == options.get("max_steps"):
@@ -220,10 +289,10 @@ def run_accelerate(options, probe):
         out_of_patience = step >= options.get("best_at", 1000) + 6 * options.get("patience", 0)
         if out_of_patience and accelerator.is_main_process:
             accelerator.set_trigger()
-    model = accelerator.unwrap_model(model)
-    model.save_pretrained(probe.folder / "model", is_main_process=accelerator.is_main_process)
+    weights, model = accelerator.get_state_dict(model), accelerator.unwrap_model(model)
+    model.save_pretrained(probe.folder / "model", accelerator.is_main_process, weights)
+    probe.finish(model, step=step, tally=tally.steps, noise=torch.rand(()).item())
     accelerator.end_training()
-    probe.finish(model, step=step)
 
 
 class Module(lightning.LightningModule):
@@ -232,6 +301,11 @@ class Module(lightning.LightningModule):
         self.options = options
         self.model = make_model().train()
         self.model.gradient_checkpointing_enable()
+
+    def configure_model(self):
+        if self.options.get("fsdp"):
+            for part in (*self.model.transformer.h, self.model):
+                fully_shard(part, mesh=self.device_mesh["data_parallel"])
 
     def training_step(self, batch):
         loss = self.model(**batch).loss
@@ -255,6 +329,9 @@ def run_lightning(options, probe):
                 probe.write("curve", step=step + 1, loss=metrics["loss"])
 
     class After(lightning.Callback):
+        def on_train_start(self, *_):
+            probe.training_begins(module)
+
         def on_train_batch_end(self, trainer, *_):
             if not trainer.fit_loop._should_accumulate():
                 probe.step_ended(getattr(trainer.strategy, "manager", None), trainer.global_step)
@@ -269,10 +346,18 @@ def run_lightning(options, probe):
         plugin = lightning.pytorch.plugins.MixedPrecision("16-mixed", "cpu", scaler)
         plugin.forward_context = nullcontext
         precision = {"plugins": [plugin]}
+    ranks, strategy = (
+        int(os.environ["WORLD_SIZE"]),
+        "ddp" if options.get("stock") else FaultTolerantStrategy(),
+    )
+    if fsdp := options.get("fsdp"):
+        strategy = FaultTolerantModelParallelStrategy(
+            data_parallel_size=ranks, tensor_parallel_size=1, save_distributed_checkpoint=fsdp == "sharded"
+        )
     trainer = lightning.Trainer(
         accelerator="cpu",
-        devices=int(os.environ["WORLD_SIZE"]),
-        strategy="ddp" if options.get("stock") else FaultTolerantStrategy(),
+        devices=ranks,
+        strategy=strategy,
         max_epochs=options["epochs"],
         max_steps=options.get("max_steps", -1),
         accumulate_grad_batches=ACCUMULATE,

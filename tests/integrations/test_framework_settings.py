@@ -49,7 +49,7 @@ def make_trainer(manager, folder, data=None, **arguments):
     [
         ("auto_find_batch_size", {"auto_find_batch_size": True}),
         ("push_to_hub", {"push_to_hub": True}),
-        ("fsdp", {"fsdp": True}),
+        ("FSDP1", {"fsdp": True, "fsdp_config": {"version": 1}}),
         ("split_batches", {"accelerator_config": {"split_batches": True}}),
         ("optim=schedule_free_sgd", {"optim": "schedule_free_sgd"}),
         ("IterableDataset", {"data": Stream()}),
@@ -75,6 +75,20 @@ def test_trainer_skips_an_incomplete_checkpoint_and_refuses_one_without_a_positi
         trainer._find_checkpoint(True)
     with pytest.raises(SettingsError, match="second call of train"):
         trainer.train()
+
+
+def test_trainer_loads_the_best_model_that_an_earlier_writer_has_saved(manager, tmp_path):
+    class NewWriter(transformers.TrainerCallback):
+        def on_save(self, args, state, control, **kwargs):
+            state.best_model_checkpoint = None
+
+    best = {"load_best_model_at_end": True, "metric_for_best_model": "step", "greater_is_better": False}
+    trainer = make_trainer(manager, tmp_path, eval_strategy="steps", eval_steps=1, save_steps=1, **best)
+    trainer.compute_metrics = lambda _: {"step": trainer.state.global_step}
+    trainer.add_callback(NewWriter)
+    trainer.train()
+    saved = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "checkpoint-1")
+    torch.testing.assert_close(trainer.model.state_dict(), saved.state_dict(), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(
@@ -103,9 +117,13 @@ def test_accelerator_refuses_to_train_on_a_loader_that_is_not_split_among_the_gr
         ("StochasticWeightAveraging", {"callbacks": [StochasticWeightAveraging(0.1)]}),
         ("reload_dataloaders_every_n_epochs", {"reload_dataloaders_every_n_epochs": 1}),
         ("limit_train_batches", {"limit_train_batches": 3, "accumulate_grad_batches": 2}),
+        ("returns None", {"training_step": lambda batch: None}),
     ],
 )
 def test_lightning_refuses(manager, tmp_path, monkeypatch, name, arguments):
+    arguments, module = dict(arguments), Module({})
+    if "training_step" in arguments:
+        module.training_step = arguments.pop("training_step")
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -115,8 +133,8 @@ def test_lightning_refuses(manager, tmp_path, monkeypatch, name, arguments):
     strategy = FaultTolerantStrategy(manager)
     trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, default_root_dir=tmp_path, **arguments)
     with pytest.raises(SettingsError, match=name):
-        trainer.fit(Module({}), DataLoader(make_data(False), 2))
-    assert not manager.started
+        trainer.fit(module, DataLoader(make_data(False), 2))
+    assert manager.current_step() == 0
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
 

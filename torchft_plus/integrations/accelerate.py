@@ -13,12 +13,17 @@ from pathlib import Path
 from typing import Any
 
 import accelerate
+import torch
+import xxhash
 from accelerate.scheduler import AcceleratedScheduler
-from accelerate.utils import DistributedType, send_to_device
+from accelerate.utils import DistributedType, send_to_device, set_seed
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import RandomSampler
 
 from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.integrations.job import PROGRESS_FILE, Job
+from torchft_plus.integrations.sharding import plain_optimizers
+from torchft_plus.integrations.step_counter import StepCounterGuard
 from torchft_plus.integrations.support import check_version, refuse
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
@@ -27,6 +32,7 @@ from torchft_plus.torchft_api.manager import Manager
 logger = logging.getLogger(__name__)
 
 _Accelerator: Any = accelerate.Accelerator
+_REGISTERED_ANYWAY = (LRScheduler, AcceleratedScheduler, torch.optim.Optimizer, DistributedDataParallel)
 
 
 class Accelerator(_Accelerator):
@@ -46,16 +52,18 @@ class Accelerator(_Accelerator):
 
     def __init__(self, *args: Any, manager: Manager | None = None, **kwargs: Any) -> None:
         check_version("accelerate")
-        plugins = ("deepspeed_plugin", "deepspeed_plugins", "fsdp_plugin", "megatron_lm_plugin")
+        plugins = ("deepspeed_plugin", "deepspeed_plugins", "megatron_lm_plugin")
         refuse({name: kwargs.get(name) for name in (*plugins, "parallelism_config")})
-        variables = (f"ACCELERATE_USE_{name}" for name in ("DEEPSPEED", "FSDP", "MEGATRON_LM"))
+        variables = (f"ACCELERATE_USE_{name}" for name in ("DEEPSPEED", "MEGATRON_LM"))
         refuse({name: os.environ.get(name, "").lower() == "true" for name in variables})
         self._job_wide = False
         super().__init__(*args, **kwargs)
         kind = self.distributed_type
         refuse(
             {
-                kind.value: kind != DistributedType.NO and not kind.value.startswith("MULTI_"),
+                kind.value: kind not in (DistributedType.NO, DistributedType.FSDP)
+                and not kind.value.startswith("MULTI_"),
+                "FSDP1": kind == DistributedType.FSDP and not self.is_fsdp2,
                 "parallelism_config": self.parallelism_config,
                 "split_batches": self.split_batches,
                 "mixed_precision='fp8'": self.mixed_precision == "fp8",
@@ -64,6 +72,8 @@ class Accelerator(_Accelerator):
             }
         )
         self._job = Job(manager)
+        self._guard = StepCounterGuard(self._job.manager)
+        self._guard.knows_step = manager is not None
         self._job_wide = True
         self._loader: TrainingLoader | None = None
         self._start_trackers: Callable[[], object] | None = None
@@ -71,6 +81,7 @@ class Accelerator(_Accelerator):
     @property
     def manager(self) -> Manager:
         """This rank's Manager."""
+        self._guard.knows_step = True
         return self._job.manager
 
     @property
@@ -81,17 +92,26 @@ class Accelerator(_Accelerator):
     @property
     def num_processes(self) -> int:
         """The number of ranks of all groups, including groups that are down."""
-        return self.manager.data_world_size() if self._job_wide else self.state.num_processes
+        return self._job.manager.data_world_size() if self._job_wide else self.state.num_processes
 
     @property
     def process_index(self) -> int:
         """This process's rank among the ranks of all groups."""
-        return self.manager.data_rank() if self._job_wide else self.state.process_index
+        return self._job.manager.data_rank() if self._job_wide else self.state.process_index
 
     @property
     def is_main_process(self) -> bool:
         """Whether this process is the job's writer. The role moves when its group dies."""
-        return self.manager.is_writer() if self._job_wide else self.state.is_main_process
+        return self._job.manager.is_writer() if self._job_wide else self.state.is_main_process
+
+    @contextmanager
+    def _within_group(self) -> Generator[None]:
+        """Let Accelerate's own code see the ranks of this group, which are those of its collectives."""
+        before, self._job_wide = self._job_wide, False
+        try:
+            yield
+        finally:
+            self._job_wide = before
 
     # --- prepare ---
 
@@ -101,11 +121,16 @@ class Accelerator(_Accelerator):
         """Place ``model`` on its device, and wrap it if it is trained."""
         if isinstance(model, DistributedDataParallel):
             return model
+        if self.is_fsdp2:  # Only prepare() can shard a model, and Accelerate says so.
+            return super().prepare_model(model, device_placement, evaluation_mode)
         # Evaluation mode adds mixed precision and compilation, but not torch's DDP.
         model = super().prepare_model(model, device_placement, evaluation_mode=True)
-        if evaluation_mode or not any(one.requires_grad for one in model.parameters()):
-            return model
-        return self._job.wrap_model(model)
+        return self._job.wrap_model(model) if _is_trained(model) and not evaluation_mode else model
+
+    def _prepare_fsdp2(self, *args: Any) -> Any:
+        with self._within_group():
+            prepared = super()._prepare_fsdp2(*args)
+        return [self._job.wrap_model(one, sharded=True) if _is_trained(one) else one for one in prepared]
 
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
         """Wrap ``optimizer`` so that it applies only committed steps."""
@@ -115,7 +140,7 @@ class Accelerator(_Accelerator):
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         """Wrap ``scheduler`` so that it advances ``num_processes`` times per step, as under Accelerate's DDP."""
-        groups = self.num_processes // self.state.num_processes
+        groups = self._job.manager.data_world_size() // self.state.num_processes
         own = [one for one in self._optimizers if one.param_groups is scheduler.optimizer.param_groups]
         prepared = _Scheduler(
             groups, scheduler, own or self._optimizers, self.step_scheduler_with_optimizer, False
@@ -128,11 +153,8 @@ class Accelerator(_Accelerator):
     ) -> Any:
         """Return a ``TrainingLoader`` for the first loader, and Accelerate's usual wrapper for later ones."""
         if self._loader is not None:
-            self._job_wide = False
-            try:
+            with self._within_group():
                 return super().prepare_data_loader(data_loader, device_placement, *args, **kwargs)
-            finally:
-                self._job_wide = True
         options = {"accumulate": self.gradient_accumulation_steps}
         if (seed := self.dataloader_config.data_seed) is not None:
             options["seed"] = seed
@@ -143,8 +165,24 @@ class Accelerator(_Accelerator):
         loader = self._job.wrap_loader(data_loader, **options)
         places = self.device_placement if device_placement is None else device_placement
         device = self.device if places else None
-        self._loader = TrainingLoader(self._job, loader, device, self.non_blocking)
+        self._loader = TrainingLoader(self._job, self._guard, loader, device, self.non_blocking)
         return self._loader
+
+    def register_for_checkpointing(self, *objects: Any) -> None:
+        """Save and load ``objects`` with the job, and send their state to a restarted group. Call it before training."""
+        super().register_for_checkpointing(*objects)
+        manager = self._job.manager
+        for one in objects:
+            if isinstance(one, _REGISTERED_ANYWAY):
+                continue
+            # The objects may differ between the groups, so they are not compared. The empty shared entry makes a restarted
+            # group fetch them before it takes part: a replay would leave them some steps behind.
+            name = manager.script_state.unused_name(type(one).__name__)
+            manager.state.register_state_dict(
+                f"{name} state", one.state_dict, one.load_state_dict, shared=False
+            )
+            manager.state.register_state_dict(name, dict, lambda _: None)
+            self._guard.knows_step = True  # The object may hold the script's counter.
 
     # --- the step ---
 
@@ -152,9 +190,11 @@ class Accelerator(_Accelerator):
     def accumulate(self, *models: Any) -> Generator[None]:
         """Accumulate gradients until the training loader's batch is the last of its step."""
         self.sync_gradients = self._loader is None or self._loader.ends_step
+        # This option makes FSDP2 reduce each batch within the group, so that the gradients stay sharded.
+        each_batch = self.gradient_state.plugin_kwargs.get("sync_each_batch", False)
         with ExitStack() as stack:
             for model in () if self.sync_gradients else self._job.models:
-                stack.enter_context(model.no_sync())
+                stack.enter_context(model.no_sync() if each_batch else self.no_sync(model))
             yield
 
     @contextmanager
@@ -163,6 +203,8 @@ class Accelerator(_Accelerator):
         with ExitStack() as stack:
             if isinstance(model, DistributedDataParallel):
                 stack.enter_context(model.no_sync())
+            if self.is_fsdp2:
+                stack.enter_context(super().no_sync(model))
             yield
 
     def backward(self, loss: Any, **kwargs: Any) -> None:
@@ -179,14 +221,18 @@ class Accelerator(_Accelerator):
         last = all(one.require_backward_grad_sync for one in self._job.models)
         if last:
             self._job.before_backward()
+            self._guard.before_backward()
         super().backward(loss, **kwargs)
         if last:
             self._job.after_backward()
+            self._guard.after_backward()
+            if self._guard.finished:
+                self.sync_gradients = False  # Optimizers and schedulers now skip their step.
 
     @property
     def optimizer_step_was_skipped(self) -> bool:
         """Whether the last step changed no weights, because of an overflow or because it was not committed."""
-        return self.manager.committed is False or super().optimizer_step_was_skipped
+        return self._job.manager.committed is False or super().optimizer_step_was_skipped
 
     def set_trigger(self) -> None:
         """Make ``check_trigger`` return True in all groups after the next step. Use it to stop early."""
@@ -195,6 +241,7 @@ class Accelerator(_Accelerator):
     def check_trigger(self) -> bool:
         """Return whether any group has called ``set_trigger`` before the last step, and reset the trigger."""
         triggered, self._job.stopping = self._job.stopping, False
+        self._guard.knows_step |= triggered
         return triggered
 
     def end_training(self) -> None:
@@ -202,9 +249,17 @@ class Accelerator(_Accelerator):
 
         Raises:
             GracefulExit: training ended before this group had caught up.
+            UnsupportedLoopError: a counter of the script ended the loop, and was wrong after a restart.
         """
+        loader = self._loader
+        ended_by_script = loader is not None and loader.in_use and not self._job.finished
+        # After an epoch's last batch, the other groups usually run out of epochs by themselves.
+        if ended_by_script and loader is not None and loader.batches_done and self._job.holds_state:
+            self._guard.stop_others()
         self._job.finish()
         super().end_training()
+        if ended_by_script:
+            self._guard.refuse_wrong_count()
 
     # --- one writer ---
 
@@ -250,12 +305,12 @@ class Accelerator(_Accelerator):
 
     def save(self, *args: Any, **kwargs: Any) -> None:
         """Save an object if this is the writer group."""
-        if self.manager.is_writer_group():
+        if self._job.manager.is_writer_group():
             super().save(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         """Save a model without its wrapper, if this is the writer group."""
-        if self.manager.is_writer_group():
+        if self._job.manager.is_writer_group():
             super().save_model(*args, **kwargs)
 
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
@@ -263,7 +318,7 @@ class Accelerator(_Accelerator):
 
         With ``automatic_checkpoint_naming``, checkpoints are numbered by step.
         """
-        manager, project = self.manager, self.project_configuration
+        manager, project = self._job.manager, self.project_configuration
         if not manager.is_writer_group():
             return None
         with manager.busy("saving"):
@@ -276,7 +331,8 @@ class Accelerator(_Accelerator):
             if manager.is_writer():
                 progress.unlink(missing_ok=True)
             self.wait_for_everyone()
-            location = super().save_state(output_dir, *args, **kwargs)
+            with self._within_group(), plain_optimizers(self):
+                location = super().save_state(output_dir, *args, **kwargs)
             self.wait_for_everyone()
             if manager.is_writer():
                 progress.with_suffix(".tmp").write_text(json.dumps(manager.progress()))
@@ -292,10 +348,11 @@ class Accelerator(_Accelerator):
         Raises:
             SettingsError: ``input_dir`` is incomplete, or was not written by this class.
         """
+        manager = self._job.manager
         if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
             files = Path(self.project_dir, "checkpoints").glob(f"checkpoint_*/{PROGRESS_FILE}")
             newest = max(files, key=lambda one: int(one.parent.name.rpartition("_")[2]), default=None)
-            input_dir = self.manager.ranks.exchange("resume", newest and str(newest.parent))[0]
+            input_dir = manager.ranks.exchange("resume", newest and str(newest.parent))[0]
             if input_dir is None:
                 return
         if input_dir is None or not (progress := Path(input_dir, PROGRESS_FILE).expanduser()).exists():
@@ -303,8 +360,14 @@ class Accelerator(_Accelerator):
                 f"{input_dir} is not a complete checkpoint of torchft_plus's Accelerator, because it has no "
                 f"{PROGRESS_FILE}: load an earlier one, or load only the weights"
             )
-        self.manager.load_progress(json.loads(progress.read_text()))
-        super().load_state(input_dir, *args, **kwargs)
+        manager.load_progress(json.loads(progress.read_text()))
+        self._guard.counted = manager.current_step()
+        seed = torch.initial_seed()
+        with self._within_group(), plain_optimizers(self):
+            super().load_state(input_dir, *args, **kwargs)
+        if torch.initial_seed() != seed:
+            # The checkpoint has the generators of one group. Groups that were seeded differently must stay different.
+            set_seed(xxhash.xxh32_intdigest(f"{seed} {manager.current_step()}".encode()))
         if (loader := self._job.loader) is not None:
             loader.set_epoch(loader.epoch)
 
@@ -315,24 +378,33 @@ class Accelerator(_Accelerator):
         return super().skip_first_batches(dataloader, num_batches)
 
 
+def _is_trained(thing: object) -> bool:
+    return isinstance(thing, torch.nn.Module) and any(one.requires_grad for one in thing.parameters())
+
+
 class TrainingLoader:
     """An ``EpochDataLoader`` that moves its batches to the device. It forwards ``epochs``, ``set_epoch`` and the rest."""
 
-    def __init__(self, job: Job, loader: EpochDataLoader, device: Any, non_blocking: bool) -> None:
-        self._job, self._loader = job, loader
+    def __init__(
+        self, job: Job, guard: StepCounterGuard, loader: EpochDataLoader, device: Any, non_blocking: bool
+    ) -> None:
+        self._job, self._guard, self._loader = job, guard, loader
         self._device, self._non_blocking = device, non_blocking
         self.total_batch_size = loader.batch_size * job.manager.data_world_size()
         self.total_dataset_length = len(loader.dataset)
         self.in_use = False
-        """Whether the script has drawn a batch in the current epoch."""
+        """Whether the script has drawn a batch, and has not reached the end of that epoch."""
 
     def __len__(self) -> int:
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
+        self._guard.refuse_to_continue()
         for batch in self._job.batches():
             self.in_use = True
             yield batch if self._device is None else send_to_device(batch, self._device, self._non_blocking)
+            if self._guard.finished:
+                break
         self.in_use = False
 
     def __getattr__(self, name: str) -> Any:

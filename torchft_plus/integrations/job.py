@@ -15,8 +15,10 @@ from torch.utils.data import DataLoader
 
 from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.data.held_values import HeldValues
+from torchft_plus.integrations.sharding import ShardedModel
 from torchft_plus.integrations.support import refuse
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.state.model.schedulers import schedulers_of
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
@@ -69,18 +71,20 @@ class Job:
 
     # --- set-up ---
 
-    def wrap_model(self, model: nn.Module, **options: Any) -> DistributedDataParallel:
-        """Return ``model`` in a ``DistributedDataParallel`` with ``options``."""
+    def wrap_model(self, model: nn.Module, sharded: bool = False, **options: Any) -> DistributedDataParallel:
+        """Return ``model`` in a ``DistributedDataParallel`` with ``options``. With ``sharded``, the framework uses FSDP2."""
+        reshard_all()  # After an evaluation, FSDP2 holds gathered parameters in place of the shards.
+        shards = [one for one in model.parameters() if isinstance(one, DTensor)]
         refuse(
             {
-                "a sharded model (FSDP, tensor parallelism)": any(
-                    isinstance(one, DTensor) for one in model.parameters()
-                ),
+                "a model that was sharded without the framework's FSDP2 setting": shards and not sharded,
+                "FSDP2's CPU offload": any(one.device.type != one.device_mesh.device_type for one in shards),
                 "SyncBatchNorm": any(isinstance(one, nn.SyncBatchNorm) for one in model.modules()),
             }
         )
         self.manager.set_rank_local([])
-        self.models.append(DistributedDataParallel(self.manager, model, **options))
+        kind = ShardedModel if sharded else DistributedDataParallel
+        self.models.append(kind(self.manager, model, **options))
         return self.models[-1]
 
     def wrap_optimizer(self, optimizer: torch.optim.Optimizer) -> Optimizer:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import csv
+import shutil
 import signal
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +16,7 @@ from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.loggers.utilities import _log_hyperparams  # pyright: ignore[reportPrivateUsage]
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
-from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 
 from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.integrations.job import Job
@@ -37,33 +39,19 @@ _UNSUPPORTED_CALLBACKS = {
 """These callbacks change weights or steps outside the optimizer, or save in the middle of a step."""
 
 _DDPStrategy: Any = DDPStrategy
+_ModelParallelStrategy: Any = ModelParallelStrategy
+_Base: Any = object
+"""A placeholder for the strategy class that follows the mixin in the MRO."""
 
 
-class FaultTolerantStrategy(_DDPStrategy):
-    """A fault-tolerant replacement for Lightning's ``DDPStrategy``.
+class _FaultTolerant(_Base):
+    """What the strategies have in common. A subclass wraps the model, and loads the job's progress."""
 
-    ``devices`` and ``num_nodes`` of the ``Trainer`` describe one group.
-
-    Example::
-
-        trainer = lightning.Trainer(strategy=FaultTolerantStrategy(), max_epochs=3)
-
-    Args:
-        manager: this rank's Manager. Default: one that is configured by the environment.
-        kwargs: passed to ``DDPStrategy``.
-
-    Raises:
-        SettingsError: a setting is not supported. The message names it. Most are checked when ``fit`` starts.
-    """
-
-    def __init__(self, manager: Manager | None = None, **kwargs: Any) -> None:
+    def __init__(self, manager: Manager | None, **kwargs: Any) -> None:
         check_version("lightning")
-        names = ("ddp_comm_hook", "ddp_comm_state", "ddp_comm_wrapper", "model_averaging_period")
-        refuse({name: kwargs.get(name) for name in names})
-        refuse({"start_method": kwargs.get("start_method", "popen") != "popen"})
-        # Under SLURM, Lightning would count the ranks of all groups.
-        kwargs.setdefault("cluster_environment", TorchElasticEnvironment())
         super().__init__(**kwargs)
+        # Under SLURM, Lightning would count the ranks of all groups.
+        self.cluster_environment = kwargs.get("cluster_environment") or TorchElasticEnvironment()
         self._given_manager = manager
         self._job: Any = None
         self._loader: _TrainingLoader | None = None
@@ -122,9 +110,6 @@ class FaultTolerantStrategy(_DDPStrategy):
             | dict.fromkeys(sorted(kinds & _UNSUPPORTED_CALLBACKS), True)
         )
 
-    def _setup_model(self, model: Any) -> Any:
-        return self._job.wrap_model(model, **self._ddp_kwargs)
-
     def setup_optimizers(self, trainer: Any) -> None:
         super().setup_optimizers(trainer)
         refuse({"a model without an optimizer": type(self.optimizers[0]).__name__ == "_MockOptimizer"})
@@ -139,13 +124,12 @@ class FaultTolerantStrategy(_DDPStrategy):
         self._loader = _TrainingLoader(trainer, self._job, loader)
         return self._loader
 
-    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
+    def _load_progress(self, checkpoint: Any) -> None:
         if _PROGRESS_KEY not in checkpoint:
             raise SettingsError(
-                "the checkpoint was not written by FaultTolerantStrategy, so it has no data position: load its weights "
+                "the checkpoint was not written by torchft_plus, so it has no data position: load its weights "
                 "with load_from_checkpoint, and call fit() without ckpt_path"
             )
-        super().load_optimizer_state_dict(checkpoint)
         self.manager.load_progress(checkpoint[_PROGRESS_KEY])
 
     def on_train_start(self) -> None:
@@ -176,9 +160,21 @@ class FaultTolerantStrategy(_DDPStrategy):
 
     # --- the step ---
 
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        with self.precision_plugin.train_step_context():
+            output = self._forward_redirection(
+                self._job.models[0], self.lightning_module, "training_step", *args, **kwargs
+            )
+        # Lightning's DDP refuses this too, but not in a group of one rank.
+        refuse({"a training_step that returns None": output is None})
+        return output
+
+    def block_backward_sync(self) -> AbstractContextManager[None]:
+        return self._job.models[0].no_sync()
+
     def pre_backward(self, closure_loss: torch.Tensor) -> None:
         trainer = self._trainer
-        if not self.model.require_backward_grad_sync:
+        if not self._job.models[0].require_backward_grad_sync:
             return
         enough = trainer.global_step >= self._min_steps and trainer.current_epoch >= (trainer.min_epochs or 0)
         if trainer.should_stop and enough:
@@ -187,7 +183,7 @@ class FaultTolerantStrategy(_DDPStrategy):
 
     def post_backward(self, closure_loss: torch.Tensor) -> None:
         trainer, job = self._trainer, self._job
-        if not self.model.require_backward_grad_sync:
+        if not job.models[0].require_backward_grad_sync:
             return
         trusted = job.up_to_date
         job.after_backward()
@@ -235,16 +231,20 @@ class FaultTolerantStrategy(_DDPStrategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         manager = self.manager
-        if not manager.is_writer():
+        if not manager.is_writer_group():
             return
         checkpoint = checkpoint | {_PROGRESS_KEY: manager.progress()}
         if not self._fitting or self._job.finished:
-            super().save_checkpoint(checkpoint, *args, **kwargs)
+            self._write(checkpoint, *args, **kwargs)
             return
+        resumable = "optimizer_states" in checkpoint
         with manager.busy("saving"):
-            super().save_checkpoint(checkpoint, *args, **kwargs)
-        if "optimizer_states" in checkpoint:
+            self._write(checkpoint, *args, **kwargs)
+        if resumable:
             manager.disk_saved(manager.last_commit())
+
+    def _write(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        super().save_checkpoint(checkpoint, filepath, storage_options)
 
     def _save_last(self) -> None:
         if (callback := self._trainer.checkpoint_callback) is not None:
@@ -262,6 +262,92 @@ class FaultTolerantStrategy(_DDPStrategy):
         if trainer.enable_autolog_hparams and not self._has_logged:
             _log_hyperparams(trainer)
         self._has_logged = True
+
+
+class FaultTolerantStrategy(_FaultTolerant, _DDPStrategy):
+    """A fault-tolerant replacement for Lightning's ``DDPStrategy``.
+
+    ``devices`` and ``num_nodes`` of the ``Trainer`` describe one group.
+
+    Example::
+
+        trainer = lightning.Trainer(strategy=FaultTolerantStrategy(), max_epochs=3)
+
+    Args:
+        manager: this rank's Manager. Default: one that is configured by the environment.
+        kwargs: passed to ``DDPStrategy``.
+
+    Raises:
+        SettingsError: a setting is not supported. The message names it. Most are checked when ``fit`` starts.
+    """
+
+    def __init__(self, manager: Manager | None = None, **kwargs: Any) -> None:
+        names = ("ddp_comm_hook", "ddp_comm_state", "ddp_comm_wrapper", "model_averaging_period")
+        refuse({name: kwargs.get(name) for name in names})
+        refuse({"start_method": kwargs.get("start_method", "popen") != "popen"})
+        super().__init__(manager, **kwargs)
+
+    def _setup_model(self, model: Any) -> Any:
+        return self._job.wrap_model(model, **self._ddp_kwargs)
+
+    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
+        self._load_progress(checkpoint)
+        super().load_optimizer_state_dict(checkpoint)
+
+
+class FaultTolerantModelParallelStrategy(_FaultTolerant, _ModelParallelStrategy):
+    """A fault-tolerant replacement for Lightning's ``ModelParallelStrategy``, for FSDP2 within each group.
+
+    As with Lightning's class, call ``fully_shard`` in the module's ``configure_model``. The mesh covers one group.
+
+    Example::
+
+        strategy = FaultTolerantModelParallelStrategy(data_parallel_size=8, tensor_parallel_size=1)
+        trainer = lightning.Trainer(strategy=strategy, devices=8)
+
+    Args:
+        manager: this rank's Manager. Default: one that is configured by the environment.
+        kwargs: passed to ``ModelParallelStrategy``. ``tensor_parallel_size`` must be 1.
+
+    Raises:
+        SettingsError: a setting is not supported. The message names it. Most are checked when ``fit`` starts.
+    """
+
+    def __init__(self, manager: Manager | None = None, **kwargs: Any) -> None:
+        super().__init__(manager, **kwargs)
+
+    def setup_optimizers(self, trainer: Any) -> None:
+        refuse({"tensor_parallel_size above 1 (its default is devices)": self._tensor_parallel_size != 1})
+        # self.model stays unwrapped, because Lightning's checkpoints use its parameter names.
+        self._job.wrap_model(self.model, sharded=True)
+        super().setup_optimizers(trainer)
+
+    def load_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
+        checkpoint = super().load_checkpoint(*args, **kwargs)
+        if self._fitting:
+            self._load_progress(checkpoint)
+        return checkpoint
+
+    def optimizer_state(self, optimizer: Any) -> Any:
+        # torch would step an optimizer that has no state yet, as in a group that is catching up.
+        return super().optimizer_state(optimizer) if self.manager.is_writer_group() else {}
+
+    def _write(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """Write a sharded checkpoint beside its place, so that a writer's death leaves no mixture of two steps."""
+        if not self._save_distributed_checkpoint:
+            super()._write(checkpoint, filepath, storage_options)
+            return
+        path = Path(filepath)
+        partial = path.with_name(f"{path.name}.tmp")
+        super()._write(checkpoint, partial, storage_options)
+        if self.is_global_zero:
+            # Between the two renames, ckpt_path="last" finds the previous checkpoint under this name.
+            previous = path.with_stem(f"{path.stem}-previous")
+            if path.exists():
+                _remove(previous)
+                path.rename(previous)
+            partial.rename(path)
+            _remove(previous)
 
 
 class _TrainingLoader:
@@ -331,6 +417,13 @@ class _TrainingLoader:
             vars(tracker).update(dict.fromkeys(vars(tracker), count))
         loop._batches_that_stepped = steps
         fit_loop._data_fetcher.fetched = batches
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
 
 
 def _open_csv(logger: Any, keep: bool) -> None:

@@ -16,6 +16,7 @@ import transformers
 from transformers.trainer_callback import CallbackHandler, EarlyStoppingCallback
 
 from torchft_plus.integrations.job import PROGRESS_FILE, Job
+from torchft_plus.integrations.sharding import plain_optimizers
 from torchft_plus.integrations.support import check_version, refuse
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.torchft_api.manager import Manager
@@ -54,7 +55,9 @@ class FaultTolerantMixin(_Base):
                 "model_init": self.model_init,
                 "device_map with several devices": self.is_model_parallel,
                 "DeepSpeed": self.is_deepspeed_enabled,
-                "FSDP": self.is_fsdp_enabled,
+                "FSDP1": self.is_fsdp_enabled and not self.accelerator.is_fsdp2,
+                "a model loaded with distributed_config": self.is_distributed_loading_by_transformers,
+                "parallelism_config": self.accelerator.parallelism_config,
             }
         )
         self.callback_handler = _Callbacks(self.callback_handler, self._job)
@@ -75,7 +78,8 @@ class FaultTolerantMixin(_Base):
         refuse(
             {
                 "deepspeed": args.deepspeed,
-                "fsdp": args.fsdp,
+                "FSDP1": args.fsdp and int(args.fsdp_config.get("version", 2)) != 2,
+                "FSDP on XLA": args.fsdp and args.fsdp_config.get("xla"),
                 "parallelism_config": args.parallelism_config,
                 "auto_find_batch_size": args.auto_find_batch_size,
                 "enable_jit_checkpoint": args.enable_jit_checkpoint,
@@ -111,21 +115,24 @@ class FaultTolerantMixin(_Base):
         job = self._job
         prepare = self.accelerator.prepare_optimizer
         self.accelerator.prepare_optimizer = lambda one, **named: prepare(job.wrap_optimizer(one), **named)
-        # Evaluation mode adds mixed precision and compilation, but not torch's DDP.
-        model = self.accelerator.prepare_model(self.model, evaluation_mode=True)
-        cap_mb = self.args.ddp_bucket_cap_mb
-        self.model_wrapped = job.wrap_model(model, **({"bucket_cap_mb": cap_mb} if cap_mb else {}))
         job.share_decisions(self._get_decisions, self._set_decisions)
         job.save_on_stop = lambda: self._save_checkpoint(self.model, None)
-        state = (
-            self.state
-        )  # If these functions referred to the trainer, its scheduler would count as registered.
+        # If these functions referred to the trainer, its scheduler would count as registered.
+        state = self.state
         self.manager.state.register_values(
             "log_history",
             lambda: [{key: _plain(value) for key, value in row.items()} for row in state.log_history],
             lambda rows: setattr(state, "log_history", rows),
             shared=False,
         )
+        cap_mb = self.args.ddp_bucket_cap_mb or None
+        if self.is_fsdp_enabled:
+            model, loader = super()._prepare_for_training(*args, **kwargs)
+            self.model_wrapped = job.wrap_model(model, sharded=True, bucket_cap_mb=cap_mb)
+            return self.model_wrapped, loader
+        # Evaluation mode adds mixed precision and compilation, but not torch's DDP.
+        model = self.accelerator.prepare_model(self.model, evaluation_mode=True)
+        self.model_wrapped = job.wrap_model(model, bucket_cap_mb=cap_mb)
         return super()._prepare_for_training(*args, **kwargs)
 
     # --- the loop ---
@@ -175,17 +182,36 @@ class FaultTolerantMixin(_Base):
             self._follow_run()
         batches, items = super().get_batch_samples(iter(batches), len(batches), device)
         if batches:
-            weighted = self.args.average_tokens_across_devices
-            # Trainer divides by the group's tokens. With weight 0 the batches would be repeated.
-            self._weight, self._loss = (float(items) or 1e-9) if weighted and items is not None else 1.0, 0.0
-            self.manager.set_weight(self._weight)
+            weighted = self.args.average_tokens_across_devices and self.loss_is_scaled_for_ga is not False
+            self._set_weight(float(items) if weighted and items is not None else 1.0)
+            self._loss = 0.0
         return batches, items
+
+    def _set_weight(self, tokens: float) -> None:
+        """Weight this group's gradients by the number that its loss is divided by."""
+        self._weight = tokens or 1e-9  # With weight 0 the batches would be repeated.
+        self.manager.set_weight(self._weight)
 
     def training_step(self, model: Any, *args: Any, **kwargs: Any) -> Any:
         last = model.require_backward_grad_sync = self.accelerator.sync_gradients
-        loss = super().training_step(model, *args, **kwargs)
+        super().training_step(model, *args, **kwargs)
+        return self._job_loss(last)
+
+    def _job_loss(self, last: bool) -> torch.Tensor:
+        """Return the job's average loss for the last batch of a step, and 0 for the others. Trainer adds them up."""
         averages = self.manager.scalar_averages
-        return torch.full_like(loss, averages["loss"] / averages["weight"] if last and averages else 0.0)
+        loss = averages["loss"] / averages["weight"] if last and averages else 0.0
+        return torch.full((), loss, device=self.args.device)
+
+    def _skip_batch(self) -> torch.Tensor:
+        """Replace ``training_step`` in a group that is catching up, whose gradients would not count."""
+        last = self.accelerator.sync_gradients
+        if last:
+            if self.accelerator.scaler is not None:  # A scaler creates its state on first use.
+                self.accelerator.scaler.scale(torch.zeros((), device=self.args.device))
+            self.manager.should_commit()
+            self._step_finished()
+        return self._job_loss(last)
 
     def _backward_in_step(self, loss: torch.Tensor, **kwargs: Any) -> None:
         self._loss += loss.detach().float()
@@ -195,6 +221,9 @@ class FaultTolerantMixin(_Base):
         self.manager.average_scalars({"loss": self._loss * self._weight, "weight": self._weight})
         self._job.before_backward()
         self._backward(loss, **kwargs)
+        self._step_finished()
+
+    def _step_finished(self) -> None:
         self._job.after_backward()
         self._counted_step = self.manager.current_step()
 
@@ -218,11 +247,23 @@ class FaultTolerantMixin(_Base):
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         self._job.finish()
-        if not self.manager.is_writer_group():
-            self.state.best_model_checkpoint = (
-                None  # The writer may still be writing or deleting checkpoints.
-            )
+        # Other groups must not read checkpoints, which the writer may still be writing or deleting.
+        self.state.best_model_checkpoint = self._best_checkpoint() if self.manager.is_writer_group() else None
         return super()._finalize_training(*args, **kwargs)
+
+    def _best_checkpoint(self) -> str | None:
+        """Return the best checkpoint. Trainer notes it only when it saves, and an earlier writer may have saved it."""
+        state = self.state
+        folder = Path(self.args.output_dir, f"checkpoint-{state.best_global_step}")
+        if (folder / _STATE_FILE).exists():
+            return str(folder)
+        if state.best_global_step and self.args.load_best_model_at_end:
+            logger.warning(
+                "the best step was %d, but its checkpoint is missing or incomplete, so the final model is %s",
+                state.best_global_step,
+                state.best_model_checkpoint or "that of the last step",
+            )
+        return state.best_model_checkpoint
 
     def _get_decisions(self) -> list[Any]:
         counters = [one.early_stopping_patience_counter for one in self._early_stoppers()]
@@ -257,9 +298,18 @@ class FaultTolerantMixin(_Base):
                 folder.mkdir(parents=True, exist_ok=True)
                 (folder / _STATE_FILE).unlink(missing_ok=True)
                 (folder / PROGRESS_FILE).write_text(json.dumps(manager.progress()))
+            self.accelerator.wait_for_everyone()  # No rank may write to a folder that still looks complete.
             super()._save_checkpoint(model, trial)
         if not self.args.save_only_model:
             manager.disk_saved(manager.last_commit())
+
+    def _save_optimizer_and_scheduler(self, *args: Any, **kwargs: Any) -> None:
+        with plain_optimizers(self.accelerator):
+            super()._save_optimizer_and_scheduler(*args, **kwargs)
+
+    def _load_optimizer_and_scheduler(self, *args: Any, **kwargs: Any) -> None:
+        with plain_optimizers(self.accelerator):
+            super()._load_optimizer_and_scheduler(*args, **kwargs)
 
     def _find_checkpoint(self, wanted: bool | str | os.PathLike[str]) -> str | None:
         """Return ``wanted`` if it is complete, or else the newest complete checkpoint beside it."""

@@ -1,0 +1,41 @@
+"""What the integrations need for a group that shards its model with FSDP2."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Any
+
+from torchft_plus.torchft_api.ddp import DistributedDataParallel
+from torchft_plus.torchft_api.optim import Optimizer
+
+
+class ShardedModel(DistributedDataParallel):
+    """Forwards public attributes to the model. FSDP2 shards in place, so frameworks and scripts expect no wrapper."""
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return super().__getattr__(name)
+        except AttributeError:
+            if name.startswith("_") or name == "module":
+                raise
+            return getattr(self.module, name)
+
+
+@contextmanager
+def plain_optimizers(accelerator: Any) -> Generator[None]:
+    """Remove the ``Optimizer`` wrappers from the accelerator's optimizers within the block.
+
+    To save or load an optimizer that has no state, torch's distributed checkpointing calls its ``step``. That must not
+    count as a step of the run.
+    """
+    wrapped = [
+        (one, one.optimizer) for one in accelerator._optimizers if isinstance(one.optimizer, Optimizer)
+    ]
+    for outer, wrapper in wrapped:
+        outer.optimizer = wrapper.optim
+    try:
+        yield
+    finally:
+        for outer, wrapper in wrapped:
+            outer.optimizer = wrapper

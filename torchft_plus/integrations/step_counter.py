@@ -1,0 +1,81 @@
+"""Protects a run from a training loop that ends on the script's own step counter.
+
+Such a counter misses the steps for which its group was down, so that group would train on after the others have
+finished. A group that has missed steps says so in each step, unless its script uses the run's step. When another group's
+script leaves the loop, that group ends the run with one more step, which no group applies.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from torchft_plus.torchft_api.manager import Manager
+from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
+
+logger = logging.getLogger(__name__)
+
+_MISCOUNTS, _FINISHED = "job miscounts", "job finished"
+_FIX = "end the loop on accelerator.completed_steps, or with set_trigger() and check_trigger()"
+
+
+class StepCounterGuard:
+    """Ends the loop of a group that has missed steps when the other groups end theirs, or else raises an error."""
+
+    def __init__(self, manager: Manager) -> None:
+        self._manager = manager
+        self.knows_step = False
+        """The script has had access to the run's step, so its loop is trusted."""
+        self.counted = 0
+        """The value of a counter that the script increments in each step."""
+        self.finished = False
+        """The other groups have finished, and the last step must not be applied."""
+
+    def before_backward(self) -> None:
+        """Tell the other groups if the script's counter is wrong."""
+        if self._miscounts():
+            self._manager.average_scalars({_MISCOUNTS: 1})
+
+    def after_backward(self) -> None:
+        """Count the step, and set ``finished``."""
+        self.counted += 1
+        self.finished = _FINISHED in self._manager.scalar_averages
+        if self.finished:
+            self._warn()
+
+    def stop_others(self) -> None:
+        """Call when the script has left its loop. Stops the groups whose counters are wrong, if this group's is right."""
+        manager = self._manager
+        if _MISCOUNTS in manager.scalar_averages and not (self.finished or self._miscounts()):
+            manager.ensure_step()
+            manager.average_scalars({_FINISHED: 1})
+            manager.should_commit()
+            self.finished = True
+            self._warn()
+
+    def refuse_to_continue(self) -> None:
+        """Call when the script begins an epoch. Raises UnsupportedLoopError if the other groups have finished."""
+        if self.finished:
+            raise UnsupportedLoopError(
+                f"the other groups finished after step {self._manager.current_step() - 1}, but this group's loop "
+                f"continues, because its step counter restarted with the group: {_FIX}"
+            )
+
+    def refuse_wrong_count(self) -> None:
+        """Call when the script has left its loop. Raises UnsupportedLoopError if its counter was wrong."""
+        if self._miscounts() and not self.finished:
+            raise UnsupportedLoopError(
+                f"the script left its training loop after step {self._manager.current_step()} of the run, but this "
+                f"process has counted {self.counted} steps, so the run did not take the intended number: {_FIX}"
+            )
+
+    def _miscounts(self) -> bool:
+        return not self.knows_step and self.counted != self._manager.current_step()
+
+    def _warn(self) -> None:
+        step = self._manager.current_step()
+        text = (
+            f"training ended after step {step - 1}. Step {step} changed no weights: it only stopped a restarted group "
+            f"whose own step counter was behind. To avoid it, {_FIX}"
+        )
+        logger.warning("%s", text)
+        self._manager.events.emit("warning", text=text)
