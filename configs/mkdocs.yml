@@ -25,6 +25,7 @@ nav:
       - Clusters: clusters/README.md
       - SLURM: clusters/slurm.md
       - Kubernetes: clusters/kubernetes.md
+      - Workers: workers.md
       - Operations: operations.md
       - Scaling and slow groups: scaling.md
       - Security: security.md

@@ -123,6 +123,8 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "digests_expected": bool,
         "adopted": bool,
         "chaos": _LIST | None,
+        "workers": _LIST | None,
+        "worker_hosts": _LIST | None,
     },
     "host": {
         "host": str,
@@ -158,6 +160,18 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
     "answer": {"id": str, "refused": bool, "text": str},
     "slow": {"replica_id": str, "factor": _NUMBER, "action": str, "reason": str},
     "host_check": {"host": str, "passed": bool, "reason": str},
+    "worker": {
+        "name": str,
+        "state": str,
+        "host": str,
+        "slot": int,
+        "incarnation": str,
+        "life": int,
+        "pid": int | None,
+        "failure": str | None,
+        "counted": bool | None,
+        "last_line": str | None,
+    },
     "stopping": {"replica_id": str},
     "chaos": {"action": str, "target": str, "step": int, "entry": int | None},
     "over": {

@@ -10,6 +10,7 @@ from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind, is_crash_while_leaving
 from lighthouse.history.stragglers import slow_message
+from lighthouse.history.workers import WorkerRecords
 
 _INCIDENTS = {
     "skip": "skipped: {reason}",
@@ -46,6 +47,7 @@ class RunRecord:
         self.steps_per_commit = steps_per_commit
         self.absences = Absences("sync" if steps_per_commit > 1 else "step")
         self.digests = Digests()
+        self.workers = WorkerRecords()
         self.incidents: dict[str, Incident] = {}
         self.groups: set[str] = set()
         self.step = 0
@@ -93,7 +95,8 @@ class RunRecord:
         if event.replica_id != "lighthouse":  # The Lighthouse may run long before and after the job.
             self._began = event.time if self._began is None else self._began
             self.seconds = max(self.seconds, event.time - self._began)
-        self.absences.add(event)
+        if not self.workers.add(event):
+            self.absences.add(event)
         self.digests.add(event)
         self._follow_survivors(event)
         self._follow_leavers(event)
@@ -126,6 +129,10 @@ class RunRecord:
                 self._count(event, "the Lighthouse was frozen")
             case "chaos" if (kind := injected_kind(event)) and kind.effect == "passes":
                 self._count(event, f"{event.text('target')} {kind.participle}, injected")
+            case "chaos" if event.subject in self.workers and event.text("action") == "stop":
+                self._count(event, f"worker {event.subject} was frozen")
+            case "worker" if event.text("failure"):
+                self._count(event, f"worker {event.text('name')} {event.text('failure')}")
             case "ordered" if event.text("order") == "drain":
                 self._count(event, f"{event.replica_id} was drained by an operator")
             case "scale" if set(event.texts("groups")) != self._wanted:  # A launcher repeats the event.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -14,6 +14,8 @@ from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary_text import summary_lines
 from lighthouse.history.timeline import Failure
+from lighthouse.history.workers import WorkerRecord
+from lighthouse.pb.lighthouse_pb2 import ReaderStatus
 
 SCHEMA = 1
 LAST_FAILURES = 50
@@ -25,6 +27,7 @@ def report_of(
     now_s: float | None = None,
     waiting: str = "",
     silent: Container[str] = (),
+    readers: Sequence[ReaderStatus] = (),
 ) -> dict[str, Any]:
     """Build the report. All values are JSON-serializable and finite.
 
@@ -34,6 +37,7 @@ def report_of(
         now_s: The current Unix time for a live run. Defaults to the time of the last event.
         waiting: What the Lighthouse is waiting for.
         silent: The groups whose heartbeats are missing. The events cannot show this.
+        readers: The readers of published weights, which only the Lighthouse knows.
     """
     charts, summary, is_over = history.charts, history.summary(), history.end() is not None
     now_s = charts.latest if now_s is None or is_over else now_s
@@ -73,6 +77,7 @@ def report_of(
             _group(replicas[name], charts.groups[name], last_failures.get(name), slow.get(name), tokens)
             for name in sorted(replicas, key=natural)
         ],
+        "workers": _workers(history, readers),
         "hosts": _hosts(charts),
         "failure_count": summary.failure_count,
         "failures": [_failure(one) for one in summary.failures[-LAST_FAILURES:]],
@@ -122,6 +127,39 @@ def _group(
         "last_failure": failure and {"time": failure.time, "what": failure.what},
         "fetch": fetch | {"bytes_per_s": speed} if fetches else None,
         "states": [(round(moment, 3), state.value) for moment, state in chart.states],
+    }
+
+
+def _workers(history: RunHistory, readers: Sequence[ReaderStatus]) -> list[dict[str, Any]]:
+    """Return the launcher's workers and all other readers, each with the weights that it holds."""
+    held: dict[str, dict[str, ReaderStatus]] = {}
+    for reader in sorted(
+        readers, key=lambda reader: -reader.silent_ms
+    ):  # A restarted one may be listed twice.
+        held.setdefault(reader.worker, {})[reader.name] = reader
+    records = {name: WorkerRecord("running") for name in held} | history.record.workers
+    return [_worker(name, records[name], held.get(name, {})) for name in sorted(records, key=natural)]
+
+
+def _worker(name: str, record: WorkerRecord, held: dict[str, ReaderStatus]) -> dict[str, Any]:
+    failure = record.last_failure
+    is_alive = record.state in ("running", "frozen", "unknown")
+    return {
+        "name": name,
+        "state": record.state.replace("_", " "),
+        "host": record.last.text("host") if record.last else "",
+        "restarts": record.restarts,
+        "last_failure": failure and {"time": failure.time, "what": failure.text("failure")},
+        "weights": [
+            {
+                "name": one.name,
+                "step": one.head.step,
+                "age_s": one.age_ms / 1000,
+                "steps_behind": one.steps_behind,
+            }
+            for _, one in sorted(held.items())
+            if is_alive and one.HasField("head")
+        ],
     }
 
 

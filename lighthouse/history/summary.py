@@ -93,6 +93,8 @@ class Summary:
     """The groups that kept the others waiting, each with the waiting time in seconds."""
     missed_faults: list[str] = field(default_factory=list[str])
     """One message for each ``[[chaos]]`` entry that never fired, and each injected fault that had no effect."""
+    workers: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
+    """The ``state`` and number of ``restarts`` of each worker."""
     reservations: list[str] = field(default_factory=list[str])
     """Caveats that prevent the verdict "all promises kept", even if the exit status is 0."""
 
@@ -149,6 +151,9 @@ def summarise(
         incidents=list(record.incidents.values()),
         rolled_back_step_count=record.rolled_back_steps,
         stragglers=stragglers.delays_s(),
+        workers={
+            name: {"state": one.state, "restarts": one.restarts} for name, one in record.workers.items()
+        },
         missed_faults=[
             *(
                 f"[[chaos]] entry {index + 1} ({text}) never fired"
@@ -183,7 +188,7 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
         found.append("the replicas were not compared")
     if record.unseen_events:
         found.append(f"{record.unseen_events} events were dropped in transit")
-    return found + summary.missed_faults
+    return found + record.workers.reservations() + summary.missed_faults
 
 
 def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:

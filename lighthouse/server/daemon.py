@@ -210,7 +210,8 @@ class LighthouseDaemon:
         job = self._named(job_id)
         view = job.core.view(self._now_ms())
         silent = silent_groups(view, self._config.timeouts.heartbeat_timeout_ms)
-        return report_of(job.history.run, job.job_id, time.time(), view.waiting, silent)
+        readers = self._weights.readers(job.job_id)
+        return report_of(job.history.run, job.job_id, time.time(), view.waiting, silent, readers)
 
     def takes_actions(self) -> bool:
         """See ``Source``."""

@@ -22,6 +22,8 @@ if checkpoint.exists():
     saved = torch.load(checkpoint)
     model.load_state_dict(saved["model"])
     manager.load_state_dict(saved["manager"])
+if os.environ.get("PUBLISHES"):
+    manager.publish("policy", model, every=5)
 torch.seed()
 step_s = 0.06 * (3 if os.environ.get("SLOW") == os.environ["REPLICA_ID"] else 1)
 try:

@@ -19,6 +19,7 @@ from torchft_plus.config import (
 )
 from torchft_plus.config.strict_table import documented_keys, keys_of
 from torchft_plus.config.windows import WindowOptions
+from torchft_plus.config.workers import WorkerPool
 from torchft_plus.sentinel.slices import MAX_SLICES
 
 DILOCO = "semi_sync_method = 'diloco'\nsync_steps = 20\n"
@@ -278,6 +279,7 @@ def test_unknown_keys_never_pass(table: dict[str, Any]) -> None:
         (Launch, "[launch]"),
         (LighthouseTable, "[lighthouse]"),
         (Chaos, "[[chaos]]"),
+        (WorkerPool, "[[launch.workers]]"),
     ],
 )
 def test_every_key_is_documented_and_nothing_else(cls: type[Any], section: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -102,7 +103,7 @@ def _top(options: argparse.Namespace) -> int:
     (address, security), console = locate(options.where), Console()
     report: Report | None = _fetch(address, options.job_id, security)
     if options.once:
-        console.print(_screen(report, len(report["groups"])))
+        console.print(_screen(report, sys.maxsize))
         return GOOD
     with Live(console=console, auto_refresh=False) as live:
         while True:
@@ -188,9 +189,25 @@ def _screen(report: Report, rows: int) -> Group:
         table.add_row(
             Text(group["replica_id"]), state, *(Text(str(one)) for one in (*cells, group["restarts"], detail))
         )
-    return Group(
-        Text(f"{report['job_id']} {_glance(report)}".strip()), Text(), table, *map(Text, _slow(report))
-    )
+    heading = Text(f"{report['job_id']} {_glance(report)}".strip())
+    workers = [Text(), _workers(report, rows - len(groups) - 3)] if report.get("workers") else []
+    return Group(heading, Text(), table, *map(Text, _slow(report)), *workers)
+
+
+def _workers(report: Report, rows: int) -> Table:
+    workers, caption = report["workers"], ""
+    if len(workers) > (rows := max(1, rows)):
+        caption = f"{rows} of {len(workers)}, those in trouble first"
+        workers = sorted(workers, key=lambda worker: worker["state"] in ("running", "finished"))[:rows]
+    heads = ("worker", "state", "host", "restarts", "weights")
+    table = Table(*heads, box=None, pad_edge=False, header_style="dim", caption=caption)
+    for worker in workers:
+        held = (
+            f"{one['name']} of step {one['step']}, {duration(one['age_s'])} old" for one in worker["weights"]
+        )
+        cells = (*(worker[key] for key in ("name", "state", "host", "restarts")), "; ".join(held))
+        table.add_row(*(Text(str(cell)) for cell in cells))
+    return table
 
 
 COMMANDS = {

@@ -124,6 +124,20 @@ def check_chaos(entry: Chaos, where: str, steps: int | None) -> None:
         )
 
 
+def is_for_workers(entry: Chaos, name: str, workers: Sequence[str], replica_ids: Sequence[str]) -> bool:
+    """Return whether the entry targets workers. Raises ConfigError if it cannot. ``name`` is the key, for the message."""
+    if entry.target == "random" or not selected(entry.target, workers):
+        return False
+    subject = f'{name} is "{entry.target}"'
+    if selected(entry.target, replica_ids):
+        raise ConfigError(f"{subject}, which matches both groups and workers: write one entry for each.")
+    if entry.action not in SIGNALS:
+        raise ConfigError(f"{subject}, but a worker takes only kill, stop and terminate: use one of these.")
+    if entry.at_event is not None:
+        raise ConfigError(f"{subject}, but a worker has no event log for at_event: use at_step or every_s.")
+    return True
+
+
 def check_target(
     entry: Chaos, name: str, replica_ids: Sequence[str], ranks: int, own_lighthouse: bool
 ) -> None:
@@ -141,7 +155,7 @@ def check_target(
     elif not selected(group, replica_ids):
         raise ConfigError(
             f'{name} is "{entry.target}", expected replica_0 to replica_{len(replica_ids) - 1}'
-            ' (or one rank of it, as "replica_0.0"), "lighthouse" or "random".'
+            ' (or one rank of it, as "replica_0.0"), "lighthouse", "random" or the name of a worker.'
         )
     elif is_drawn(group) and entry.at_event is not None:
         raise ConfigError(f'{name} is "{group}", but at_event watches one target\'s log: name the target.')

@@ -84,8 +84,8 @@ def check_cluster(options: ClusterOptions, ranks_per_replica: int, hosts_wanted:
         )
     if options.backend == "ssh" and len(options.hosts) < hosts_wanted:
         raise ConfigError(
-            f"launch.hosts has {len(options.hosts)} hosts, but replicas x hosts_per_replica + spare_hosts is"
-            f" {hosts_wanted}: add more hosts."
+            f"launch.hosts has {len(options.hosts)} hosts, but the workers' hosts + replicas x hosts_per_replica +"
+            f" spare_hosts is {hosts_wanted}: add more hosts."
         )
     if options.monarch_hosts and not re.fullmatch(r"[\w.]+:\w+", options.monarch_hosts):
         raise ConfigError(

@@ -20,7 +20,7 @@ from torchft_plus.communicators.backends import BACKENDS
 from torchft_plus.compat.keys import OldFaultTolerance, OldLaunch, deprecated_keys
 from torchft_plus.config import toml_file
 from torchft_plus.config.batch import BatchOptions, check_batch
-from torchft_plus.config.chaos import Chaos, check_chaos, check_target, respell_chaos
+from torchft_plus.config.chaos import Chaos, check_chaos, check_target, is_for_workers, respell_chaos
 from torchft_plus.config.cluster import ClusterOptions, check_cluster
 from torchft_plus.config.options import Options
 from torchft_plus.config.paths import Expander
@@ -37,6 +37,7 @@ from torchft_plus.config.strict_table import (
 )
 from torchft_plus.config.unused_keys import unused_keys
 from torchft_plus.config.windows import WindowOptions, check_windows
+from torchft_plus.config.workers import WorkerLayout, WorkerPool, check_variables, check_workers
 
 __all__ = ["Chaos", "ConfigError", "FaultTolerance", "Launch", "LighthouseTable", "RunFile", "load_table"]
 
@@ -113,6 +114,8 @@ class Launch(OldLaunch):
     """The restart policy. Its keys are written directly in ``[launch]``."""
     cluster: ClusterOptions = field(default_factory=ClusterOptions)
     """The hosts. Their keys are written directly in ``[launch]``."""
+    workers: tuple[WorkerPool, ...] = ()
+    """The ``[[launch.workers]]`` entries."""
     http_bind: str = ""
     """The address at which the launcher serves its own dashboard and metrics. Off by default."""
     deadline_s: float = number(0.0, 0)
@@ -307,6 +310,16 @@ class RunFile:
         return self.launch.ranks_per_host * max(self.launch.gpus_per_rank, self.uses_gpus)
 
     @property
+    def worker_layout(self) -> WorkerLayout:
+        """Where the workers run, and which GPUs they get."""
+        launch = self.launch
+        if launch.is_local:
+            return WorkerLayout(launch.workers, 0, self.gpus_per_host * launch.host_count)
+        return WorkerLayout(
+            launch.workers, launch.replicas * launch.cluster.hosts_per_replica, self.gpus_per_host
+        )
+
+    @property
     def standby_memory(self) -> str:
         """``launch.standby_memory``. By default a standby takes none of the GPU that its predecessor trains on."""
         return self.launch.restarts.standby_memory or ("none" if self.uses_gpus else "full")
@@ -393,11 +406,15 @@ def read_document(path: Path) -> dict[str, Any]:
     if isinstance(launch := document.get("launch"), dict):
         as_written = toml_file.parse(text, parse_float=lambda number: number.replace("_", ""))["launch"]
         launch |= {key: as_written[key] for key in ("env", *_COMMANDS) if key in as_written}
+        if isinstance(pools := launch.get("workers"), list):
+            for pool, written in zip(cast(list[Any], pools), as_written["workers"], strict=True):
+                if isinstance(pool, dict):
+                    pool |= {key: written[key] for key in ("env", "command") if key in written}
     return document
 
 
 _COMMANDS = ("command", "ssh_command", "host_check")
-_NUMBERS_AS_TEXT = {"launch": (*_COMMANDS, "slurm_job"), "fault_tolerance": ("job_id",)}
+_NUMBERS_AS_TEXT = {"launch": (*_COMMANDS, "slurm_job", "workers"), "fault_tolerance": ("job_id",)}
 
 
 def _with_numbers_as_text(document: Mapping[str, Any]) -> dict[str, Any]:
@@ -406,6 +423,11 @@ def _with_numbers_as_text(document: Mapping[str, Any]) -> dict[str, Any]:
     def text(value: Any) -> Any:
         if isinstance(value, list):
             return [text(item) for item in cast(list[Any], value)]
+        if isinstance(value, dict):  # An entry of launch.workers.
+            return {
+                key: text(one) if key == "command" else one
+                for key, one in cast(dict[str, Any], value).items()
+            }
         return str(value) if type(value) is int else value
 
     result = dict(document)
@@ -507,14 +529,12 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         raise ConfigError(
             f"launch.replicas x hosts_per_replica + spare_hosts is {launch.most_hosts}, but the limit is {MAX_HOSTS}."
         )
-    for name, value in launch.env.items():
-        if not name or "=" in name or "\0" in name + value:
-            raise ConfigError(
-                f"launch.env has {name!r} = {value!r}, which cannot be an environment variable."
-            )
+    check_variables(launch.env, "launch.env")
+    check_workers(launch.workers)
     has_hosts = bool(launch.gpus_per_rank) or not launch.is_local
     check_restarts(launch.restarts, launch.most_replicas, launch.ranks_per_replica, has_hosts)
-    check_cluster(launch.cluster, launch.ranks_per_replica, launch.host_count, launch.folder)
+    hosts = launch.host_count + len(run.worker_layout.host_names)
+    check_cluster(launch.cluster, launch.ranks_per_replica, hosts, launch.folder)
     if run.lighthouse.min_replicas > launch.replicas:
         raise ConfigError(
             f"lighthouse.min_replicas ({run.lighthouse.min_replicas}) is more than launch.replicas"
@@ -527,7 +547,10 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         check_chaos(written, f"chaos[{index}]", run.steps)
         entry, renamed = respell_chaos(written, f"chaos[{index}]")
         name = f"chaos[{index}].{entry.action}"
-        check_target(entry, name, replica_ids, launch.ranks_per_replica, not table.lighthouse)
+        if not is_for_workers(
+            entry, name, [one for pool in launch.workers for one in pool.names], replica_ids
+        ):
+            check_target(entry, name, replica_ids, launch.ranks_per_replica, not table.lighthouse)
         entries.append(entry)
         warnings += renamed
     complete = replace(table, group_size=launch.most_replicas)

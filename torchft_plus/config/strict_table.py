@@ -46,7 +46,8 @@ def load_table(cls: type[T], table: Mapping[str, Any], where: str) -> T:
     """Create the dataclass ``cls`` from a TOML table.
 
     Args:
-        cls: a dataclass whose fields are plain values, Literals, tuples or dicts of strings, or unions.
+        cls: a dataclass whose fields are plain values, Literals, tuples or dicts of strings, tuples of
+            dataclasses, or unions.
         table: the table as tomllib gives it.
         where: name of the table, for error messages.
 
@@ -136,6 +137,13 @@ def respell(value: Any, kind: Any) -> Any:
 def _convert(value: object, kind: Any, name: str, aliases: Mapping[str, str]) -> Any:
     if isinstance(value, str) and value.lower() in aliases:
         return aliases[value.lower()]
+    if get_origin(kind) is tuple and is_dataclass(entry := get_args(kind)[0]):
+        if not isinstance(value, list) or not all(isinstance(one, dict) for one in cast(list[object], value)):
+            raise ConfigError(
+                f"{name} is {_shown(cast(object, value))}, expected a list of tables: write [[{name}]]."
+            )
+        tables = enumerate(cast(list[dict[str, Any]], value))
+        return tuple(load_table(cast(Any, entry), table, f"{name}[{index}]") for index, table in tables)
     kinds = [k for k in _alternatives(kind) if k is not types.NoneType]
     for candidate in kinds:
         accepted, converted = _accept(respell(value, kind), candidate)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -16,7 +16,7 @@ from torchft_plus.config.chaos import DEFAULT_FACTOR, DEFAULT_FOR_S, DEFAULT_JIT
 
 @dataclass(frozen=True, slots=True)
 class Injection:
-    """One fault for ``replica_id``, which may be "lighthouse". Without ``rank``, it applies to all ranks."""
+    """One fault for ``replica_id``, which may be "lighthouse" or a worker. Without ``rank``, it applies to all ranks."""
 
     action: str
     """A key of ``FAULTS``, or "resume"."""
@@ -74,6 +74,8 @@ class ChaosSchedule:
         steps_per_commit: training steps per committed step. ``at_step`` counts training steps.
         adopted: the run was taken over from another launcher. Only ``every_s`` entries continue; the others would fire twice.
         fired: how often each entry fired under earlier launchers, by its index. This counts towards ``times``.
+        workers: the names of all workers.
+        running_workers: returns those that are running. A fault for a worker waits until its target is.
     """
 
     finished = ""
@@ -85,7 +87,13 @@ class ChaosSchedule:
         steps_per_commit: int = 1,
         adopted: bool = False,
         fired: Mapping[int, int] | None = None,
+        workers: Sequence[str] = (),
+        running_workers: Callable[[], Sequence[str]] = tuple,
     ) -> None:
+        self._running_workers = running_workers
+        self._for_workers = {
+            one.target for one in entries if one.target != "random" and selected(one.target, workers)
+        }
         self._step = 0
         self._steps_per_commit = steps_per_commit
         self._entries = [
@@ -145,7 +153,11 @@ class ChaosSchedule:
     def _injection(self, entry: _Scheduled, training: list[str]) -> Injection | None:
         chaos = entry.chaos
         group, _, rank = chaos.target.partition(".")
-        if is_drawn(group):
+        if chaos.target in self._for_workers:
+            if not (choices := selected(chaos.target, self._running_workers())):
+                return None
+            group, rank = entry.draw.choice(choices), ""
+        elif is_drawn(group):
             if len(training) < 2 or not (choices := selected(group, sorted(training))):
                 return None
             group = entry.draw.choice(choices)

@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import sys
+from collections.abc import Mapping, Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
@@ -63,7 +64,12 @@ def check(run: RunFile, *, thorough: bool, require_files: bool = True) -> list[s
         unchecked.append(f"the program itself{tables}")
     # A list of visible devices has been counted above, without the seconds that torch's import takes.
     is_counted = any(name in os.environ or name in run.launch.env for name in VISIBLE)
-    if run.has_launch and run.launch.is_local and run.uses_gpus and (thorough or not is_counted):
+    if (
+        run.has_launch
+        and run.launch.is_local
+        and run.worker_layout.most_gpus
+        and (thorough or not is_counted)
+    ):
         _check_gpus(run)
     _warn(warnings)
     return unchecked
@@ -120,7 +126,7 @@ def _check_program(run: RunFile) -> None:
     beside_scripts = [
         os.path.dirname(os.path.realpath(word)) for word in launch.command if word.endswith(".py")
     ]
-    folders = [*launch.env.get("PYTHONPATH", "").split(os.pathsep), os.getcwd(), *sys.path]
+    folders = _import_folders(launch.env)
     for name in launch.preload or ():
         _check_module("launch.preload has", name, folders + beside_scripts)
     for program in launch.restarts.host_check[:1] if launch.is_local else ():
@@ -128,28 +134,42 @@ def _check_program(run: RunFile) -> None:
             raise ConfigError(
                 f"launch.host_check: {program} cannot be run: there is no such program, or it is not executable."
             )
-    if not launch.command:
+    if launch.command:
+        _check_command("launch.command", launch.command, launch.env, launch.is_local)
+    else:
         _check_module("launch.module is", launch.module, folders, whole=launch.is_local)
-        return
-    program = launch.command[0]
-    if program != "python" and shutil.which(program, path=launch.env.get("PATH")) is None:
+    for index, pool in enumerate(launch.workers):
+        # A pool's own hosts may have programs that this machine lacks.
+        if pool not in run.worker_layout.dedicated or pool.command[0] == "python":
+            _check_command(
+                f"launch.workers[{index}].command", pool.command, launch.env | pool.env, launch.is_local
+            )
+
+
+def _import_folders(env: Mapping[str, str]) -> list[str]:
+    return [*env.get("PYTHONPATH", "").split(os.pathsep), os.getcwd(), *sys.path]
+
+
+def _check_command(key: str, command: Sequence[str], env: Mapping[str, str], is_local: bool) -> None:
+    program = command[0]
+    if program != "python" and shutil.which(program, path=env.get("PATH")) is None:
         raise ConfigError(
-            f"launch.command: {program} cannot be run: there is no such program, or it is not executable."
+            f"{key}: {program} cannot be run: there is no such program, or it is not executable."
         )
-    kind, place = entry_point(launch.command)
-    word = launch.command[place]
+    kind, place = entry_point(command)
+    word = command[place]
     if kind == "nothing":
-        raise ConfigError(f"launch.command gives {program} nothing to run: add the script.")
+        raise ConfigError(f"{key} gives {program} nothing to run: add the script.")
     # The hosts of a cluster may have files that this machine lacks, but a plain "python SCRIPT" is expected here too.
-    if kind == "script" and (launch.is_local or (program, place) == ("python", 1)):
-        in_path = program.endswith("sh") and shutil.which(word, os.F_OK, launch.env.get("PATH"))
+    if kind == "script" and (is_local or (program, place) == ("python", 1)):
+        in_path = program.endswith("sh") and shutil.which(word, os.F_OK, env.get("PATH"))
         if not word or not (os.path.exists(word) or in_path):
             raise ConfigError(
-                f"launch.command: there is no {word or repr(word)} (paths are relative to {os.getcwd()})."
+                f"{key}: there is no {word or repr(word)} (paths are relative to {os.getcwd()})."
             )
     # Another interpreter has other packages.
-    if kind == "module" and launch.is_local and _is_own_interpreter(program, launch.env.get("PATH")):
-        _check_module("launch.command runs", word, folders, whole=True)
+    if kind == "module" and is_local and _is_own_interpreter(program, env.get("PATH")):
+        _check_module(f"{key} runs", word, _import_folders(env), whole=True)
 
 
 def _missing_script(run: RunFile) -> list[str]:
@@ -197,15 +217,22 @@ def _is_importable(name: str) -> bool:
 def _gpus_wanted(run: RunFile) -> str:
     groups = "launch.max_replicas" if run.launch.max_replicas else "launch.replicas"
     hosts = f"({groups} + spare_hosts)" if run.launch.restarts.spare_hosts else groups
-    return f"{hosts} x ranks_per_replica x gpus_per_rank"
+    return f"{hosts} x ranks_per_replica x gpus_per_rank" + " + the workers' gpus" * any(
+        pool.gpus for pool in run.launch.workers
+    )
+
+
+def _gpu_count(run: RunFile) -> int:
+    """Return the GPUs that a local run divides among its groups and workers."""
+    launch = run.launch
+    if any(pool.gpus for pool in launch.workers):
+        return run.worker_layout.most_gpus
+    return launch.host_count * launch.ranks_per_replica * launch.gpus_per_rank
 
 
 def _check_visible_devices(run: RunFile) -> None:
-    launch = run.launch
     try:
-        slice_devices(
-            os.environ | launch.env, 0, launch.host_count * launch.ranks_per_replica * launch.gpus_per_rank
-        )
+        slice_devices(os.environ | run.launch.env, 0, _gpu_count(run))
     except ValueError as error:
         raise ConfigError(f"{error}: make more GPUs visible, or lower {_gpus_wanted(run)}.") from error
 
@@ -214,15 +241,14 @@ def _check_gpus(run: RunFile) -> None:
     import torch
     import torch.distributed as dist
 
-    launch, backend, present = run.launch, run.fault_tolerance.process_group, torch.cuda.device_count()
+    backend, present = run.fault_tolerance.process_group, torch.cuda.device_count()
     row = BACKENDS[backend]
     if row.needs_gpu and not (dist.is_backend_available(row.torch_name) and present):
         raise ConfigError(
             f'fault_tolerance.process_group is "{backend}", but torch {torch.__version__} finds no GPU here: write "gloo",'
             " or install a build of torch for your GPUs."
         )
-    wanted = launch.host_count * launch.ranks_per_replica * launch.gpus_per_rank
-    if wanted > present:
+    if (wanted := _gpu_count(run)) > present:
         raise ConfigError(
             f"{_gpus_wanted(run)} is {wanted} GPUs, and this machine has {present}: lower them."
         )

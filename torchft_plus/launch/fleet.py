@@ -97,6 +97,10 @@ class Fleet(Protocol):
         """Return the unreachable hosts, each with the seconds since its last report."""
         ...
 
+    def drop_if_silent(self, host: str, now_s: float) -> None:
+        """Disconnect a silent agent. If it was only slow, it reconnects, and that ``Arrival`` brings its host back."""
+        ...
+
     def replace(self, host: str) -> None:
         """Ask the backend to replace an excluded host with another machine, if it can."""
         ...
@@ -148,6 +152,8 @@ class LocalFleet:
     def send(self, host: str, order: pb.HostOrder) -> None:
         if order.HasField("start"):
             self._host_of[order.start.incarnation] = host
+        elif order.HasField("start_worker"):
+            self._host_of[order.start_worker.incarnation] = host
         if order.inject.action != "kill_host":
             self._agent.obey(order)
             return
@@ -177,6 +183,8 @@ class LocalFleet:
 
     def silences(self, now_s: float) -> Mapping[str, float]:
         return {}
+
+    def drop_if_silent(self, host: str, now_s: float) -> None: ...
 
     def replace(self, host: str) -> None: ...
 

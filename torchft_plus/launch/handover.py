@@ -37,6 +37,13 @@ def check_adoptable(run: RunFile, history: RunHistory, folder: Path) -> None:
                 f"launch.{key} is {now}, but the run in {folder} was started with {before}: restore that value to"
                 " adopt the run, or choose another launch.folder."
             )
+    layout, texts = run.worker_layout, history.description.texts
+    names = tuple(name for pool in layout.pools for name in pool.names)
+    if (names, len(layout.host_names)) != (texts("workers"), len(texts("worker_hosts"))):
+        raise ConfigError(
+            f"launch.workers has other names, counts or hosts than the run in {folder} was started with: restore them"
+            " to adopt the run, or choose another launch.folder."
+        )
 
 
 def read_handover(folder: Path, history: RunHistory) -> Snapshot:

@@ -81,10 +81,11 @@ class RemoteFleet:
     ) -> None:
         self.hosts = tuple(dict.fromkeys([*earlier_hosts, *backend.hosts]))
         self.can_grow = backend.can_grow
-        if len(self.hosts) < run.launch.host_count and not (earlier_hosts and self.can_grow):
+        wanted = run.launch.host_count + len(run.worker_layout.host_names)
+        if len(self.hosts) < wanted and not (earlier_hosts and self.can_grow):
             raise ConfigError(
-                f"there are {len(self.hosts)} hosts, but launch.replicas x hosts_per_replica + spare_hosts is"
-                f" {run.launch.host_count}: request more hosts, or lower these keys."
+                f"there are {len(self.hosts)} hosts, but the workers' hosts + launch.replicas x hosts_per_replica +"
+                f" spare_hosts is {wanted}: request more hosts, or lower these keys."
             )
         self._backend, self._folder = backend, folder
         self._silence_s = max(4 * HEARTBEAT_S, run.fault_tolerance.timeouts.heartbeat_timeout_ms / 1000)
@@ -158,6 +159,11 @@ class RemoteFleet:
             for host, agent in self._agents.items()
             if (agent.stream is None and agent.hello is not None) or now_s - agent.heard_s > self._silence_s
         }
+
+    def drop_if_silent(self, host: str, now_s: float) -> None:
+        agent = self._agents.get(host)
+        if agent is not None and agent.stream is not None and now_s - agent.heard_s > self._silence_s:
+            agent.stream.end()
 
     def replace(self, host: str) -> None:
         self._backend.replace(host)

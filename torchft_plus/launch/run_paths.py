@@ -4,36 +4,48 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import TypeVar
 
 from lighthouse.common.addresses import IN_FILE
-from torchft_plus.config import RunFile
+from torchft_plus.config import Launch, RunFile
 from torchft_plus.config.paths import Expander
 from torchft_plus.config.unused_keys import SET_BY_LAUNCHER
+from torchft_plus.config.workers import WorkerPool
 from torchft_plus.launch.program import entry_point, takes_code
+
+_Table = TypeVar("_Table", Launch, WorkerPool)
 
 
 def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
-    """Expand what a host needs to start its ranks: ``launch.env`` and ``launch.command``. Raises ConfigError."""
+    """Expand what a host needs to start its ranks and workers: their ``env`` and ``command``. Raises ConfigError."""
     # These variables differ between ranks, so this process's values would be wrong.
     environment = {name: value for name, value in environment.items() if name not in SET_BY_LAUNCHER}
     paths = Expander(environment)
+    launch = _expand(run.launch, paths, "launch")
+    workers = tuple(
+        _expand(pool, replace(paths), f"launch.workers[{index}]") for index, pool in enumerate(launch.workers)
+    )
+    return replace(run, launch=replace(launch, workers=workers), warnings=(*run.warnings, *paths.warnings))
+
+
+def _expand(table: _Table, paths: Expander, where: str) -> _Table:
+    """Expand a table's ``env`` and ``command``, and add that ``env`` to the variables of ``paths``."""
     env = {
-        name: (paths.search_path if name.endswith("PATH") else paths.if_path)(value, f"launch.env.{name}")
-        for name, value in run.launch.env.items()
+        name: (paths.search_path if name.endswith("PATH") else paths.if_path)(value, f"{where}.env.{name}")
+        for name, value in table.env.items()
     }
-    paths.environment = {**environment, **env}
-    command = list(run.launch.command)
+    paths.environment = {**paths.environment, **env}
+    command, key = list(table.command), f"{where}.command"
     if command:
-        command[0] = paths.path(command[0], "launch.command")
+        command[0] = paths.path(command[0], key)
         kind, script_place = entry_point(command)
         for place, word in enumerate(command[1:], 1):
             if (kind, place) == ("script", script_place):
-                command[place] = paths.path(word, "launch.command")
+                command[place] = paths.path(word, key)
             elif kind != "unknown" or not takes_code(command[place - 1]):
                 # A -c after a script is an argument of that script.
-                command[place] = paths.if_path(word, "launch.command")
-    launch = replace(run.launch, env=env, command=tuple(command))
-    return replace(run, launch=launch, warnings=(*run.warnings, *paths.warnings))
+                command[place] = paths.if_path(word, key)
+    return replace(table, env=env, command=tuple(command))
 
 
 def for_launcher(run: RunFile, environment: Mapping[str, str]) -> RunFile:

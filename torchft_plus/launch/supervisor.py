@@ -44,7 +44,9 @@ from torchft_plus.launch.policy.interface import (
     Forget,
     GroupGone,
     HostAdded,
+    HostLost,
     HostReleased,
+    HostUp,
     Kill,
     KillStandby,
     Limits,
@@ -66,6 +68,7 @@ from torchft_plus.launch.policy.interface import (
 from torchft_plus.launch.remote_fleet import Superseded
 from torchft_plus.launch.slow_watch import SlowWatch
 from torchft_plus.launch.start_watch import StartWatch
+from torchft_plus.launch.workers import Workers
 from torchft_plus.pb import host_pb2 as pb
 
 POLL_MS = 10
@@ -146,10 +149,11 @@ class Supervisor:
                 if spawn.subject in wanted:
                     self._incarnations.adopt(spawn)
         running = {name: incarnation.hosts for name, incarnation in self._incarnations.current.items()}
+        self._workers = Workers(run, self._fleet, self._log, history, lambda: self._policy.is_stopping)
         self._policy = RestartPolicy(
             run.all_replica_ids,
             run.launch.ranks_per_replica,
-            self._fleet.hosts,
+            self._workers.group_hosts,
             _limits(run, self._fleet.can_grow),
             None if saved else running,
             set(run.all_replica_ids).difference(wanted),
@@ -168,13 +172,15 @@ class Supervisor:
             run.fault_tolerance.steps_per_commit,
             adopted=bool(running),
             fired=history.record.fired_chaos,
+            workers=self._workers.names,
+            running_workers=self._workers.running,
         )
         self._start_watch = StartWatch()
         self._slow_watch = SlowWatch(run.launch.restarts.slow_after_s)
         self._checks = HostChecks(
             run.launch.restarts, self._fleet, self._incarnations, self._log, self._decide
         )
-        self._hosts = HostWatch(run, self._incarnations, self._log, self._checks.take)
+        self._hosts = HostWatch(run, self._incarnations, self._log, self._on_host)
         self._follows_plan = chaos is not None
         history.fixed_split = history.fixed_split or saved.get("fixed_split", "")
         self._signals: list[int] = []
@@ -199,7 +205,8 @@ class Supervisor:
             self._start_lighthouse()
             self._publish_address()
             self._loop()
-            return RunResult(self._judge(), self._last_lines)
+            self._end_workers()
+            return RunResult(self._judge(), self._last_lines | self._workers.last_lines)
         finally:
             self._reporter.close()
             self._end_all()
@@ -224,6 +231,7 @@ class Supervisor:
             digests_expected=bool(run.fault_tolerance.digest_every) and run.launch.replicas > 1,
             adopted=bool(self._history.hosts),
             chaos=[describe(entry) for entry in self._chaos_entries],
+            **self._workers.description(),
         )
         if self._policy.is_scaled:
             self._log.emit("scale", groups=self._policy.wanted, reason="by an earlier launcher")
@@ -269,6 +277,7 @@ class Supervisor:
             self._watch_incarnations(now_s)
             if warning := self._start_watch.warning(now_s):
                 self._observer.say(warning)
+            self._workers.tick(now_s)
             self._inject(now_s)
             self._checks.tick(now_s)
             self._scale(now_s)
@@ -317,7 +326,8 @@ class Supervisor:
         for event in updates.events:
             self._take_event(event, now_s)
         for host, state in updates.incarnations:
-            self._incarnations.update(host, state)
+            if not self._workers.update(state, now_s):
+                self._incarnations.update(host, state)
         if self._end is not None:
             return
         for host in updates.added:
@@ -327,8 +337,17 @@ class Supervisor:
             if isinstance(change, Arrival):
                 self._checks.repeat(change.host)
             self._hosts.take(change, now_s)
+            if isinstance(change, Arrival):
+                self._workers.arrived(change.host, change.incarnations)
         for host, result in updates.checks:
             self._checks.finish(host, result, now_s)
+
+    def _on_host(self, change: HostUp | HostLost, now_s: float) -> None:
+        if isinstance(change, HostLost):
+            self._fleet.drop_if_silent(change.host, now_s)
+            self._workers.lose(change.host)
+        if change.host not in self._workers.own_hosts:
+            self._checks.take(change, now_s)
 
     def _take_event(self, event: Event, now_s: float) -> None:
         progress = self._history.progress
@@ -420,10 +439,11 @@ class Supervisor:
         demand = self._policy.host_demand(int(1000 * now_s))
         self._fleet.acquire(demand.missing)
         for spares, most in demand.surplus:
-            if released := self._fleet.release(spares, most):
+            if released := self._fleet.release(self._workers.unused(spares), most):
                 for host in released:
                     self._log.emit("host", host=host, state="released")
                     self._hosts.forget(host)
+                    self._workers.lose(host)
                     self._checks.forget(host)
                     self._decide(HostReleased(host), now_s)
                 break  # The demand has changed.
@@ -520,7 +540,12 @@ class Supervisor:
     def _inject(self, now_s: float) -> None:
         for injection in self._chaos.tick(now_s, self._history.progress.training):
             incarnation = self._incarnations.current.get(injection.replica_id)
-            if injection.replica_id != "lighthouse" and (incarnation is None or incarnation.is_gone):
+            is_worker = injection.replica_id in self._workers.names
+            if (
+                injection.replica_id != "lighthouse"
+                and not is_worker
+                and (incarnation is None or incarnation.is_gone)
+            ):
                 self._observer.say(
                     f"{injection.action} {injection.target} is skipped, because the target is not running."
                 )
@@ -532,7 +557,9 @@ class Supervisor:
                 step=injection.step,
                 entry=injection.entry,
             )
-            if incarnation is not None:
+            if is_worker:
+                self._workers.inject(injection.replica_id, injection.action)
+            elif incarnation is not None:
                 self._apply(injection, incarnation)
             elif self._keeper is not None:
                 self._keeper.signal(signal.Signals[SIGNALS[injection.action]])
@@ -591,6 +618,19 @@ class Supervisor:
         if status is not None:
             self._log.emit("exit", replica_id="lighthouse", status=max(status, 0), signal=signal_name(status))
             self._observer.say("The Lighthouse died and is being restarted; training continues without it.")
+
+    def _end_workers(self) -> None:
+        """Give the workers the grace period to exit, unless a second signal cuts it short."""
+        if self._leaves_ranks:
+            return
+        self._workers.terminate()
+        deadline_s = time.monotonic() + self._run.launch.stop_grace_s
+        while (now_s := time.monotonic()) < deadline_s and len(self._signals) < 2:
+            if self._workers.are_gone(now_s):
+                break
+            self._wait()
+            self._poll(time.monotonic())
+        self._workers.conclude()
 
     def _end_all(self) -> None:
         """Stop every process that was started. The groups have already exited, unless the supervisor raised an exception."""

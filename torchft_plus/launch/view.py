@@ -52,6 +52,8 @@ def message_of(event: Event, unit: str = "step") -> str | None:
             return f"the standby of {event.subject} is {event.text('state')}{_because(event)}"
         case "zygote" if event.text("state") != "ready":
             return f"the zygote is {event.text('state')}{_because(event)}; until there is one, ranks start more slowly"
+        case "worker":
+            return _worker_message(event)
         case "host":
             return f"host {event.text('host')} is {event.text('state')}{_because(event)}"
         case "host_check":
@@ -100,6 +102,15 @@ def _exit_message(event: Event) -> str | None:
         return None
     how, last_line = name or f"exit status {event.integer('status')}", event.text("last_line")
     return f"{replica_id}.{event.integer('rank')} died ({how})" + (f": {last_line}" if last_line else "")
+
+
+def _worker_message(event: Event) -> str | None:
+    name, state, last_line = f"worker {event.text('name')}", event.text("state"), event.text("last_line")
+    if failure := event.text("failure"):
+        return f"{name} {failure}{' and is given up' * (state == 'given_up')}{f': {last_line}' * bool(last_line)}"
+    if state == "starting" and event.integer("life") > 1:
+        return f"{name} is restarted (incarnation {event.integer('life')})"
+    return f"{name} has finished" if state == "finished" else None
 
 
 def _member_names(members: object) -> str:

@@ -29,10 +29,11 @@ if [ -e {environment} ]; then source {environment}/bin/activate; fi
 first=$(echo "$SKYPILOT_NODE_IPS" | head -n 1)
 folder={folder}/$SKYPILOT_TASK_ID
 run_file=({run_file} --launch.backend agents)
+hosts=({hosts})
 agent() {{  # Restart the agent until it exits by itself. Never fail: SkyPilot would cancel all other nodes.
   while :; do
     python -m torchft_plus agent "${{run_file[@]}}" --launcher "$first:{port}" --folder "$folder" \\
-      --host "host-$((SKYPILOT_NODE_RANK / {size}))-$((SKYPILOT_NODE_RANK % {size}))" && status=0 || status=$?
+      --host "${{hosts[$SKYPILOT_NODE_RANK]}}" && status=0 || status=$?
     if [ $status -le 3 ]; then echo "The agent exited with status $status."; return 0; fi
     sleep 1
   done
@@ -60,14 +61,16 @@ def task(run: RunFile, name: str, setup: str, accelerator: str, port: int = LAUN
         accelerator: The GPU type, such as "H100", or empty for none.
         port: The port on which the launcher listens.
     """
-    launch, size = run.launch, run.launch.cluster.hosts_per_replica
-    gpus = run.gpus_per_host or launch.ranks_per_host
+    launch, layout, size = run.launch, run.worker_layout, run.launch.cluster.hosts_per_replica
+    groups = range(-(-launch.host_count // size))
+    hosts = [f"host-{group}-{number}" for group in groups for number in range(size)] + layout.host_names
+    gpus = layout.most_gpus or launch.ranks_per_host
+    beside = sum(map(layout.slots, layout.beside_groups))
+    cpus = max([2 * launch.ranks_per_host + beside, *map(layout.slots, layout.dedicated)])
     return {
         "name": name,
-        "num_nodes": -(-launch.host_count // size) * size,
-        "resources": {"accelerators": f"{accelerator}:{gpus}"}
-        if accelerator
-        else {"cpus": f"{2 * launch.ranks_per_host}+"},
+        "num_nodes": len(hosts),
+        "resources": {"accelerators": f"{accelerator}:{gpus}"} if accelerator else {"cpus": f"{cpus}+"},
         "workdir": ".",
         "secrets": {TOKEN_VARIABLE: None},
         "setup": setup,
@@ -76,6 +79,6 @@ def task(run: RunFile, name: str, setup: str, accelerator: str, port: int = LAUN
             run_file=shlex.join([str(run.path), *run.trainer_arguments]),
             environment=_ENVIRONMENT,
             port=port,
-            size=size,
+            hosts=" ".join(hosts),
         ),
     }

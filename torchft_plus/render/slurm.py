@@ -145,8 +145,10 @@ def _unless_given(default: str, options: Sequence[str]) -> list[str]:
 def batch_script(run: RunFile, name: str, python: str, directory: Path, options: SlurmOptions) -> str:
     """Return the script for ``sbatch``. ``python`` and ``directory`` must be the same on all nodes."""
     launch = run.launch
-    gpus = [f"--gpus-per-node={run.gpus_per_host}"] * run.uses_gpus
-    salloc = ["salloc", "--no-shell", "--no-kill", "--exclusive", f"--nodes={launch.host_count}"]
+    layout = run.worker_layout
+    gpus = [f"--gpus-per-node={layout.most_gpus}"] * bool(layout.most_gpus)
+    nodes = launch.host_count + len(layout.host_names)
+    salloc = ["salloc", "--no-shell", "--no-kill", "--exclusive", f"--nodes={nodes}"]
     # Even an exclusive job gets only the default memory, unless it asks for all of it with --mem=0.
     salloc += [
         f"--time={options.minutes}",

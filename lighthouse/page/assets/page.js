@@ -61,6 +61,33 @@ function drawGroups(report) {
   byId("more").hidden = !isCut;
 }
 
+function workerRow({ name, state, host, restarts, weights, last_failure: failure }) {
+  const tone = { running: "good", starting: "busy", finished: "away", stopped: "away", unknown: "away" }[state] ?? "bad";
+  const each = (describe) => weights.map(describe).join(", ") || "–";
+  return row([
+    name,
+    element("span", { class: `state ${tone}` }, state),
+    host || "–",
+    each((one) => `${one.name} of step ${count(one.step)}`),
+    each((one) => duration(one.age_s)),
+    each((one) => count(one.steps_behind)),
+    count(restarts),
+    element("td", { class: "wraps" }, failure ? `${clock(failure.time)} ${failure.what}` : "–"),
+  ], name);
+}
+
+function drawWorkers({ workers = [] }) {
+  const age = ({ state, weights }) => (state === "running" ? Math.max(0, ...weights.map((one) => one.age_s)) : state === "finished" ? -1 : 1e12);
+  const isCut = workers.length > view.rows;
+  const shown = isCut ? workers.toSorted((one, other) => age(other) - age(one)).slice(0, view.rows) : workers;
+  const heads = ["Worker", "State", "Host", "Weights", "Age of weights", "Steps behind", "Restarts", "Last failure"];
+  byId("workers-part").hidden = !workers.length;
+  update(byId("workers"), ...tableParts(heads, shown.map(workerRow)));
+  const running = workers.filter((worker) => worker.state === "running").length;
+  const cut = isCut ? ` The table has the ${count(shown.length)} that are down or have the oldest weights.` : "";
+  update(byId("workers-shown"), `${count(running)} of ${count(workers.length)} running.${cut}`);
+}
+
 function failureDetails(failure, index) {
   const moments = failure.moments.toSorted((one, other) => one.after_s - other.after_s);
   const whole = moments.at(-1)?.after_s || 1;
@@ -104,7 +131,7 @@ function draw() {
   const state = report.exit_code === null ? "" : `, exit status ${report.exit_code}`;
   const waiting = report.waiting ? `; the Lighthouse is waiting ${report.waiting}` : "";
   setStatus(`${report.job_id || "The run"}: ${report.state}${state}${view.stream ? waiting : `, as of ${clock(report.time)}`}`);
-  for (const part of [drawGlance, drawCurves, drawGroups, drawBands, drawLists]) part(report);
+  for (const part of [drawGlance, drawCurves, drawGroups, drawWorkers, drawBands, drawLists]) part(report);
 }
 
 const setStatus = (text) => update(byId("status"), text);

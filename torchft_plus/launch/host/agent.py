@@ -28,6 +28,7 @@ from torchft_plus.launch.host.rank_environment import (
     rank_command,
     rank_environment,
 )
+from torchft_plus.launch.host.worker_environment import worker_process
 from torchft_plus.launch.host.zygote import python_arguments
 from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
 from torchft_plus.pb import host_pb2 as pb
@@ -88,6 +89,8 @@ class HostAgent:
         match order.WhichOneof("body"):
             case "start" if order.start.incarnation not in self._incarnations:
                 self._start(order.start)
+            case "start_worker" if order.start_worker.incarnation not in self._incarnations:
+                self._start_worker(order.start_worker)
             case "begin" if incarnation := self._incarnations.get(order.begin.incarnation):
                 incarnation.begin(order.begin.number)
             case "signal" if incarnation := self._incarnations.get(order.signal.incarnation):
@@ -179,6 +182,19 @@ class HostAgent:
         with theirs:
             child = ChildProcess(self._command, environment, log, theirs.fileno(), fork)
         incarnation.add(number, Rank(child, ours), stands_by)
+
+    def _start_worker(self, order: pb.StartWorker) -> None:
+        log = self._folder / "logs" / f"{order.pool}_{order.index}.log"
+        incarnation = self._incarnations[order.incarnation] = HostIncarnation(order.incarnation, 0, {0: log})
+        try:
+            command, environment = worker_process(
+                self._environment, self._run, order, self.lighthouse_address
+            )
+        except ValueError as error:
+            incarnation.fail(str(error))
+            return
+        incarnation.begin(order.number)
+        incarnation.add(0, Rank(ChildProcess(command, environment, log)), stands_by=False)
 
     def _log_zygote(self, pid: int, state: str, reason: str) -> None:
         self._events.emit("zygote", pid=pid, state=state, reason=reason)

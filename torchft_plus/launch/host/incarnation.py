@@ -37,7 +37,7 @@ class HostIncarnation:
     def __init__(self, incarnation: str, master_port: int, logs: Mapping[int, Path]) -> None:
         self.id = incarnation
         self.ranks: dict[int, Rank] = {}
-        self.discarded = False
+        self.discarded = self._terminated = False
         self._master_port, self._logs = master_port, logs
         self._unready: set[int] = set()
         self._stands_by = False
@@ -57,6 +57,10 @@ class HostIncarnation:
             self._unready.add(number)
         elif self._heading:
             rank.child.output.move_to(self._logs[number], self._heading)
+
+    def fail(self, message: str) -> None:
+        """Report that the only process could not be started."""
+        self._exits[0] = pb.RankExit(status=2, last_lines=[message])
 
     def keep(self, number: int, rank: Rank, variables: Mapping[str, str]) -> None:
         """Add a surviving rank of the previous incarnation, and send it the new ``variables`` (``manager.survivor``)."""
@@ -84,6 +88,7 @@ class HostIncarnation:
         """Send a signal to all ranks, or to one if it is on this host."""
         if rank is None and number in (signal.SIGKILL, signal.SIGTERM):
             self._successor = None
+        self._terminated |= number == signal.SIGTERM and not self._exits
         for child in self.children(rank):
             child.signal(number)
 
@@ -111,6 +116,7 @@ class HostIncarnation:
             exits=self._exits.values(),
             over=self._exits.keys() >= self.ranks.keys(),
             gone=all(child.reaped for child in children),
+            terminated=self._terminated,
         )
 
     def _watch(self, number: int, rank: Rank) -> None:

@@ -17,6 +17,7 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from lighthouse.common.addresses import (
@@ -71,6 +72,8 @@ def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Map
         except OSError:
             logger.warning("%s already has an agent for this run", host)
             return DUPLICATE
+        if host in run.worker_layout.host_names:  # It never starts a rank.
+            run = replace(run, launch=replace(run.launch, zygote=False))
         signal.signal(signal.SIGHUP, lambda *_: None)  # Outlive the connection that started the agent.
         return _Service(run, folder / "hosts" / host, host, launcher, environment).run()
 
@@ -219,7 +222,9 @@ class _Service:
             elif order.inject.action == "kill_host":
                 os.kill(os.getpid(), signal.SIGKILL)
                 os._exit(128 + signal.SIGKILL)  # PID 1, as in a container, cannot kill itself.
-            elif not (order.HasField("start") and self._end_by_s < float("inf")):
+            elif not (
+                order.WhichOneof("body") in ("start", "start_worker") and self._end_by_s < float("inf")
+            ):
                 self._agent.obey(order)
         return self._sent_lines is not None and not was_open
 
