@@ -51,6 +51,7 @@ _LISTINGS = (
     ),
     Listing("restart", 45, "--kills 1", by_default=False, torchft=False),
     Listing("overhead", 20, "--rounds 2"),
+    Listing("frameworks", 20, "--rounds 2 --width 32", by_default=False, torchft=False),
     Listing("state", 40, "--sizes-mb 16 64 --repeats 2 --joins 1 --faults 1 --fault-mb 64 --stopped-s 1"),
     Listing("windows", 20, "--kills 1", full="--kills 5"),
     Listing("lighthouse", 45, "--groups 16 128 --rest 1 --rounds 5 --losses 5", full="--losses 50"),

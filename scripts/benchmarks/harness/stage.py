@@ -23,17 +23,23 @@ class Stage(ExitStack):
         name: of the folder for the logs.
         system: "torchft_plus", or "torchft", which runs in an environment of its own.
         checkout: where our code is taken from.
+        python: the interpreter for our code.
     """
 
     def __init__(
-        self, options: Namespace, name: str, system: str = "torchft_plus", checkout: Path = ROOT
+        self,
+        options: Namespace,
+        name: str,
+        system: str = "torchft_plus",
+        checkout: Path = ROOT,
+        python: str = sys.executable,
     ) -> None:
         super().__init__()
         self.folder = Path(options.scratch) / f"{system}-{name}"
         self.folder.mkdir(parents=True)
         self.events = self.folder / "events" / "lighthouse.jsonl"
         self.system, self.is_ours = system, system == "torchft_plus"
-        self._python = sys.executable if self.is_ours else options.torchft_python
+        self._python = python if self.is_ours else options.torchft_python
         self._env = environment([checkout, ROOT / "scripts"] if self.is_ours else [ROOT / "scripts"])
 
     def worker(
