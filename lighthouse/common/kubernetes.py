@@ -14,6 +14,8 @@ from lighthouse.common.web_api import ApiError, call_json
 ACCOUNT_VARIABLE = "TORCHFT_PLUS_SERVICE_ACCOUNT"
 RUN_VARIABLE = "TORCHFT_PLUS_RUN"
 """The run's name. It is set only in the launcher's pod."""
+ON_DEMAND_LABEL = "torchft-plus/on-demand"
+"""Marks a JobSet that the launcher suspends and resumes as the run is scaled. Its value is the G of "host-G-N"."""
 RUN_UID = "${TORCHFT_PLUS_RUN_UID}"
 """In the launcher's ``launch.folder``, this stands for the UID of the run's ConfigMap."""
 _MERGE_PATCH = {"Content-Type": "application/merge-patch+json"}

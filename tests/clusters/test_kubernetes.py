@@ -31,9 +31,9 @@ JOB_SETS = "/apis/jobset.x-k8s.io/v1alpha2/namespaces/default/jobsets"
 PLAIN = "--name demo --image example.org/train:1"
 VARIANTS = {
     "plain": PLAIN,
-    "one": f"{PLAIN} --one-job-set --token-secret mine --lighthouse-replicas 2 --run-claim runs"
+    "one": f"{PLAIN} --one-job-set --token-secret mine --lighthouse-replicas 2 --run-claim runs --launch.max_replicas 3"
     f" --pod-patch {Path(__file__).with_name('pod_patch.yaml')}",
-    "restricted": f"{PLAIN} --pod-patch {PATCHES}/restricted.yaml",
+    "restricted": f"{PLAIN} --pod-patch {PATCHES}/restricted.yaml --launch.max_replicas 4",
     "all": f"{PLAIN} --tls-secret tls --data-claim data --queue q --topology example.org/rack --launch.gpus_per_rank 4"
     " --launch.hosts_per_replica 2 --launch.spare_hosts 1 --fault_tolerance.process_group rccl"
     " --job.description $(HOST)$$ --optimizer.lr 3e-4 --checkpoint.enable --job.dump_folder /data/run"
@@ -388,6 +388,54 @@ def test_pods_on_a_dead_node_are_replaced_and_a_run_that_ends_frees_its_hosts(
         (pod,) = eventually(lambda: nodes.running("refused-g1-hosts-0") and nodes.running("refused-launcher"))
         assert launch(pod, '--launch.command=["python", "missing.py"]').wait(120) == 2
         check_the_end(pod, 2)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_scale_resumes_and_suspends_job_sets(server: ApiServer, make_run: Callable[..., ClusterRun]) -> None:
+    run, lighthouse, bind = make_run(1, "max_replicas = 3"), *(f"127.0.0.1:{PORTS.pick()}" for _ in range(2))
+    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
+    apply(server, run, "run.toml", "--name", "demo", "--image", "x")
+    own = ["lighthouse", "--store=memory", "--http-bind=off", "--expected-replicas=1", "--bind", lighthouse]
+    run.start("lighthouse", [*PROGRAM, *own], TORCHFT_PLUS_MARK="")
+    common = ["--launch.backend=kubernetes", f"--fault_tolerance.lighthouse={lighthouse}"]
+    agents: dict[str, subprocess.Popen[bytes]] = {}
+
+    def launch() -> None:
+        variables = server.pod_variables("demo-launcher") | {"TORCHFT_PLUS_RUN": "demo"}
+        run.launch(*common, f"--launch.bind={bind}", "--launch.adopt=true", **variables)
+
+    def settle(count: int) -> None:
+        """Wait for ``count`` running JobSets, and stand in for their controller and the kubelets."""
+
+        def running() -> set[str]:
+            items = server.call("GET", JOB_SETS)["items"]
+            return {f"host-{one['metadata']['name'][-1]}-0" for one in items if not one["spec"]["suspend"]}
+
+        run.until(lambda: len(running()) == count, f"{count} JobSets to run")
+        for host in agents.keys() - running():
+            assert agents[host].poll() is None, "an agent that exits with 0 would complete its Job for good"
+            agents.pop(host).terminate()
+        for host in running() - agents.keys():
+            words = ["agent", "run.toml", *common, f"--launcher={bind}", "--folder=pod", f"--host={host}"]
+            agents[host] = run.start(host, [*PROGRAM, *words])
+        run.names = [f"replica_{index}" for index in range(count)]
+        run.await_all(time.time())
+        budget = server.call("GET", "/apis/policy/v1/namespaces/default/poddisruptionbudgets/demo-hosts")
+        assert budget["spec"]["minAvailable"] == count - 1
+
+    launch()
+    settle(1)
+    for count in (3, 2):
+        run.tool("scale", str(count), "--address", lighthouse)
+        settle(count)
+    since = kill([run.launcher.pid])
+    launch()
+    run.until(lambda: len(run.events("launcher", "host", since, state="up")) == 2, "the agents")
+    settle(2)
+    run.tool("scale", "3", "--address", lighthouse)
+    settle(3)
+    assert run.finish()["failures"] == [] and not run.events("launcher", "host", state="lost")
 
 
 def check_backend(server: ApiServer) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -199,6 +200,38 @@ def test_a_chain_survives_its_time_limit_in_the_queue_and_watches_the_nodes_own_
         "sbatch", "--parsable", "job.sh", cwd=run.directory, env=run.environment | slurm.environment
     )
     assert outcome(job) == "2:0", "although no nodes can be had"
+
+
+@pytest.mark.long
+def test_scale_gets_and_returns_nodes_and_the_next_launcher_keeps_them(
+    slurm: SlurmCluster, make_run: MakeRun
+) -> None:
+    def nodes() -> int:
+        return sum(map(int, slurm.ask("squeue", "-ho%D", "-ptrain").split()))
+
+    def scale(count: int) -> None:
+        words = [*PROGRAM, "scale", str(count), "--address", str(run.folder)]
+        assert "scaling to" in slurm.ask(*words, env=run.environment, stdin=subprocess.DEVNULL)
+        run.names = [f"replica_{index}" for index in range(count)]
+        run.await_all(time.time())
+        run.until(lambda: nodes() == count, f"{count} nodes")
+
+    run = make_run(2, f"max_replicas = 4\n{ENVIRONMENT}")
+    job = submit(slurm, run)
+    run.await_all()
+    assert nodes() == 2
+    scale(4)
+    scale(3)
+    lives = [run.life(f"replica_{index}") for index in range(4)]
+    lighthouse = run.events("launcher", "spawn", replica_id="lighthouse")[0]["pids"][0]
+    since = kill([int(Path(f"/proc/{lighthouse}/stat").read_text().rpartition(")")[2].split()[1])])
+    run.until(lambda: slurm.ask("squeue", "-ho%t", "-j", job) == "PD", "SLURM to requeue the job")
+    slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now")
+    run.until(lambda: len(run.events("launcher", "host", since, state="up")) == 3, "the next launcher", 200)
+    run.await_all(time.time())
+    assert [run.life(f"replica_{index}") for index in range(4)] == lives and nodes() == 3
+    assert run.finish()["failures"] == [] and not run.events("launcher", "host", state="lost")
+    run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left")
 
 
 def test_a_failed_query_is_not_taken_for_a_missing_allocation(make_run: MakeRun, tmp_path: Path) -> None:

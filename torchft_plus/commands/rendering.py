@@ -243,6 +243,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         run_file=toml_file.read_text(run.path),
         arguments=list(run.trainer_arguments),
         groups=-(-launch.host_count // size),
+        max_groups=-(-launch.most_hosts // size) if launch.max_replicas else 0,
         hosts_per_group=size,
         gpus_per_host=run.gpus_per_host,
         gpu_resource=options.gpu_resource or f"{vendor}.com/gpu",

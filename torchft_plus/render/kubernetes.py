@@ -11,7 +11,7 @@ from pathlib import PurePosixPath
 from posixpath import join, normpath
 from typing import Any, Literal
 
-from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
+from lighthouse.common.kubernetes import ON_DEMAND_LABEL, RUN_UID, RUN_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES
 from lighthouse.rpc import DEFAULT_PORT
 from torchft_plus.render import LAUNCHER_PORT
@@ -37,6 +37,7 @@ class Values:
     run_file: str
     arguments: Sequence[str]
     groups: int
+    max_groups: int
     hosts_per_group: int
     gpus_per_host: int
     gpu_resource: str
@@ -55,6 +56,16 @@ class Values:
     topology: str
     pod_patches: Sequence[Object]
 
+    @property
+    def all_groups(self) -> int:
+        """The number of groups of hosts that the run can have."""
+        return max(self.groups, self.max_groups)
+
+    @property
+    def is_on_demand(self) -> bool:
+        """Whether the launcher suspends and resumes the JobSets. Under Kueue, only Kueue may do that."""
+        return bool(self.max_groups) and not (self.queue or self.restart_job)
+
 
 def manifests(values: Values) -> list[Object]:
     """Return all objects of a run, in the order in which they can be applied."""
@@ -65,6 +76,12 @@ def manifests(values: Values) -> list[Object]:
         _rule("batch", "jobs", "get", "patch") | {"resourceNames": [f"{values.name}-launcher"]},
         _rule("", "configmaps", "get") | {"resourceNames": [f"{values.name}-run"]},
     ]
+    if values.is_on_demand:
+        job_sets = [f"{values.name}-g{group}" for group in range(values.all_groups)]
+        launcher_rules += [
+            _rule("jobset.x-k8s.io", "jobsets", "patch") | {"resourceNames": job_sets},
+            _rule("policy", "poddisruptionbudgets", "patch") | {"resourceNames": [f"{values.name}-hosts"]},
+        ]
     return [
         *([] if values.token_secret else [secret]),
         _object(values, "v1", "ConfigMap", "run", data={"run.toml": values.run_file}),
@@ -77,7 +94,7 @@ def manifests(values: Values) -> list[Object]:
         *([] if values.run_claim or values.data_claim else [_claim(values)]),
         _launcher(values),
         _disruption_budget(values),
-        *(_job_set(values, group) for group in ([None] if values.restart_job else range(values.groups))),
+        *(_job_set(values, group) for group in ([None] if values.restart_job else range(values.all_groups))),
     ]
 
 
@@ -133,7 +150,7 @@ def _claim(values: Values) -> Object:
 
 def _disruption_budget(values: Values) -> Object:
     """Let a node drain evict only one group's number of pods at a time."""
-    least = (values.groups - 1) * values.hosts_per_group
+    least = ((values.groups if values.is_on_demand else values.all_groups) - 1) * values.hosts_per_group
     spec = {"minAvailable": least, "selector": {"matchLabels": _labels(values, "host")}}
     return _object(values, "policy/v1", "PodDisruptionBudget", "hosts", spec=spec)
 
@@ -323,11 +340,18 @@ def _job_set(values: Values, group: int | None) -> Object:
     )
     spec = {
         "replicatedJobs": [
-            {"name": "hosts", "replicas": values.groups if group is None else 1, "template": {"spec": job}}
+            {
+                "name": "hosts",
+                "replicas": values.all_groups if group is None else 1,
+                "template": {"spec": job},
+            }
         ],
     }
     job_set = _object(
         values, "jobset.x-k8s.io/v1alpha2", "JobSet", "groups" if group is None else f"g{group}", spec=spec
     )
     job_set["metadata"]["labels"] |= {"kueue.x-k8s.io/queue-name": values.queue} if values.queue else {}
+    if group is not None and values.is_on_demand:
+        job_set["metadata"]["labels"][ON_DEMAND_LABEL] = str(group)
+        job_set["spec"]["suspend"] = group >= values.groups
     return job_set

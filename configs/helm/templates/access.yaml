@@ -48,6 +48,16 @@ data:
       "resourceNames" (list (printf "%s-launcher" .Release.Name)))
     (dict "apiGroups" (list "") "resources" (list "configmaps") "verbs" (list "get")
       "resourceNames" (list (printf "%s-run" .Release.Name)))) }}
+{{- if and (gt (int .Values.maxGroups) 0) (not .Values.queue) (not .Values.restartJob) }}
+  {{- $jobSets := list }}
+  {{- range until (int (max .Values.groups .Values.maxGroups)) }}
+    {{- $jobSets = append $jobSets (printf "%s-g%d" $.Release.Name .) }}
+  {{- end }}
+  {{- $_ := set $rules "launcher" (concat $rules.launcher (list
+    (dict "apiGroups" (list "jobset.x-k8s.io") "resources" (list "jobsets") "verbs" (list "patch") "resourceNames" $jobSets)
+    (dict "apiGroups" (list "policy") "resources" (list "poddisruptionbudgets") "verbs" (list "patch")
+      "resourceNames" (list (printf "%s-hosts" .Release.Name))))) }}
+{{- end }}
 {{- range $component, $rule := $rules }}
 ---
 {{ include "head" (list $ "v1" "ServiceAccount" $component) }}

@@ -49,11 +49,20 @@ def _backend(run: RunFile, environment: Mapping[str, str]) -> Backend:
     options = run.launch.cluster
     match options.backend:
         case "slurm":
-            return SlurmBackend(options.slurm_job, environment, options.srun_options)
+            return SlurmBackend(
+                options.slurm_job,
+                environment,
+                options.srun_options,
+                run.launch.most_hosts * bool(run.launch.max_replicas),
+            )
         case "ssh":
             return SshBackend(options.hosts, options.ssh_command)
         case "kubernetes":
-            return KubernetesBackend(numbered_hosts(run), environment.get(RUN_VARIABLE, ""))
+            return KubernetesBackend(
+                numbered_hosts(run, run.launch.most_hosts),
+                environment.get(RUN_VARIABLE, ""),
+                bool(run.launch.max_replicas),
+            )
         case "monarch":
             return MonarchBackend(numbered_hosts(run), options.monarch_hosts)
         case _:

@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from lighthouse.common.kubernetes import ON_DEMAND_LABEL, KubernetesApi
 from lighthouse.common.kubernetes import RUN_VARIABLE as RUN_VARIABLE
-from lighthouse.common.kubernetes import KubernetesApi
 from lighthouse.common.web_api import ApiError
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import Backend
@@ -49,6 +49,7 @@ class KubernetesRun:
             f"/apis/jobset.x-k8s.io/v1alpha2/{namespace}/jobsets?labelSelector={RUN_LABEL}={name}"
         )
         self._job = f"/apis/batch/v1/{namespace}/jobs/{name}-launcher"
+        self._name, self._budget = name, f"/apis/policy/v1/{namespace}/poddisruptionbudgets/{name}-hosts"
         self._config_map = f"/api/v1/{namespace}/configmaps/{name}-run"
 
     def uid(self) -> str:
@@ -75,6 +76,25 @@ class KubernetesRun:
                 if not is_queued:
                     return
             time.sleep(_POLL_S)
+
+    def on_demand(self) -> dict[str, bool]:
+        """Return the values of ``ON_DEMAND_LABEL``, each with whether its JobSet runs. Raises ConfigError."""
+        try:
+            job_sets = self.api.call("GET", f"{self._job_sets},{ON_DEMAND_LABEL}")[1]["items"]
+        except ApiError as error:
+            raise ConfigError(f"the launcher cannot list the run's JobSets: {error}.") from error
+        return {
+            one["metadata"]["labels"][ON_DEMAND_LABEL]: not one["spec"].get("suspend") for one in job_sets
+        }
+
+    def set_running(self, group: str, is_running: bool) -> None:
+        """Resume or suspend the JobSet of one group's hosts. Raises ApiError."""
+        path = f"{self._job_sets.partition('?')[0]}/{self._name}-g{group}"
+        self.api.call("PATCH", path, {"spec": {"suspend": not is_running}}, allowed=(404,))
+
+    def keep_available(self, pods: int) -> None:
+        """Set the number of host pods that the drain of a node must leave. Raises ApiError."""
+        self.api.call("PATCH", self._budget, {"spec": {"minAvailable": pods}}, allowed=(404,))
 
     def end(self) -> None:
         """Delete the JobSets, which frees their GPUs, and make this pod's exit status the result of its Job."""
@@ -117,15 +137,20 @@ class KubernetesBackend(Backend):
     Args:
         hosts: The host names, from ``numbered_hosts``.
         name: The run's name, which its pods carry as a label.
+        is_scalable: Whether the run file sets ``launch.max_replicas``. The hosts of suspended JobSets are then the reserve.
 
     Raises:
         ConfigError: The launcher is not running in a pod.
     """
 
-    def __init__(self, hosts: Sequence[str], name: str) -> None:
-        super().__init__(hosts)
+    def __init__(self, hosts: Sequence[str], name: str, is_scalable: bool = False) -> None:
         self._run = KubernetesRun(name)
         self._run.await_admission()
+        self._is_running = self._run.on_demand() if is_scalable else {}
+        """For each JobSet that runs on demand, its state as the API server has it."""
+        reserve = [host for host in hosts if self._is_running.get(_group_of(host)) is False]
+        super().__init__([host for host in hosts if host not in reserve], reserve)
+        self.can_grow = is_scalable  # Without JobSets on demand, a queue may still admit hosts.
         self._api = self._run.api
         self._pods_path = f"/api/v1/namespaces/{self._api.namespace}/pods"
         self._selector = f"{RUN_LABEL}={name},app.kubernetes.io/component=host"
@@ -142,6 +167,31 @@ class KubernetesBackend(Backend):
     def poll(self) -> list[Loss]:
         return [self._losses.get() for _ in range(self._losses.qsize())]
 
+    def acquire(self, count: int) -> None:
+        groups = {_group_of(host) for host in self.reserve[:count]}
+        if added := [host for host in self.reserve if _group_of(host) in groups]:
+            self.hosts, self.reserve = (
+                (*self.hosts, *added),
+                [host for host in self.reserve if host not in added],
+            )
+
+    def admit(self, host: str) -> None:
+        """Do nothing: an agent of the reserve is in a pod that is being deleted."""
+
+    def release(self, spares: Sequence[str], most: int) -> list[str]:
+        """Suspend JobSets whose hosts are all among ``spares``."""
+        released: list[str] = []
+        for group in dict.fromkeys(map(_group_of, reversed(spares))):
+            own = (
+                [host for host in self.hosts if _group_of(host) == group] if group in self._is_running else []
+            )
+            if set(own).issubset(spares) and len(released) + len(own) <= most:
+                released += own
+        if released:
+            self.hosts = tuple(host for host in self.hosts if host not in released)
+            self.reserve += released
+        return released
+
     def replace(self, host: str) -> None:
         """Delete the host's pod. Its Job creates another, which may be scheduled on any node."""
         self._to_replace.put(host)
@@ -157,15 +207,28 @@ class KubernetesBackend(Backend):
         while not self._closing.is_set():
             try:
                 self._read_pods()
+                self._scale()
                 while not self._to_replace.empty():
                     if pod := self._running.get(self._to_replace.get()):
                         self._delete(pod)
                 has_warned = False
             except ApiError as error:  # A silent agent still reveals a loss, though not with certainty.
                 if not has_warned:
-                    logger.warning("The launcher cannot watch the hosts' pods, and keeps trying: %s", error)
+                    logger.warning(
+                        "The launcher cannot watch or change the hosts' pods, and keeps trying: %s", error
+                    )
                 has_warned = True
             self._closing.wait(_POLL_S)
+
+    def _scale(self) -> None:
+        hosts = self.hosts
+        wanted = set(map(_group_of, hosts))
+        for group in [
+            group for group, is_running in self._is_running.items() if is_running != (group in wanted)
+        ]:
+            self._run.set_running(group, group in wanted)
+            self._run.keep_available(len(hosts) - len(hosts) // len(wanted))
+            self._is_running[group] = group in wanted
 
     def _delete(self, pod: Any) -> None:
         name, node = pod["metadata"]["name"], pod["spec"].get("nodeName")
@@ -202,6 +265,10 @@ def _describe(pod: Any, end: Any) -> str:
         return f"{subject} was deleted"
     last_line = "".join(f": {line[-300:]}" for line in end.get("message", "").strip().splitlines()[-1:])
     return f"{subject} exited ({end.get('reason')}, status {end.get('exitCode')}){last_line}"
+
+
+def _group_of(host: str) -> str:
+    return host.removeprefix("host-").rpartition("-")[0]
 
 
 def _host_of(pod: dict[str, Any]) -> str:

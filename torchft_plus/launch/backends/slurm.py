@@ -13,6 +13,8 @@ from pathlib import Path
 
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import AgentCommand, CommandBackend
+from torchft_plus.launch.backends.slurm_growth import ExtraNodes
+from torchft_plus.launch.fleet import Loss
 
 _QUERY_TIMEOUT_S = 60.0
 
@@ -24,12 +26,15 @@ class SlurmBackend(CommandBackend):
         job: The allocation's job ID. If empty, ``SLURM_JOB_ID`` is used.
         environment: The launcher's environment.
         options: Additional options for ``srun``.
+        most_extra: The most nodes to request in addition, if the run is scaled up.
 
     Raises:
         ConfigError: The allocation does not exist, or SLURM does not answer.
     """
 
-    def __init__(self, job: str, environment: Mapping[str, str], options: Sequence[str] = ()) -> None:
+    def __init__(
+        self, job: str, environment: Mapping[str, str], options: Sequence[str] = (), most_extra: int = 0
+    ) -> None:
         self._options = options
         self._job = job or environment.get("SLURM_JOB_ID", "")
         if not self._job.isdecimal():
@@ -48,11 +53,50 @@ class SlurmBackend(CommandBackend):
             r"NodeAddr=(\S+)", self._query("scontrol", "--oneliner", "show", "node", self.hosts[0])
         )
         self.neighbour = address[1] if address else self.hosts[0]
+        self._first_hosts, self._most_extra, self.can_grow = self.hosts, most_extra, most_extra > 0
+        self._extra = ExtraNodes(self._job, self._query) if self.can_grow else None
+        self._job_of: dict[str, str] = {}
+        """The job of each additional node in ``hosts``."""
+        self._update_hosts()
+
+    def acquire(self, count: int) -> None:
+        if self._extra is not None:
+            self._extra.wanted = min(self._most_extra, len(self._job_of) + count)
+
+    def release(self, spares: Sequence[str], most: int) -> list[str]:
+        """Cancel the jobs of additional nodes. The first allocation stays whole."""
+        if self._extra is None:
+            return []
+        released = [host for host in spares if host in self._job_of][:most]
+        for host in released:
+            self._extra.cancel(self._job_of[host])
+        if released:
+            self._update_hosts()
+        return released
+
+    def poll(self) -> list[Loss]:
+        self._update_hosts()
+        return super().poll()
+
+    def close(self, keep_agents: bool) -> None:
+        super().close(keep_agents)
+        if self._extra is not None:
+            self._extra.close(keep_agents)
+
+    def _update_hosts(self) -> None:
+        if self._extra is not None and (granted := self._extra.granted()) != self._job_of:
+            self._job_of, self.hosts = granted, (*self._first_hosts, *granted)
 
     def command(self, host: str, agent: AgentCommand) -> tuple[list[str], Mapping[str, str], bytes]:
         stem = str(agent.log_of(host).with_suffix(""))
         words = [
-            *("srun", f"--jobid={self._job}", f"--nodelist={host}", "--nodes=1", "--ntasks=1"),
+            *(
+                "srun",
+                f"--jobid={self._job_of.get(host, self._job)}",
+                f"--nodelist={host}",
+                "--nodes=1",
+                "--ntasks=1",
+            ),
             # Without this, a step waits for the CPUs of its predecessor, which SLURM may still list.
             "--overlap",
             *("--mpi=none", "--cpu-bind=none", "--export=ALL", f"--job-name=agent-{host}"),
@@ -80,7 +124,7 @@ class SlurmBackend(CommandBackend):
             ) from error
         if done.returncode:
             message = " ".join(done.stderr.split())
-            raise ConfigError(f"{words[0]} could not list the nodes of SLURM job {self._job}: {message}.")
+            raise ConfigError(f"{words[0]} failed for SLURM job {self._job}: {message}.")
         return done.stdout.strip()
 
 

@@ -1,0 +1,38 @@
+"""An agent's part of ``launch.host_check``."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+from launching import eventually
+
+from torchft_plus.config import RunFile
+from torchft_plus.launch.host.checker import Checker
+from torchft_plus.pb import host_pb2 as pb
+
+
+@pytest.mark.parametrize(
+    ("script", "later_s", "failure"),
+    [
+        ('test "$TORCHFT_PLUS_HOST $CUDA_VISIBLE_DEVICES $MINE" = "h 2,3 x"', 0, ""),
+        ("echo first; echo last >&2; exit 3", 0, "exit status 3: last"),
+        ("sleep 600", 1_000, "it did not end within launch.host_check_timeout_s = 300"),
+    ],
+)
+def test_the_result_of_a_check(tmp_path: Path, script: str, later_s: float, failure: str) -> None:
+    launch = {
+        "command": ["true"],
+        "host_check": ["sh", "-c", script],
+        "gpus_per_rank": 2,
+        "env": {"MINE": "x"},
+    }
+    run = RunFile.from_document(tmp_path, {"launch": launch})
+    checker, results = Checker(run, tmp_path, {"PATH": os.environ["PATH"]}), []
+    for _ in range(2):
+        checker.start(pb.CheckHost(check="id", host="h", slot=1))
+    eventually(lambda: results.extend(checker.poll(time.monotonic() + later_s)) or results)
+    assert results == [("h", pb.CheckResult(check="id", failure=failure))]
+    eventually(checker.close)

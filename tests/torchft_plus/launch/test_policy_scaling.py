@@ -1,0 +1,238 @@
+"""The restart policy under scale orders and with slow groups, and how slow groups are found."""
+
+from __future__ import annotations
+
+import json
+import random
+from dataclasses import replace
+
+import pytest
+from policy_driver import GRACE_MS, LIMITS, STOP, exited, gone, terminated
+
+from torchft_plus.config.restarts import RestartOptions
+from torchft_plus.launch.policy.budgets import HostState
+from torchft_plus.launch.policy.core import RestartPolicy
+from torchft_plus.launch.policy.groups import ACTIVE, ENDED, Phase
+from torchft_plus.launch.policy.interface import (
+    Drained,
+    Emit,
+    End,
+    HostAdded,
+    HostLost,
+    HostReleased,
+    HostUp,
+    Kill,
+    Progressed,
+    Recheck,
+    Scale,
+    Slow,
+    Start,
+    Terminate,
+)
+from torchft_plus.launch.slow_watch import find_slow
+
+
+class Run(RestartPolicy):
+    """Groups a to d, of which the first ``running`` train."""
+
+    def __init__(self, hosts="1234", running=2, size=1, grows=False, least=1, **options):
+        limits = replace(
+            LIMITS,
+            restarts=RestartOptions(**options),
+            hosts_per_replica=size,
+            can_get_hosts=grows,
+            min_replicas=least,
+        )
+        self.arguments = ("abcd", size, hosts, limits, None, "abcd"[running:])
+        super().__init__(*self.arguments)
+        self.now_ms = 0
+        self.do(*map(HostUp, hosts))
+        self.do(*map(Progressed, "abcd"[:running]))
+
+    def do(self, *events, after_ms=0):
+        self.now_ms += after_ms
+        effects = [effect for event in events for effect in self.handle(event, self.now_ms)]
+        effects += self.tick(self.now_ms)
+        self.validate()
+        return effects
+
+    def leave(self, name, status=0):
+        return self.do(*(exited(name, rank, status) for rank in range(self._ranks)), gone(name))
+
+
+def only(kind, effects):
+    return [effect for effect in effects if isinstance(effect, kind)]
+
+
+def emitted(kind, effects):
+    return [effect.fields for effect in only(Emit, effects) if effect.kind == kind]
+
+
+@pytest.mark.parametrize("status", [0, 1, -9])
+def test_a_removed_group_stays_away_however_it_ends_and_returns_on_request(status):
+    run = Run()
+    assert only(Start, run.do(Scale("", 4))) == [Start("c", ("3",)), Start("d", ("4",))]
+    run.do(Progressed("c"), Progressed("d"))
+    effects = run.do(Scale("", 3))
+    assert emitted("scale", effects)[0]["groups"] == ["a", "b", "c"] and effects[1:3] == terminated("d")
+    assert run.do(after_ms=10 * GRACE_MS) == [], "a window may be long"
+    assert not only(Start, run.leave("d", status)) and run.deadline_ms() is None and run.is_calm()
+    assert only(Start, run.do(Scale("", 4))) == [Start("d", ("4",))]
+
+
+def test_groups_that_hold_no_state_go_first_and_a_leaving_group_can_be_called_back():
+    run = Run(running=3)
+    run.leave("a", -9)
+    assert only(Terminate, run.do(Scale("", 1))) == [Terminate("c"), Terminate("a")]
+    assert not only(Start, run.do(Scale("", 3)))
+    assert only(Start, run.leave("c")) == [Start("c", ("3",))]
+
+
+@pytest.mark.parametrize(
+    ("order", "text"),
+    [
+        (Scale("x", 5), "launch.max_replicas"),
+        (Scale("x", 1), "at least 2 groups"),
+        (Scale("x", 4), "1 more working host"),
+        (Scale("x", 3, "the loader"), "the loader"),
+    ],
+)
+def test_a_refused_order_changes_nothing(order, text):
+    run = Run("123", least=2)
+    before = run.save(0)
+    (answer,) = run.do(order)
+    assert answer.fields["refused"] and text in answer.fields["text"] and run.save(0) == before
+
+
+def test_a_stop_does_not_wait_for_a_removed_group_longer_than_for_the_others():
+    run = Run()
+    run.do(Scale("", 1), STOP)
+    assert emitted("answer", run.do(Scale("", 2)))[0]["refused"]
+    assert only(Kill, run.do(after_ms=GRACE_MS)) == [Kill("a"), Kill("b")]
+
+
+def test_an_added_group_that_cannot_start_does_not_end_the_run():
+    run = Run("123", grows=True, host_wait_s=5)
+    run.do(Scale("", 4))
+    assert not only(Terminate, run.leave("c", 2) + run.do(after_ms=5_000))
+    assert [run.groups[name].phase for name in "cd"] == [Phase.STOPPED] * 2
+    effects = run.do(*(event for name in "ab" for event in (exited(name, 0, 0, True), gone(name))))
+    assert only(End, effects) == [End(True, "all groups have ended")]
+
+
+def test_hosts_are_asked_for_in_whole_groups_and_offered_back_beyond_the_spares():
+    run = Run("12345", size=2, grows=True, spare_hosts=1)
+    assert run.host_demand(0) == (0, ())
+    assert not only(Start, run.do(Scale("", 3))) and run.host_demand(0) == (2, ())
+    assert run.do(HostAdded("6"), HostAdded("7")) == [] and run.host_demand(0) == (0, ())
+    assert run.do(HostUp("7")) == [Start("c", ("5", "7"))]
+    run.do(Scale("", 2))
+    run.leave("c")
+    assert run.host_demand(0) == (0, ((("6", "5", "7"), 2),))
+    run.do(HostReleased("6"), HostReleased("7"))
+    assert run.host_demand(0) == (0, ())
+
+
+def test_a_drained_host_is_not_used_when_its_group_is_added_again():
+    run = Run("12", grows=True)
+    run.do(Drained("b"))
+    run.leave("b")
+    run.do(Scale("", 4))
+    assert run.host_demand(0).missing == 3
+    assert run.do(HostAdded("3"), HostUp("3")) == [Start("b", ("3",))]
+
+
+@pytest.mark.parametrize(
+    ("options", "slow", "action"),
+    [
+        ({}, Slow("b", 3, True), "reported"),
+        ({"on_slow": "replace"}, Slow("b", 3, False), "replaced"),
+        ({"on_slow": "replace", "hosts": "12"}, Slow("b", 3, True), "reported"),
+        ({"on_slow": "evict", "hosts": "12"}, Slow("b", 3, True), "evicted"),
+        ({"on_slow": "evict", "hosts": "12"}, Slow("b", 3, False), "reported"),
+        ({"on_slow": "evict", "hosts": "12"}, Slow("b", 3, True, "the loader"), "reported"),
+        ({"on_slow": "evict", "least": 2}, Slow("b", 3, True), "reported"),
+    ],
+)
+def test_what_is_done_about_a_slow_group(options, slow, action):
+    run = Run(**options)
+    effects = run.do(slow, slow)
+    assert [one["action"] for one in emitted("slow", effects)] == [action]
+    assert only(Terminate, effects) == [Terminate("b")] * (action != "reported")
+
+
+def test_a_group_that_is_slow_everywhere_moves_once_and_its_hosts_are_checked_again():
+    run = Run("123", on_slow="evict", host_check=("true",))
+    run.do(Slow("b", 3, True))
+    effects = run.leave("b")
+    assert (only(Recheck, effects), only(Start, effects)) == ([Recheck("2")], [Start("b", ("3",))])
+    assert emitted("slow", run.do(Progressed("b"), Slow("b", 3, True)))[0]["action"] == "evicted"
+    assert only(Recheck, run.leave("b")) == [Recheck("3")]
+    assert not only(Start, run.do(Scale("", 2))), (
+        "an operator may use an excluded host, but only after its check"
+    )
+    assert run.do(HostUp("2")) == [Start("b", ("2",))]
+
+
+@pytest.mark.parametrize(
+    ("own_s", "expected"),
+    [
+        ([1, 1.1, 0.9], []),
+        ([0.001, 0.001, 0.01], []),
+        ([3], []),
+        ([1, 1, 3], [(2, True)]),
+        ([1, 1, 1.5], [(2, False)]),
+        ([1, 2], [(1, False)]),
+        ([1, 3], [(1, True)]),
+        ([1, 1, 1, 3, 3.1], [(4, True), (3, True)]),
+        ([1] * 20 + [1.5], [(20, True)]),
+    ],
+)
+def test_who_is_slow_and_whether_the_others_are_faster_without_it(own_s, expected):
+    slow = find_slow({str(index): seconds for index, seconds in enumerate(own_s)}, max(own_s))
+    assert [(int(one.replica_id), one.is_dispensable) for one in slow] == expected
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_successor_scales_as_its_predecessor_would(seed, monkeypatch):
+    monkeypatch.setattr("torchft_plus.launch.policy.core.KILL_DEADLINE_MS", 1)
+    draw = random.Random(seed)
+    run = Run("12345", on_slow="evict", failure_window_s=5, host_wait_s=1e6, max_restarts=50, grows=seed % 2)
+    for _ in range(80):
+        name, host, now_ms = draw.choice("abcd"), draw.choice("12345"), run.now_ms + draw.randrange(500)
+        leave = [exited(name, 0, draw.choice([0, 1])), gone(name)]
+        choices = [
+            [Scale("", draw.randint(1, 4))],
+            [Progressed(name)],
+            leave,
+            [Slow(name, 3, True)],
+            [HostUp(host)],
+        ]
+        choices += [
+            [
+                HostLost(host),
+                *(
+                    gone(one.replica_id)
+                    for one in run.groups.values()
+                    if host in one.host_names and one.phase in ACTIVE
+                ),
+            ]
+        ]
+        events = draw.choices(choices, [3, 8, 6, 2, 3, 1])[0]
+        successor = RestartPolicy(*run.arguments)
+        successor.restore(json.loads(json.dumps(run.save(0))), 0, run.now_ms)
+        for one in successor._placement.hosts.values():
+            one.state = HostState.UP if one.state is HostState.EXPECTED else one.state
+        theirs = [effect for event in events for effect in successor.handle(event, now_ms)] + successor.tick(
+            now_ms
+        )
+        effects = run.do(*events, after_ms=now_ms - run.now_ms)
+        assert theirs == effects and not only(End, effects)
+        if isinstance(events[0], Scale) and not emitted("answer", effects)[0]["refused"]:
+            assert sum(one.is_live for one in run.groups.values()) == events[0].replicas
+        assert all(
+            one.is_wanted or one.phase in (*ENDED, Phase.STOPPING, Phase.KILLED)
+            for one in run.groups.values()
+        )
+        placed = [host for one in run.groups.values() for host in one.host_names]
+        assert sorted(placed + run._placement._spares.names) == list("12345")
