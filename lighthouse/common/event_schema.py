@@ -19,7 +19,14 @@ _NUMBER = int | float
 _LIST = cast("type[object]", list)
 
 RANK_EVENTS: Mapping[str, Fields] = {
-    "start": {"pid": int, "group_rank": int, "group_world_size": int, "incarnation": str, "hosts": list},
+    "start": {
+        "pid": int,
+        "group_rank": int,
+        "group_world_size": int,
+        "incarnation": str,
+        "hosts": list,
+        "min_replica_size": int | None,
+    },
     "plan": {"steps_wanted": int, "steps_per_commit": int},
     "quorum": {
         "quorum_id": int,

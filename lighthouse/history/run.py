@@ -29,6 +29,8 @@ class RunHistory:
         """The newest ``scale`` event."""
         self.fixed_split = ""
         """Why the data cannot follow another number of groups, if a loader has said so."""
+        self.min_replica_size = 0
+        """The largest that a trainer has reported. A script may set its own."""
         self._hosts: dict[str, None] = {}
         self._plan: Event | None = None
         """The newest ``plan`` event of a trainer, which is used if there is no launcher."""
@@ -55,6 +57,7 @@ class RunHistory:
             self._of_launcher(event)
         elif event.kind in ("start", "commit", "quorum"):
             self._add_group(event.replica_id)
+            self.min_replica_size = max(self.min_replica_size, event.integer("min_replica_size"))
         elif event.kind == "fixed_split":
             self.fixed_split = event.text("reason")
         elif event.kind == "plan" and self.description is None:

@@ -234,6 +234,8 @@ class LighthouseDaemon:
     async def scale(self, job_id: str, replicas: object) -> str:
         """See ``Source``."""
         job = self._named(job_id)
+        if isinstance(replicas, int) and 0 < replicas < (least := self._config.min_replicas):
+            raise ValueError(f"fewer than min_replicas ({least}) groups cannot train: stop the run instead")
         message = await job.history.scale_orders.give(replicas)
         job.log("decided", f"an operator asked for {replicas} groups; {message}", {})
         return message

@@ -1,7 +1,6 @@
 """A plain loop whose parameters count how often each sample was committed. It slows down while the file ``hold`` exists."""
 
 import json
-import os
 import time
 from pathlib import Path
 
@@ -30,7 +29,8 @@ try:
     for samples in data:
         optimizer.zero_grad()
         loss = wrapped(samples)
-        time.sleep(float(os.environ.get("STEP_S", "0.2")) * Path("hold").exists())
+        if Path("hold").exists():  # The data must outlast the test's orders, even on a busy machine.
+            time.sleep(0.08 if manager.current_step() < 150 else 2)
         loss.backward()
         if model.counts.grad is not None:
             model.counts.grad.mul_(manager.num_participants())

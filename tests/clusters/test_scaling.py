@@ -92,6 +92,31 @@ def test_a_slow_group_is_named_or_evicted(make_run: MakeRun, policy: str, action
 
 
 @pytest.mark.long
+def test_ssh_hosts_bound_the_number(make_run: MakeRun) -> None:
+    ssh = ["sh", "-c", 'for remote; do :; done; exec sh -c "$remote"', "ssh"]
+    hosts = '["127.0.0.1", "127.0.0.2"]'
+    run = make_run(1, f'max_replicas = 3\nbackend = "ssh"\nhosts = {hosts}\nssh_command = {json.dumps(ssh)}')
+    run.launch()
+    run.await_all()
+    assert "1 more working host" in run.tool("scale", "3", "--address", str(run.folder), status=2)
+    for count in (2, 1, 2):
+        scale_to(run, count)
+    assert run.finish()["failures"] == []
+
+
+@pytest.mark.long
+def test_a_loader_that_cannot_follow_makes_the_launcher_refuse(make_run: MakeRun, tmp_path: Path) -> None:
+    run, file = make_run(2), tmp_path / "run.toml"
+    file.write_text(file.read_text().replace("stand_in.py", "scaled_trainer.py"))
+    (tmp_path / "hold").touch()
+    run.launch()
+    run.await_all()
+    assert "set launch.max_replicas" in run.tool("scale", "1", "--address", str(run.folder), status=2)
+    run.await_all(time.time())
+    assert not run.events("launcher", "stopping")
+
+
+@pytest.mark.long
 def test_agents_come_late_and_the_next_launcher_keeps_the_number(make_run: MakeRun) -> None:
     bind = f"127.0.0.1:{PortPicker().pick()}"
     run = make_run(

@@ -270,6 +270,26 @@ def test_a_thousand_groups_with_names_that_are_markup(browser: Any) -> None:
         assert page.locator("img, b").count() == 0 and wrong == []
 
 
+def test_the_scale_button_sends_a_valid_number(browser: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scale(_: object, job_id: str, replicas: object) -> str:
+        return f"asked for {replicas!r}"
+
+    monkeypatch.setattr(LauncherPage, "takes_actions", lambda _: True)
+    monkeypatch.setattr(LauncherPage, "scale", scale)
+    history = history_of(begin(["a", "b"], 9), step(["a", "b"], 1, 3))
+    history.description.fields["max_replicas"] = 4
+    with served(history) as (link, _):
+        page, wrong = visit(browser, link, viewport={"width": 360, "height": 740})
+        for number, is_valid in (("5", False), ("3", True)):
+            page.get_by_label("Number of groups").fill(number)
+            check_looks(page)
+            page.get_by_role("button", name="Scale").click()
+            assert page.locator("#confirm").is_visible() == is_valid
+        page.locator("#yes").click()
+        page.get_by_text("asked for 3").wait_for()
+        assert wrong == []
+
+
 def test_a_group_that_comes_back_during_the_question_is_not_declared_gone(
     browser: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

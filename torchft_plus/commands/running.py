@@ -83,7 +83,7 @@ def _check(options: argparse.Namespace) -> int:
     if checked.has_launch:
         checked = for_launcher(checked, os.environ)
     unchecked = check(checked, thorough=True, require_files=options.require_files)
-    groups = checked.fault_tolerance.group_size or 1
+    groups = checked.launch.replicas if checked.has_launch else checked.fault_tolerance.group_size or 1
     if options.json:
         print(
             json.dumps(

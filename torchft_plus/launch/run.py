@@ -213,7 +213,7 @@ def _log_file_bytes(run_file: RunFile) -> int:
     """Return the size limit of one log file. Each process has a log and an event log, and each of those has two files."""
     launch = run_file.launch
     return max(
-        1 << 16, int(launch.log_limit_mb * 1e6) // (4 * (launch.replicas * launch.ranks_per_replica + 2))
+        1 << 16, int(launch.log_limit_mb * 1e6) // (4 * (launch.most_replicas * launch.ranks_per_replica + 2))
     )
 
 

@@ -183,6 +183,7 @@ class Supervisor:
         self._hosts = HostWatch(run, self._incarnations, self._log, self._on_host)
         self._follows_plan = chaos is not None
         history.fixed_split = history.fixed_split or saved.get("fixed_split", "")
+        history.min_replica_size = max(history.min_replica_size, saved.get("min_replica_size", 0))
         self._signals: list[int] = []
         self._last_lines: dict[str, list[str]] = {}
         self._end: End | None = None
@@ -296,6 +297,7 @@ class Supervisor:
             "policy": self._policy.save(self._offset_ms),
             "incarnations": self._incarnations.save(),
             "fixed_split": self._history.fixed_split,
+            "min_replica_size": self._history.min_replica_size,
         }
         try:
             write_handover(self._folder, state)
@@ -430,10 +432,11 @@ class Supervisor:
 
     def _scale(self, now_s: float) -> None:
         """Pass scale orders and slow groups to the policy, and its need for hosts to the backend."""
+        least = self._history.min_replica_size
         for order in self._reporter.take_orders():
-            self._decide(Scale(order.id, order.replicas, self._obstacle_to_scaling()), now_s)
+            self._decide(Scale(order.id, order.replicas, self._obstacle_to_scaling(), least), now_s)
         if slow := self._slow_watch.poll(self._history, self._policy.is_calm(), now_s):
-            self._decide(replace(slow, obstacle=self._obstacle_to_scaling()), now_s)
+            self._decide(replace(slow, obstacle=self._obstacle_to_scaling(), least=least), now_s)
         if not self._fleet.can_grow:
             return
         demand = self._policy.host_demand(int(1000 * now_s))

@@ -250,6 +250,7 @@ class Runtime:
             group_world_size=settings.group_world_size,
             incarnation=settings.incarnation,
             hosts=[socket.gethostname()],
+            min_replica_size=settings.min_replica_size,
         )
         exit_report.watch(settings)
 

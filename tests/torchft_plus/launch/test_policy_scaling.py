@@ -93,6 +93,7 @@ def test_groups_that_hold_no_state_go_first_and_a_leaving_group_can_be_called_ba
     [
         (Scale("x", 5), "launch.max_replicas"),
         (Scale("x", 1), "at least 2 groups"),
+        (Scale("x", 2, least=3), "at least 3 groups"),
         (Scale("x", 4), "1 more working host"),
         (Scale("x", 3, "the loader"), "the loader"),
     ],

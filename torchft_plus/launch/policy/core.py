@@ -358,7 +358,9 @@ class RestartPolicy:
 
     def _scale(self, order: Scale) -> None:
         added, removed = choose(self.groups.values(), order.replicas)
-        if refusal := self._refusal(order, added, bool(added or removed)):
+        # A drained or abandoned group that returns does not change the groups that the run is meant to have.
+        changes = bool(removed) or not all(group.is_wanted for group in added)
+        if refusal := self._refusal(order, added, changes):
             self._effects.append(Emit("answer", {"id": order.id, "refused": True, "text": refusal}))
             return
         for group in added:
@@ -375,7 +377,7 @@ class RestartPolicy:
         self._effects.append(Emit("answer", {"id": order.id, "refused": False, "text": text}))
 
     def _refusal(self, order: Scale, added: list[SupervisedGroup], changes: bool) -> str:
-        count, least = order.replicas, self._limits.min_replicas
+        count, least = order.replicas, max(order.least, self._limits.min_replicas)
         if self._ending:
             return "the run is ending"
         if count > len(self.groups):
@@ -449,7 +451,7 @@ class RestartPolicy:
         wish = self._options.on_slow
         if wish == "report":
             return "reported", 'launch.on_slow is "report"'
-        if sum(other.trains for other in self.groups.values()) <= self._limits.min_replicas:
+        if sum(other.trains for other in self.groups.values()) <= max(event.least, self._limits.min_replicas):
             return "reported", "too few groups would be left"
         if not group.moved_for_speed and self._placement.has_room(self._now_ms):
             return "replaced", ""

@@ -128,6 +128,8 @@ class Scale:
     replicas: int
     obstacle: str = ""
     """Why the number of groups cannot change, if the supervisor knows a reason."""
+    least: int = 1
+    """The trainers' own ``min_replica_size``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +142,8 @@ class Slow:
     is_dispensable: bool
     """Whether the others would train on more samples per second without it."""
     obstacle: str = ""
-    """As in ``Scale``."""
+    least: int = 1
+    """These two are as in ``Scale``."""
 
 
 PolicyEvent = (

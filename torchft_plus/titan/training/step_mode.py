@@ -123,6 +123,11 @@ class GradientSteps:
         self._schedule_steps = 1
         """The number of scheduler steps for the committed step."""
 
+    @property
+    def _full_shares(self) -> int:
+        """The number of shares in a full batch. A run that was scaled up may have larger ones."""
+        return self.shares if self._options.is_constant else self._context.plugin.batch_groups
+
     def prepare(self) -> None:
         """See ``StepMode``."""
 
@@ -146,7 +151,7 @@ class GradientSteps:
         manager.state.steps_are_collective = container_may_be_collective(port.optimizers)
         self._join_data()
         if self._options.budget == "tokens":
-            step_tokens = self.shares * port.accumulation_steps * port.micro_batch_tokens
+            step_tokens = self._full_shares * port.accumulation_steps * port.micro_batch_tokens
             self._budget = TokenBudget(port.total_steps, step_tokens)
             self._add_tokens(0, port.completed_steps)
 
@@ -248,7 +253,7 @@ class GradientSteps:
         if self._outcome.applied:
             self._experts.find_moves()
             optimizers = list(self._port.optimizers)
-            share = (self._outcome.micro_batches or self._outcome.contributors) / self.shares
+            share = (self._outcome.micro_batches or self._outcome.contributors) / self._full_shares
             with scaled_rates(optimizers, self._options.lr_factor(share)):
                 # Replay the container's stock step with its hooks, because its ``step`` attribute would call this
                 # method.

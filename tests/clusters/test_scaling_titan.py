@@ -1,0 +1,111 @@
+"""``torchft-plus scale`` with TorchTitan: 2, 4 and then 3 groups."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+from cluster_run import ROOT, ClusterRun, kill
+
+from torchft_plus.titan import assets
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.titan, pytest.mark.timeout(900)]
+
+RECORDER = '''
+"""Runs the plugin, and writes down the tokens of each micro-batch whose step this group committed."""
+import hashlib, json, os, re, runpy
+
+
+from torchft_plus.manager.manager import Manager
+from torchft_plus.titan.training.data import CommittedBatches
+
+drawn, give, finish = [], CommittedBatches._give, Manager.finish_step
+
+
+def recording_give(self):
+    for batch in give(self):
+        drawn.append(hashlib.sha256("".join(re.findall(r"tensor\\(.*?\\)", repr(batch), re.S)).encode()).hexdigest())
+        yield batch
+
+
+def recording_finish(self, *arguments, **named):
+    outcome = finish(self, *arguments, **named)
+    if not outcome.top_up:
+        if outcome.applied:
+            line = {"step": outcome.head.step, "positions": self.positions, "drawn": drawn * outcome.contributed}
+            with open(os.environ["REPLICA_ID"] + ".batches", "a") as file:
+                file.write(json.dumps(line) + "\\n")
+        drawn.clear()
+    return outcome
+
+
+def clearing_start(self, start=Manager.start_step):
+    drawn.clear()
+    return start(self)
+
+
+CommittedBatches._give, Manager.finish_step, Manager.start_step = recording_give, recording_finish, clearing_start
+runpy.run_module("torchft_plus.titan", run_name="__main__")
+'''
+
+
+@pytest.mark.parametrize("batch", ["elastic", "constant", "diloco"])
+def test_two_to_four_to_three_groups(make_run: Callable[..., ClusterRun], tmp_path: Path, batch: str) -> None:
+    run = make_run(2)
+    assets.make(tmp_path / "outputs/assets")
+    (tmp_path / "recorder.py").write_text(RECORDER)
+    text = (ROOT / "configs/llama3_debug_cpu.toml").read_text().partition("[launch]")[0]
+    text = text.replace("steps = 120", "steps = 100000").replace("seq_len = 64", "seq_len = 32")
+    keys = 'semi_sync_method = "diloco"\nsync_steps = 2' if batch == "diloco" else f'batch = "{batch}"'
+    (tmp_path / "run.toml").write_text(
+        f'{text}{keys}\n[launch]\nreplicas = 2\nmax_replicas = 4\nfolder = "run"\n'
+        'command = ["python", "recorder.py", "--job.config_file", "run.toml"]\n'
+        'preload = ["torchft_plus.titan.preload"]\n'
+    )
+
+    def longest_step_s(since: float) -> float:
+        times = [one["time"] for one in run.events("replica_0.0", "commit")]
+        return max(later - earlier for earlier, later in pairwise(times) if later > since)
+
+    def scale(count: int) -> None:
+        run.tool("scale", str(count), "--address", str(run.folder))
+        since, run.names = run.events("launcher", "scale")[-1]["time"], [f"replica_{i}" for i in range(count)]
+        run.until(
+            lambda: all(run.events(f"{name}.0", "commit", since) for name in run.names), "all groups", 300
+        )
+        run.await_all(time.time())
+        print(f"{batch}, to {count} groups: the longest step took {longest_step_s(since):.3f} s")
+
+    run.launch()
+    run.await_all()
+    scale(4)
+    since = kill(run.life("replica_2")["pids"] + run.life("replica_3")["pids"])
+    run.await_life("replica_3", since)
+    print(f"{batch}, two groups killed and back: the longest step took {longest_step_s(since):.3f} s")
+    scale(3)
+    run.tool("stop", "--address", str(run.folder))
+    run.launcher.wait(120)
+    summary = json.loads((run.folder / "summary.json").read_text())
+    assert (summary["lost_steps"], summary["digests"]["unequal"]) == ([], 0) and summary["digests"][
+        "compared"
+    ] > 20
+    assert sorted(one["replica_id"] for one in summary["failures"]) == ["replica_2", "replica_3"], (
+        "only the kills"
+    )
+
+    lines = [
+        json.loads(line) for file in tmp_path.glob("*.batches") for line in file.read_text().splitlines()
+    ]
+    drawn, by_step = Counter(one for line in lines for one in line["drawn"]), defaultdict(int)
+    for line in lines:
+        by_step[line["step"]] += len(line["drawn"])
+    positions = max(lines, key=lambda line: line["step"])["positions"]
+    assert set(drawn.values()) == {1} and len(positions) == 4
+    # A killed group may have committed its last step without writing it down.
+    assert 0 <= sum(positions.values()) - len(drawn) <= 4
+    assert batch != "constant" or set(positions.values()) == {max(by_step)}
