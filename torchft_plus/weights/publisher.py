@@ -17,7 +17,7 @@ from lighthouse.pb import lighthouse_pb2 as pb
 from torchft_plus.state.errors import StateError
 from torchft_plus.weights.link import Link, held
 from torchft_plus.weights.manifest import Manifest, Version, digest_of
-from torchft_plus.weights.server import Part, Shelf, WeightServer
+from torchft_plus.weights.server import Part, Shelf, WeightServer, allocate
 from torchft_plus.weights.tensors import Tensors, lay_out
 
 _CALL_S = 5.0
@@ -150,8 +150,7 @@ class Publisher:
             if freed.part.manifest.shards == layout.shards:
                 return freed.part.memory
             del freed
-        # The gaps between tensors must be equal in all groups.
-        return torch.zeros(layout.size_bytes, dtype=torch.uint8, device="cpu")
+        return allocate(layout.size_bytes)  # The gaps between tensors must be zero in all groups.
 
     def _offer(self, head: Head, published_s: float, layout: Manifest, memory: torch.Tensor) -> None:
         data, pieces = memory.numpy().data, range(-(-layout.size_bytes // layout.piece_bytes))

@@ -11,6 +11,7 @@ import secrets
 import socket
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -43,13 +44,14 @@ from torchft_plus.weights.manifest import (
     join,
     version_digest,
 )
-from torchft_plus.weights.server import Part, Shelf, WeightServer
+from torchft_plus.weights.server import Part, Shelf, WeightServer, allocate
 from torchft_plus.weights.tensors import Tensors, named_tensors
 
 logger = logging.getLogger(__name__)
 
 WORKER_VARIABLE = "TORCHFT_PLUS_WORKER"
 _POLL_S = 1.0
+_COPY_THREADS, _BYTES_PER_THREAD = 4, 16 << 20
 _ATTEMPTS = 3
 """A call makes this many attempts to download, even if ``wait_s`` has passed."""
 
@@ -68,6 +70,17 @@ class _Staged:
             for rank, shard in self.tensors[name].blocks:
                 shard.within(into).copy_(shard.view(self.parts[rank].memory))
         return into
+
+    def load(self, target: dict[str, torch.Tensor]) -> None:
+        """Copy all tensors. On one thread, a copy in host memory takes more than half as long as the download."""
+        size_bytes = sum(tensor.nbytes for tensor in target.values())
+        threads = min(_COPY_THREADS, os.cpu_count() or 1, size_bytes // _BYTES_PER_THREAD)
+        if threads > 1 and torch.get_num_threads() == 1 and all(one.is_cpu for one in target.values()):
+            with ThreadPoolExecutor(threads, "weights-copy") as pool:
+                list(pool.map(self.copy, target, target.values()))
+        else:
+            for name, tensor in target.items():
+                self.copy(name, tensor)
 
 
 class WeightReader:
@@ -134,7 +147,7 @@ class WeightReader:
         self._serves, self._timeout_s, self._id = serve, timeout_s, secrets.token_hex(16)
         self._held: tuple[Version, float] | None = None
         """The version in use, and when it was published."""
-        self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self._memory = allocate(0)
         self._parts: list[Part] = []
         self._direct = self._closed = False
         self.received_bytes: dict[str, int] = {}
@@ -172,8 +185,7 @@ class WeightReader:
             return None
         target = self._check(staged.tensors)  # It may have changed during the download.
         self._held = None  # If the copy is interrupted, the target holds no version.
-        for name, tensor in target.items():
-            staged.copy(name, tensor)
+        staged.load(target)
         self._hold(staged)
         return staged.version
 
@@ -206,7 +218,7 @@ class WeightReader:
         self._shelf.offer(())
         if self._server is not None:
             self._server.close()
-        self._parts, self._memory = [], self._memory.new_empty(0)
+        self._parts, self._memory = [], allocate(0)
 
     def __enter__(self) -> WeightReader:
         return self
@@ -301,8 +313,7 @@ class WeightReader:
         self._shelf.offer((), more_coming=True)
         sizes = [manifest.size_bytes for manifest in manifests.values()]
         if sum(sizes) != len(self._memory):
-            self._memory = self._memory.new_empty(0)  # Free the old copy first.
-            self._memory = self._memory.new_empty(sum(sizes))
+            self._memory = allocate(sum(sizes))
         return {
             digest: Part(digest, encoded[digest], manifest, memory, set(range(len(manifest.checksums))))
             for (digest, manifest), memory in zip(manifests.items(), self._memory.split(sizes), strict=True)

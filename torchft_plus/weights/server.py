@@ -9,6 +9,8 @@ while a piece is sent, so its owner may overwrite the memory at any time. The re
 
 from __future__ import annotations
 
+import contextlib
+import mmap
 import re
 import socket
 import threading
@@ -31,6 +33,14 @@ PATH = "/v1/weights/"
 _REMEMBERED = 1024
 _WAIT_S = 0.2
 """How long a request waits for a piece that is still being downloaded."""
+
+
+def allocate(size_bytes: int) -> torch.Tensor:
+    """Return zeroed host memory for parts. Huge pages make its first use and its transfers cheaper."""
+    pages = mmap.mmap(-1, max(1, size_bytes), flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    with contextlib.suppress(OSError, AttributeError):  # not supported on this system
+        pages.madvise(mmap.MADV_HUGEPAGE)
+    return torch.frombuffer(pages, dtype=torch.uint8)[:size_bytes]
 
 
 @dataclass(eq=False, slots=True)

@@ -6,8 +6,10 @@ import copy
 import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
+import grpc
 import pytest
 import torch
 from run_security import TOKEN, make_security
@@ -147,6 +149,22 @@ def test_a_resumed_run_publishes_its_first_step(manager):
     assert weights.version.head == Head(5, 1)
 
 
+def test_a_state_that_awaits_its_check_is_not_published(manager, monkeypatch):
+    manager.restore_head(Head(5, 1))
+    manager.state.register_module("model", model := network(0))
+    weights = manager.publish("policy", model, every=None)
+    manager.start_quorum()
+    core = manager._loop.core
+    with_a_peer = type(core.quorum)(replica_world_size=2)
+    manager._publishing._caught_up_step = 4
+    for flags in ({"catching_up": True}, {"unverified": True}, {"check_comes": True, "quorum": with_a_peer}):
+        with monkeypatch.context() as patch:
+            for name, value in flags.items():
+                patch.setattr(core, name, value)
+            assert not weights.publish() and weights.version is None
+    assert weights.publish()
+
+
 def test_bad_arguments_are_refused(manager):
     model = network(0)
     for arguments, error, named in [
@@ -222,6 +240,16 @@ def test_a_mismatch_names_the_tensor_and_keeps_the_version(run, change, named):
     with pytest.raises(WeightMismatchError, match=named):
         reader.update(WAIT_S)
     assert reader.version == first and own["a"].tolist() == [3, 3]
+
+
+def test_a_large_model_is_loaded_by_several_threads(run, monkeypatch):
+    monkeypatch.setattr("torchft_plus.weights.reader._BYTES_PER_THREAD", 1)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
+    model, own = network(0), network(1)
+    run.publisher(model)
+    run.publish(1)
+    assert run.reader(own).update(WAIT_S)
+    assert_holds(own, model.state_dict())
 
 
 def test_the_learners_send_two_copies_however_many_read(run):
@@ -338,6 +366,18 @@ def test_a_reader_without_the_token_is_refused(run, token):
         connection._answer(1 << 20)
     connection.close()
     assert refusal.value.status == 401
+
+
+def test_a_lighthouse_without_the_call_is_named_as_too_old():
+    server = grpc.server(ThreadPoolExecutor(1))
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    server.start()
+    with (
+        WeightReader("policy", lighthouse_addr=address) as reader,
+        pytest.raises(LighthouseRefused, match="too old"),
+    ):
+        list(reader.stream(WAIT_S))
+    server.stop(0).wait()
 
 
 def test_weights_travel_under_tls(tmp_path):
