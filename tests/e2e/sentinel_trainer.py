@@ -15,6 +15,7 @@ import signal
 import sys
 import time
 from datetime import timedelta
+from functools import partial
 from types import FrameType
 
 import torch
@@ -23,6 +24,7 @@ from torch import nn
 from trainer import build_model, setting, shard
 
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+from torchft_plus.manager.agent.system import SYSTEM
 
 
 def flip(tensor: torch.Tensor) -> None:
@@ -57,6 +59,8 @@ def main() -> None:
     inner = torch.optim.AdamW(model.parameters(), lr=0.01)
     optimizer = Optimizer(manager, inner)
     ballast = torch.zeros(setting("STATE_MB", 0) * 262_144)
+    if len(ballast):  # It must make the download last, although it is constant.
+        SYSTEM.fetch_state = partial(SYSTEM.fetch_state, only_differing=False)
     manager.state.register_tensors("ballast", lambda: {"ballast": ballast}, advanced_by_optimizer=True)
     seed = sum(manager.replica_id().encode())
     own = torch.zeros(256)

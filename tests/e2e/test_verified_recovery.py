@@ -30,7 +30,7 @@ def bring_back(cluster: Cluster, group: str, ranks: int = 1, **settings: object)
 @pytest.mark.parametrize(
     ("inner", "ranks", "options"),
     [
-        ("trainer.py", 2, {"fsdp": 1, "state_mb": 12}),
+        ("trainer.py", 2, {"fsdp": 1, "state_mb": 12, "skips_ballast": 1}),
         pytest.param("diloco_trainer.py", 1, {"step_ms": 3, "fragments": 2}, marks=LONG),
     ],
     ids=["fsdp", "diloco"],
@@ -48,8 +48,8 @@ def test_a_wrong_replay_is_dropped_once_and_later_recoveries_do_not_replay(
     finish(cluster, GROUPS, [A], ranks)
     assert not cluster.events(A, "skip") and not cluster.events(A, "divergence")
     if "state_mb" in options:
-        whole, differing, _ = (event["size_bytes"] for event in cluster.events(B, "fetched"))
-        assert 0 < differing <= whole - (8 << 20), "the constant tensor was fetched again"
+        sizes = [event["size_bytes"] for event in cluster.events(B, "fetched")]
+        assert sizes and all(0 < size < 4 << 20 for size in sizes), "the constant tensor was fetched"
     else:
         assert_no_inner_step_lost(cluster, A)
 

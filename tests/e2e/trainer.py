@@ -1,7 +1,8 @@
 """A plain PyTorch training loop on torchft_plus, for tests that kill it. One rank of one replica group.
 
 Environment: what Manager reads, and TRAINER_STEPS, TRAINER_STEP_MS (sleep in each step, a stand-in for computing), TRAINER_WIDTH
-(of the model), TRAINER_STATE_MB (ballast in the state), TRAINER_TIMEOUT_MS, TRAINER_FSDP (1: FSDP2 inside the group),
+(of the model), TRAINER_STATE_MB (ballast in the state), TRAINER_SKIPS_BALLAST (1: a joiner that has it does not fetch it),
+TRAINER_TIMEOUT_MS, TRAINER_FSDP (1: FSDP2 inside the group),
 TRAINER_CHECKPOINT_EVERY (so many steps a checkpoint is written to the folder TRAINER_CHECKPOINTS, and loaded at the start;
 0: never), TRAINER_GIL_DEADLOCK_AFTER (so many steps of this process it holds the GIL for ever;
 0: never).
@@ -15,6 +16,7 @@ import os
 import sys
 import time
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,7 @@ from torch import nn
 
 from lighthouse.common.messages import Head
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+from torchft_plus.manager.agent.system import SYSTEM
 
 
 def setting(name: str, default: int) -> int:
@@ -105,6 +108,10 @@ def main() -> None:
     scheduler = torch.optim.lr_scheduler.ExponentialLR(inner, 0.99)
     manager.state.register_values("scheduler", scheduler.state_dict, scheduler.load_state_dict)
     ballast = torch.zeros(setting("STATE_MB", 0) * 262_144)
+    if len(ballast) and not setting(
+        "SKIPS_BALLAST", 0
+    ):  # It must make the download last, although it is constant.
+        SYSTEM.fetch_state = partial(SYSTEM.fetch_state, only_differing=False)
     manager.state.register_tensors("ballast", lambda: {"ballast": ballast}, advanced_by_optimizer=True)
     replica = manager.replica_id()
     checkpoint_every = setting("CHECKPOINT_EVERY", 0)

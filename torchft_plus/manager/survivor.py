@@ -128,7 +128,8 @@ def is_unwinding() -> bool:
 
 def keep_shard(state: StateRegistry, head: Head) -> None:
     """Keep a copy of the state's bytes after the Manager has ended, and let the model be collected."""
-    kept.keep(state, head)
+    logger.info("keeping this rank's shard of step %d, so that only what changes is fetched", head.step)
+    kept.keep(state)
     faults.forget_state()
     for optimizer in state.optimizers():
         for parameter in (one for group in optimizer.param_groups for one in group["params"]):

@@ -95,7 +95,7 @@ class RankFiles:
             signature = manifest.signature | {"torch": state.signature()["torch"]}
             plan = state.plan_load(replace(manifest, signature=signature))
             state.begin_load(plan.manifest)
-            plan.copy_from([data[spec.offset : spec.end] for spec in manifest.tensors])
+            plan.copy_from(data)
             plan.finish()
             state.apply_values(manifest.values)
             state.apply_tensors(plan)

@@ -82,6 +82,33 @@ def test_the_next_piece_is_copied_while_one_is_sent() -> None:
     run_ranks(_pipeline, 1)
 
 
+def _adapters(rank: Rank) -> None:
+    def replica(value: float) -> tuple[StateRegistry, torch.nn.ParameterList]:
+        registry, model = _replica(1.0)
+        model.extend(torch.arange(5.0, device="cuda") * value + index for index in range(100))
+        model[3].data[-1] += value * MB
+        registry.register_tensors("small", lambda: dict(list(model.state_dict().items())[4:]))
+        return registry, model
+
+    Fake()["jitter_us"] = 200
+    (donor, model), (joiner, received) = replica(1.0), replica(0.0)
+    server, reads, cpu = _serve(donor), [], torch.Tensor.cpu
+    torch.Tensor.cpu = lambda tensor: (reads.append(tensor.device.type), cpu(tensor))[1]
+    torch.Tensor.item = torch.Tensor.tolist = None
+    server.acquire(HEAD, 0, None).manifest()
+    del torch.Tensor.cpu, torch.Tensor.item, torch.Tensor.tolist
+    assert reads == ["cuda"]
+    report = fetch_state(joiner, HEAD, [server.address])
+    assert report.size_bytes == 12 * MB + 100 * 20 and not joiner.overwritten()
+    joiner.apply_tensors(report.plan)
+    assert all(torch.equal(one, theirs) for one, theirs in zip(received, model, strict=True))
+    assert (Fake()["violations"], Fake()["helper_launches_on_default_stream"]) == (0, 0)
+
+
+def test_one_read_digests_a_version_and_only_what_differs_is_fetched() -> None:
+    run_ranks(_adapters, 1)
+
+
 def _record(rank: Rank) -> None:
     joiner, model = _replica(0.0)
     catch_up, optimizer = CatchUp(joiner, 200 * MB), torch.optim.SGD(model.parameters())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import closing, nullcontext
 
 import pytest
@@ -12,7 +13,10 @@ from torchft_plus.state import StateRegistry
 from torchft_plus.state.donor.server import StateServer
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.catch_up import CatchUp
+from torchft_plus.state.model import digest
+from torchft_plus.state.model.checksums import Hasher
 from torchft_plus.state.model.manifest import PIECE_BYTES
+from torchft_plus.state.transport.pieces import HttpChannel
 
 
 def state_of(tensors: dict[str, torch.Tensor]) -> StateRegistry:
@@ -22,28 +26,121 @@ def state_of(tensors: dict[str, torch.Tensor]) -> StateRegistry:
     return registry
 
 
-@pytest.mark.parametrize(
-    ("spoilt", "pieces"), [("", 2), ("a", 4), ("b", 4), ("ac", 5), ("abcd", 6), ("d", 2)]
-)
-def test_only_pieces_with_a_differing_or_unshared_tensor_are_fetched(spoilt: str, pieces: int) -> None:
-    """Each tensor takes one piece and a half; "b" and "c" begin in pieces 1 and 3, and "d" in piece 4."""
+def transfer(donor: StateRegistry, joiner: StateRegistry) -> int:
+    """Return the bytes fetched."""
+    with closing(StateServer(donor)) as server:
+        serve(server, head_at(1))
+        report = fetch(joiner, head_at(1), server.address)
+        assert server.before_update() == 0, "the donor copies nothing for a reader that has everything"
+    apply(joiner, report)
+    return report.size_bytes
+
+
+def bits(tensor: torch.Tensor) -> bytes:
+    return tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
+
+
+@pytest.mark.parametrize("place", [0, -1])
+@pytest.mark.parametrize("changed", ["", "a", "b", "ac", "abcd", "d"])
+def test_only_differing_and_unshared_tensors_are_fetched(changed: str, place: int) -> None:
+    """Each tensor takes one piece and a half, and a single bit differs."""
     torch.manual_seed(0)
     theirs = {name: torch.rand(3 * PIECE_BYTES // 8) for name in "abcd"}
     ours = {name: tensor.clone() for name, tensor in theirs.items()}
-    for name in spoilt:
-        ours[name][-1] += 1
-    with closing(StateServer(state_of(theirs))) as server:
-        serve(server, head_at(1))
-        report = fetch(registry := state_of(ours), head_at(1), server.address, only_differing=True)
-    apply(registry, report)
+    for name in changed:
+        ours[name].view(torch.int32)[place] ^= 1
+    assert transfer(state_of(theirs), state_of(ours)) == len({*changed, "d"}) * 3 * PIECE_BYTES // 2
     assert all(torch.equal(ours[name], theirs[name]) for name in theirs)
-    assert report.size_bytes == pieces * PIECE_BYTES
 
 
-@pytest.mark.parametrize("forgets", [False, True])
-def test_a_callable_that_does_not_load_everything_is_refused(forgets: bool) -> None:
+@pytest.mark.parametrize("layers", [3, 40])
+def test_of_a_frozen_base_only_the_adapters_are_fetched(layers: int) -> None:
+    """The base has buffers and transposed weights. With 40 layers, its biases and the adapters travel in batches."""
+
+    def replica(trained: bool):
+        torch.manual_seed(0)
+        model = torch.nn.ModuleList(torch.nn.Linear(128, 64).requires_grad_(False) for _ in range(layers))
+        for layer in model:
+            layer.transposed = torch.nn.Parameter(torch.rand(96, 64).t(), requires_grad=False)
+            layer.register_buffer("table", torch.rand(5_000))
+            layer.lora = torch.nn.Parameter(torch.rand(16))
+        optimizer, registry = torch.optim.Adam([layer.lora for layer in model]), StateRegistry()
+        if trained:
+            sum(layer.lora.square().sum() for layer in model).backward()
+            optimizer.step()
+        registry.register_module("model", model)
+        registry.register_optimizer("optimizer", optimizer)
+        return registry, model, optimizer
+
+    (donor, model, optimizer), (joiner, own_model, own_optimizer) = replica(True), replica(False)
+    assert transfer(donor, joiner) == layers * (3 * 64 + 4)
+    torch.testing.assert_close(own_model.state_dict(), model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(
+        own_optimizer.state_dict()["state"], optimizer.state_dict()["state"], rtol=0, atol=0
+    )
+
+
+def small_tensors(seed: int) -> dict[str, torch.Tensor]:
+    """Random bits, including NaNs, in interleaved dtypes, shapes and layouts. The float64 ones fill two batches."""
+    generator, tensors = torch.Generator().manual_seed(seed), {}
+    kinds = [(torch.float64, (32, 64)), (torch.bfloat16, (3, 5)), (torch.float32, ()), (torch.int8, (7,))]
+    for index in range(65 * 6):
+        dtype, shape = [*kinds, (torch.complex64, (2,)), (torch.float32, (0, 2))][index % 6]
+        size_bytes = math.prod(shape) * dtype.itemsize
+        data = torch.randint(256, (size_bytes + 8,), dtype=torch.uint8, generator=generator)[:size_bytes]
+        tensor = data.view(dtype).view(shape)
+        tensors[str(index)] = tensor.t().contiguous().t() if (index + seed) % 5 == 0 else tensor
+    return tensors
+
+
+def test_small_tensors_arrive_bit_for_bit_in_a_few_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    theirs, ours = small_tensors(1), small_tensors(2)
+    donor, joiner, buffers = StateRegistry(), StateRegistry(), []
+    donor.register_tensors("x", lambda: theirs)
+    joiner.register_tensors("x", lambda: ours)
+    send = HttpChannel.send
+    monkeypatch.setattr(HttpChannel, "send", lambda *given: (buffers.extend(given[2]), send(*given)))
+    assert transfer(donor, joiner) == sum(tensor.nbytes for tensor in theirs.values())
+    assert all(bits(ours[name]) == bits(theirs[name]) for name in theirs if theirs[name].numel())
+    assert len(buffers) == 65 + 5, "the complex tensors are sent one by one"
+    assert transfer(donor, joiner) == 0
+    ours["1"].view(torch.int16)[2, 4] ^= 1
+    assert transfer(donor, joiner) == 65 * 30
+
+
+@pytest.mark.parametrize("change", [lambda one: one.data.zero_(), lambda one: setattr(one, "data", -one)])
+def test_a_skipped_tensor_that_changes_during_the_fetch_fails_it(change) -> None:
+    theirs = {name: torch.ones(100) for name in "abcd"}
+    ours = {name: torch.ones(100) for name in "abcd"}
+    with closing(StateServer(state_of(theirs))) as server, pytest.raises(StateError, match="digest differs"):
+        serve(server, head_at(1))
+        fetch(state_of(ours), head_at(1), server.address, on_progress=lambda *_: change(ours["a"]))
+
+
+def test_an_accelerators_checksum_catches_what_one_sum_misses() -> None:
+    """Two words are changed so that their products with the first table cancel."""
+    table = digest._table(torch.device("cpu"), 0).numpy()
+    low = table % (1 << 33)
+    order = low.argsort()
+    pair = (low[order][1:] == low[order][:-1]).argmax()
+    first, second = torch.zeros(2, len(table), dtype=torch.int32)
+    first[order[pair]] = second[order[pair + 1]] = -(1 << 31)
+    data = [first.view(torch.uint8), second.view(torch.uint8)]
+    assert digest.chunk_sums(data[0]) == digest.chunk_sums(data[1])
+    hasher = Hasher()
+    for index, one in enumerate(data):
+        hasher.add((index, 0, 0), one, "xpu")
+    assert len(set(hasher.finish().values())) == 2
+
+
+@pytest.mark.parametrize("layers", [1, 20])
+@pytest.mark.parametrize("forgets", ["", "model", "optimizer"])
+def test_a_callable_that_does_not_load_everything_is_refused(forgets: str, layers: int) -> None:
     def registered(trained: bool) -> StateRegistry:
-        model, registry = torch.nn.Linear(3, 2), StateRegistry()
+        model, registry = (
+            torch.nn.Sequential(*(torch.nn.Linear(3, 3) for _ in range(layers))),
+            StateRegistry(),
+        )
         optimizer = torch.optim.Adam(model.parameters())
         if trained:
             model(torch.ones(3)).sum().backward()
@@ -51,7 +148,9 @@ def test_a_callable_that_does_not_load_everything_is_refused(forgets: bool) -> N
 
         def load(state) -> None:
             model.load_state_dict(state["model"])
-            if not forgets:
+            if forgets == "model":
+                model[0].bias.data.zero_()
+            if forgets != "optimizer":
                 optimizer.load_state_dict(state["optimizer"])
 
         registry.register_state_dict(
@@ -66,5 +165,5 @@ def test_a_callable_that_does_not_load_everything_is_refused(forgets: bool) -> N
         serve(server, head_at(1))
         report = fetch(registry, head_at(1), server.address)
     assert catch_up.take_values(0)
-    with pytest.raises(StateError, match="user/optimizer") if forgets else nullcontext():
+    with pytest.raises(StateError, match=f"user/{forgets}") if forgets else nullcontext():
         assert catch_up.replay(report)

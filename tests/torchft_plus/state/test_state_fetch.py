@@ -296,6 +296,7 @@ def test_donors_of_another_head_or_with_another_state_are_told_apart(
         joiner.registry,
         head_at(4),
         *addresses,
+        only_differing=False,
         on_progress=lambda *_: until(lambda: "differs" in caplog.text),
     )
     assert any("its manifest differs from that of" in note for note in report.notes)

@@ -1,53 +1,45 @@
-"""What a surviving rank has kept saves its fetch only if it is, bit for bit, what the donors have."""
+"""What a surviving rank has kept is not fetched again, wherever it is bit for bit what the donors have."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from contextlib import closing
 
 import pytest
 import torch
+from state_replicas import apply, fetch, head_at, serve
 
-from lighthouse.common.messages import Head
-from torchft_plus.state import StateRegistry
+from torchft_plus.state import StateRegistry, StateServer
 from torchft_plus.state.joiner import kept
-from torchft_plus.state.model.load_plan import LoadPlan
-from torchft_plus.state.model.manifest import Manifest
 
-HEAD = Head(12, 5 << 32)
-THEIRS = torch.arange(6.0)
+THEIRS = {"w": torch.arange(6.0), "frozen": torch.arange(100.0)} | {
+    f"small {index}": torch.full((2,), index, dtype=torch.int16) for index in range(40)
+}
 
 
-def registry_of(tensor: torch.Tensor) -> StateRegistry:
+def registry_of(tensors: dict[str, torch.Tensor]) -> StateRegistry:
     registry = StateRegistry()
-    registry.register_tensors("x", lambda: {"w": tensor})
+    registry.register_tensors("x", lambda: tensors)
     return registry
 
 
-def plan_into(target: torch.Tensor) -> LoadPlan:
-    """For the donors' state, with the digest that a complete fetch of it would have."""
-    donor = registry_of(THEIRS.clone())
-    snapshot = donor.snapshot()
-    manifest = Manifest(HEAD, donor.signature(), snapshot.specs(), 0, snapshot.values, snapshot.trees)
-    digest = donor.plan_load(manifest).state_digest()
-    return registry_of(target).plan_load(replace(manifest, state_digest=digest))
+def fetched_bytes() -> int:
+    ours = {name: torch.full_like(tensor, -1) for name, tensor in THEIRS.items()}
+    with closing(StateServer(registry_of(THEIRS))) as server:
+        serve(server, head_at(1))
+        report = fetch(registry := registry_of(ours), head_at(1), server.address)
+    apply(registry, report)
+    assert all(torch.equal(ours[name], THEIRS[name]) for name in THEIRS)
+    return report.size_bytes
 
 
 def test_the_same_state_is_used_once() -> None:
-    kept.keep(registry_of(THEIRS.clone()), HEAD)
-    assert kept.fill(plan_into(target := torch.zeros(6))) and torch.equal(target, THEIRS)
-    assert not kept.fill(plan_into(torch.zeros(6)))
+    kept.keep(registry_of(THEIRS))
+    assert [fetched_bytes(), fetched_bytes()] == [0, 24 + 400 + 160]
 
 
 @pytest.mark.parametrize(
-    ("tensor", "head"),
-    [
-        (torch.tensor([0.0, 1, 2, 3, 4, 4.5]), HEAD),
-        (THEIRS, Head(11, 5 << 32)),
-        (THEIRS, Head(12, 4 << 32)),
-        (THEIRS[:5], HEAD),
-    ],
-    ids=["half updated", "an older step", "another lineage", "another shape"],
+    "tensor", [torch.tensor([0.0, 1, 2, 3, 4, 4.5]), torch.arange(5.0)], ids=["half updated", "another shape"]
 )
-def test_any_other_is_fetched(tensor: torch.Tensor, head: Head) -> None:
-    kept.keep(registry_of(tensor.clone()), head)
-    assert not kept.fill(plan_into(torch.zeros(6)))
+def test_only_a_tensor_that_differs_is_fetched(tensor: torch.Tensor) -> None:
+    kept.keep(registry_of(THEIRS | {"w": tensor}))
+    assert fetched_bytes() == 24

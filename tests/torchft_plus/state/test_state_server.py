@@ -121,6 +121,8 @@ def test_manifest_and_list(donor: tuple[Replica, StateServer, str]) -> None:
         ("/3-77/release?reader=a&start=-1&end=3", "POST", 400, "start=N"),
         ("/3-77/pieces?reader=a&first=0&last=99999999999999999999", "GET", 400, "last=N"),
         ("/3-77/pieces?reader=a&first=0&last=2", "GET", 416, "no pieces 0 <= i < 2"),
+        ("/3-77/pieces?reader=a&first=0&last=1&start=8&end=8", "GET", 416, "start must lie in piece 0"),
+        ("/3-77/pieces?reader=a&first=0&last=1&end=4000000", "GET", 416, "start must lie in piece 0"),
         ("/3-77/pieces?reader=a&first=1&last=1", "GET", 416, "no pieces 1 <= i < 1"),
         ("/3-77/release?start=0&end=9", "POST", 400, "?reader=NAME"),
         ("/3-77?reader=" + "a" * 100, "GET", 400, "1 to 64 characters"),

@@ -72,8 +72,6 @@ class Fetcher:
         """Grows while a download makes progress. Concurrent connections may make it undercount."""
         self.share = 0.0
         """The share of the state that the last fetch has received."""
-        self.only_differing = False
-        """The tensors hold a rejected replay, so some of them (frozen ones) are right and need not be fetched."""
 
     def start(self, head: Head, donors: list[str]) -> None:
         """Start fetching ``head``. A running fetch of the same head continues, and uses the new donors if it fails."""
@@ -158,7 +156,6 @@ class Fetcher:
             on_bytes=self._count_bytes,
             security=self._security,
             transport=self._transport,
-            only_differing=self.only_differing,
         )
         with self._lock:
             if cancel.is_set():

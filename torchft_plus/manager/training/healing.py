@@ -145,7 +145,6 @@ class Healing:
     def caught_up(self) -> None:
         """Reset the recovery state, now that this group has caught up."""
         self._fetcher.reset()
-        self._fetcher.only_differing = False
         self._catch_up.reset()
         self._failures.clear()
         if self._overflowed:

@@ -447,7 +447,6 @@ class StepLoop:
             self._sentinel.retry(command.retry)
             if command.retry.rejected:
                 self._forget_state()
-                self._fetcher.only_differing = True
                 self._catch_up.abandon()  # The command to join follows the commit.
             if command.retry.top_up:
                 return StepOutcome(self.core.head, top_up=tuple(command.retry.top_up))

@@ -40,6 +40,7 @@ class ReaderSession:
     - ``GET .../manifest?reader=NAME&wait_ms=N``: the manifest. Waits for a step boundary.
     - ``GET .../pieces?reader=NAME&first=I&last=J``: pieces of the data, each followed by its xxh3_128 (16 bytes)
       and 48 zeros. An all-zero checksum means that the piece changed while it was sent and must be requested again.
+      With ``start=A&end=B``, only these bytes of the first and the last piece are sent.
     - ``GET /v1/transport/NAME``: opens a ``PieceTransport``, which then carries the pieces requested with
       ``via=NAME``.
     - ``POST .../release?reader=NAME&start=A&end=B``: reports that the reader has verified this range of the data.
@@ -167,7 +168,10 @@ class ReaderSession:
         first, last = request.integer("first"), request.integer("last")
         if not first < last <= -(-version.size_bytes // PIECE_BYTES):
             raise HttpError(416, f"the version has no pieces {first} <= i < {last}")
-        start, end = first * PIECE_BYTES, min(last * PIECE_BYTES, version.size_bytes)
+        whole_end = min(last * PIECE_BYTES, version.size_bytes)
+        start, end = request.integer("start", first * PIECE_BYTES), request.integer("end", whole_end)
+        if not (start < end <= whole_end and (start // PIECE_BYTES, -(-end // PIECE_BYTES)) == (first, last)):
+            raise HttpError(416, f"start must lie in piece {first}, and end after it in piece {last - 1}")
         channel = self._channels.get(request.query.get("via", "http"))
         if channel is None:
             raise HttpError(400, "via names a transport that this connection has not opened")

@@ -18,20 +18,28 @@ from __future__ import annotations
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cache, partial
 from threading import Condition, Lock
 
 import torch
 
 from lighthouse.common.messages import Head
 from torchft_plus.state.donor.ranges import RangeSet
-from torchft_plus.state.donor.version_memory import VersionMemory
-from torchft_plus.state.model.digest import range_digest, state_digest
-from torchft_plus.state.model.load_plan import tensor_digest
+from torchft_plus.state.donor.version_memory import Piece, VersionMemory
+from torchft_plus.state.model.checksums import (
+    Hasher,
+    Range,
+    checksums_from,
+    ranges_of,
+    shared_indices,
+    state_digest,
+)
+from torchft_plus.state.model.collection import collection_paused
 from torchft_plus.state.model.manifest import Manifest, head_name, safetensors_header
+from torchft_plus.state.model.segments import segments_of, with_batches_last
 from torchft_plus.state.model.snapshot import Snapshot
 
 _MAX_READERS = 256
+_NO_BYTES = torch.empty(0, dtype=torch.uint8, device="cpu")
 
 
 @dataclass(slots=True)
@@ -85,8 +93,12 @@ class Version:
         self.copies_ahead = False
         """Whether the store has started a thread for ``copy_ahead``."""
         self._changed = changed
+        snapshot = with_batches_last(snapshot)
         self.specs = snapshot.specs()
-        self.memory = VersionMemory(head_name(head), self.specs, snapshot.entries, self.needs, changed, block)
+        self._segments = segments_of(self.specs)
+        self.memory = VersionMemory(
+            head_name(head), self._segments, snapshot.entries, self.needs, changed, block
+        )
         self._holds: list[Hold] = []
         self._values, self._trees, self._signature = snapshot.values, snapshot.trees, signature
         self._moves = dict(moves or {})
@@ -115,35 +127,51 @@ class Version:
         """
         with self._manifest_lock:
             if self._manifest is None:
-                digest_range = cache(self._digest_range)
-                digest = state_digest(self.specs, digest_range)
-                manifest = Manifest(
-                    self.head,
-                    self._signature,
-                    self.specs,
-                    len(self.header()),
-                    self._values,
-                    self._trees,
-                    digest,
-                    self._moves,
-                    tuple(map(partial(tensor_digest, self.specs, digest_range), range(len(self.specs)))),
-                )
-                self._manifest = manifest.to_bytes()
+                self._manifest = self._describe(self._checksums())
             return self._manifest
 
-    def _digest_range(self, number: int, first: int, last: int) -> int:
-        """Digest a range in place, as a reader would read it. Retry on a copy if training modified it meanwhile."""
-        spec = self.specs[number]
-        for copy in (False, True):
-            with self._changed:
-                piece = self.memory.read(spec.offset + first, spec.offset + last, copy=copy)
-            for event in piece.written:
-                event.wait()
-            digest = range_digest([memory.tensor[a:b] for memory, a, b in piece.spans], spec.device)
-            with self._changed:
-                if copy or self.memory.is_intact(piece):
-                    return digest
-        raise AssertionError("a copy is intact")
+    @collection_paused()
+    def _describe(self, checksums: dict[int, str]) -> bytes:
+        return Manifest(
+            self.head,
+            self._signature,
+            self.specs,
+            len(self.header()),
+            self._values,
+            self._trees,
+            state_digest(checksums),
+            self._moves,
+            tuple(checksums.get(index, "") for index in range(len(self._segments))),
+        ).to_bytes()
+
+    def _checksums(self) -> dict[int, str]:
+        """Return the checksums of the shared segments, read in place with one wait for the accelerator.
+
+        A range that training took back while it was read is read again. By then it is a copy, which cannot change.
+        """
+        hasher = Hasher()
+        ranges = unread = ranges_of(self._segments, shared_indices(self._segments))
+        while unread:
+            queued: dict[Range, Piece] = {}
+            again: list[Range] = []
+            for key in unread:
+                segment = self._segments[key[0]]
+                with self._changed:
+                    piece = self.memory.read(segment.offset + key[1], segment.offset + key[2], copy=False)
+                for event in piece.written:
+                    event.wait()
+                data = next((memory.tensor[a:b] for memory, a, b in piece.spans), _NO_BYTES)
+                if not hasher.add(key, data, segment.device):
+                    queued[key] = piece
+                elif not self._is_intact(piece):
+                    again.append(key)
+            hasher.finish()
+            unread = again + [key for key, piece in queued.items() if not self._is_intact(piece)]
+        return checksums_from(ranges, hasher.finish())
+
+    def _is_intact(self, piece: Piece) -> bool:
+        with self._changed:
+            return self.memory.is_intact(piece)
 
     # --- readers ---
 

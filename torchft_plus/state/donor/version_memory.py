@@ -24,8 +24,8 @@ from torchft_plus.device.threads import training_stream
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.copies import batches, copy_on_device, copy_on_host, has_headroom, written
 from torchft_plus.state.model.load_plan import parts_between
-from torchft_plus.state.model.manifest import TensorSpec
-from torchft_plus.state.model.memory import bytes_of, contiguous_local, is_plain_memory, lies_on_host
+from torchft_plus.state.model.memory import is_plain_memory, lies_on_host
+from torchft_plus.state.model.segments import Segment, gather
 from torchft_plus.state.model.sources import CapturedTensor
 from torchft_plus.state.model.staging import Bytes, Span, copy_to_pinned
 
@@ -51,8 +51,8 @@ class VersionMemory:
 
     Args:
         version: The version's name, for messages.
-        specs: The tensors as the manifest lists them.
-        entries: The tensors and their names. Those that a forward may change are copied immediately.
+        segments: The segments of the manifest. Below, a "tensor" is the memory of one segment.
+        entries: The tensors and their names. Batches, and tensors that a forward may change, are copied immediately.
         needs: Returns whether a reader may still need bytes ``[start, end)`` of the data. Called with the lock
             held.
         changed: The store's lock.
@@ -62,8 +62,8 @@ class VersionMemory:
     def __init__(
         self,
         version: str,
-        specs: Sequence[TensorSpec],
-        entries: Iterable[tuple[str, CapturedTensor]],
+        segments: Sequence[Segment],
+        entries: Sequence[tuple[str, CapturedTensor]],
         needs: Callable[[int, int], bool],
         changed: Condition,
         block: torch.Tensor | None = None,
@@ -71,26 +71,27 @@ class VersionMemory:
         self.live = True
         """Whether the version still refers to the memory of training tensors."""
         self._version = version
-        self._specs = specs
+        self._segments = segments
         self._needs = needs
         self._changed = changed
-        self._starts = [spec.offset for spec in specs]
-        self._lengths = [spec.size_bytes for spec in specs]
+        self._starts = [segment.offset for segment in segments]
+        self._lengths = [segment.size_bytes for segment in segments]
         self._memory: list[Bytes | None] = []
         self._copied: list[bool] = []
         self._guards: list[tuple[torch.Tensor, int]] = []
         """Each training tensor, and its version counter when this version was captured."""
         self.lost: list[str] = []
         """Names of tensors that a reader needed and that were modified before they were copied."""
-        for name, entry in entries:
+        for segment in segments:
+            entry = entries[segment.first][1]
             self._guards.append((entry.local, _counter(entry.local)))
-            local = contiguous_local(entry.local, name)
-            copied = not is_plain_memory(entry.local)
+            data = gather([one.local for _, one in entries[segment.first : segment.last]])
+            copied = segment.is_batch or not is_plain_memory(entry.local)
             if entry.changes_in_forward and not copied:
-                local, copied = local.clone(), True
-            self._memory.append(Bytes(bytes_of(local)))
+                data, copied = data.clone(), True
+            self._memory.append(Bytes(data))
             self._copied.append(copied)
-        self._written = written(self._live_tensors().values())
+        self._written = written(memory.tensor for memory in self._memory if memory is not None)
         self._uncopied: list[tuple[int, ...]] | None = None
         """Batches of tensors whose copy to host memory has not started. None until the first copy."""
         self._block = block if block is not None and len(block) == sum(self._lengths) else None
@@ -129,7 +130,7 @@ class VersionMemory:
                 self._lose(index)
             memory = self._memory[index]
             if memory is None:
-                name = self._specs[index].name
+                name = self._segments[index].name
                 why = (
                     "was changed within the step"
                     if name in self.lost
@@ -165,7 +166,7 @@ class VersionMemory:
 
     def _lose(self, index: int) -> None:
         self._memory[index] = None
-        self.lost.append(self._specs[index].name)
+        self.lost.append(self._segments[index].name)
 
     # --- copying ---
 
@@ -291,8 +292,8 @@ class VersionMemory:
     def _needed(self, batch: Iterable[int]) -> dict[int, torch.Tensor]:
         needed: dict[int, torch.Tensor] = {}
         for index in batch:
-            memory, spec = self._memory[index], self._specs[index]
-            if memory is None or self._copied[index] or not self._needs(spec.offset, spec.end):
+            memory, segment = self._memory[index], self._segments[index]
+            if memory is None or self._copied[index] or not self._needs(segment.offset, segment.end):
                 continue
             if self._is_lost(index):
                 self._lose(index)
@@ -303,7 +304,7 @@ class VersionMemory:
     def _targets(self, indices: Iterable[int]) -> list[torch.Tensor]:
         if self._block is None:
             self._block = torch.empty(sum(self._lengths), dtype=torch.uint8)
-        return [self._block[self._starts[index] : self._specs[index].end] for index in indices]
+        return [self._block[self._starts[index] : self._segments[index].end] for index in indices]
 
     def _keep(self, sources: dict[int, torch.Tensor], copies: Sequence[torch.Tensor]) -> None:
         for (index, source), kept in zip(sources.items(), copies, strict=True):

@@ -15,6 +15,7 @@ from torchft_plus.device.threads import become_helper
 from torchft_plus.state.donor.prefaulted import LEAST_BYTES, DataLayout, PrefaultedMemory
 from torchft_plus.state.donor.version import Pin, Version
 from torchft_plus.state.errors import DisplacedError, StateError
+from torchft_plus.state.model.collection import collection_paused
 from torchft_plus.state.model.manifest import head_name
 from torchft_plus.state.model.registry import StateRegistry
 
@@ -377,6 +378,7 @@ class VersionStore:
             return
         self._capture(head)
 
+    @collection_paused()
     def _capture(self, head: Head) -> None:
         try:
             snapshot = self._registry.snapshot_of_boundary()

@@ -13,7 +13,6 @@ import xxhash
 
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
-from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import PIECE_BYTES, TORN, TRAILER_BYTES, head_name, trailer
 from torchft_plus.state.model.staging import ReceiveStaging
 from torchft_plus.state.model.values import MAX_JSON_BYTES
@@ -24,6 +23,7 @@ from torchft_plus.state.transport.http import (
     request_head,
 )
 from torchft_plus.state.transport.pieces import TRANSPORT_PATH, HttpChannel, PieceChannel, PieceTransport
+from torchft_plus.state.transport.stripes import pieces_between
 
 _RELEASE_S = 0.5
 _MAX_OFFER_BYTES = 1 << 20
@@ -52,9 +52,7 @@ class _Asked:
     @property
     def pieces(self) -> list[tuple[int, int]]:
         """Start and end of each piece."""
-        return [
-            (start, min(start + PIECE_BYTES, self.end)) for start in range(self.start, self.end, PIECE_BYTES)
-        ]
+        return pieces_between(self.start, self.end)
 
     def content_bytes(self, channel: PieceChannel) -> int:
         """Length of the answer's body."""
@@ -113,25 +111,24 @@ class DonorConnection(Connection):
         self._stream.write([self._request("GET", f"/manifest?{self._reader}&wait_ms={wait_ms}")])
         return self._answer(MAX_JSON_BYTES)
 
-    def ask(self, plan: LoadPlan, first: int, last: int, released: Sequence[tuple[int, int]]) -> None:
-        """Request the pieces ``first <= i < last``.
+    def ask(self, start: int, end: int, released: Sequence[tuple[int, int]]) -> None:
+        """Request the bytes ``[start, end)`` of the data.
 
         Requests are pipelined: the next range may be requested before this one is received, so the donor is never
         idle.
 
         Args:
-            plan: The version's load plan.
-            first: Index of the first piece.
-            last: Index after the last piece.
+            start: Offset of the first byte.
+            end: Offset after the last byte.
             released: Byte ranges verified since the last call, which the donor no longer needs to keep.
 
         Raises:
             OSError: The connection broke or stalled.
         """
         requests = [self._request("POST", f"/release?{self._reader}&start={a}&end={b}") for a, b in released]
-        requests.append(self._request("GET", f"/pieces?{self._reader}&first={first}&last={last}{self._via}"))
-        end = min(last * PIECE_BYTES, plan.manifest.size_bytes)
-        asked = _Asked(first * PIECE_BYTES, end, len(released))
+        span = f"first={start // PIECE_BYTES}&last={-(-end // PIECE_BYTES)}&start={start}&end={end}"
+        requests.append(self._request("GET", f"/pieces?{self._reader}&{span}{self._via}"))
+        asked = _Asked(start, end, len(released))
         self._stream.write([b"".join(requests)])
         self._stream.expect(asked.content_bytes(self._channel))
         self._asked.append(asked)

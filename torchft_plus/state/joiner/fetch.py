@@ -36,6 +36,7 @@ class FetchReport:
 
     head: Head
     size_bytes: int
+    """Bytes that were fetched. Tensors that this rank already held do not count."""
     seconds: float
     donors: tuple[str, ...]
     """Addresses of the donors that provided data."""
@@ -60,7 +61,7 @@ def fetch_state(
     connections_per_donor: int | None = None,
     security: Security | None = None,
     transport: PieceTransport | None = None,
-    only_differing: bool = False,
+    only_differing: bool = True,
     on_bytes: Callable[[int], None] = lambda count: None,
 ) -> FetchReport:
     """Receive version ``head`` into the memory of the registered tensors. Blocks, so call it on a background thread.
@@ -86,13 +87,13 @@ def fetch_state(
         wait_ms: How long donors may take to reach the boundary at which they can serve ``head``. Defaults to four
             times ``transfer_stall_ms``.
         cancel: Set this event to end the fetch with an error.
-        on_progress: Called on the fetch's threads with the verified and the total number of bytes.
+        on_progress: Called on the fetch's threads with the verified and the total number of bytes to fetch.
         connections_per_donor: Defaults to 2 for a single donor, otherwise 1. It is also 1 on a machine with one or
             two cores, where a second connection costs a tenth more CPU and gains nothing.
         security: The credentials to present to donors.
         transport: The transport for pieces from donors that support it. None uses HTTP.
-        only_differing: Digest the registered tensors first, and skip those that equal the donors'.
-        on_bytes: Called on the fetch's threads with the size of each chunk as it arrives, before it is verified.
+        only_differing: Skip the tensors that already have the donors' checksum here, such as a frozen base model.
+        on_bytes: Called on the fetch's threads with the size of each chunk that arrives or is compared.
 
     Raises:
         StateError: The donors could not provide the whole version, it does not match the registered state, or the
@@ -154,11 +155,13 @@ class _Fetch:
         self._reader = uuid.uuid4().hex
         self._choice = DonorChoice(donors, min(self.stall_s / 4, CHOICE_GRACE_S))
         self._changed = threading.Condition()
+        self._planning = threading.Lock()
         self._load: _Load | None = None
         self._open: set[DonorConnection] = set()
         self._threads: list[threading.Thread] = []
         self._ended_threads = 0
         self._workers: list[FetchWorker] = []
+        self._ended_workers = 0
         self._contributed: dict[str, None] = {}
         self._notes: list[str] = []
         self._error: BaseException | None = None
@@ -211,7 +214,7 @@ class _Fetch:
 
     def _is_over(self) -> bool:
         # After the last piece, the workers still tell their donors to free the version.
-        done = self._is_complete() and not self._workers
+        done = self._is_complete() and self._ended_workers > 0 and not self._workers
         return done or self._error is not None or self._ended_threads == len(self._threads)
 
     def _stop(self) -> None:
@@ -323,19 +326,34 @@ class _Fetch:
         """Create the load plan from the first compatible manifest. All later manifests must equal that one."""
         if not self._choice.wait_for_choice(address, manifest.state_digest):
             raise StateError(f"its state differs from that of {self._choice.chosen_donor} at the same step")
-        with self._changed:
-            if self.stopped:  # A load that began now would never be stopped.
-                raise StateError("the fetch has ended")
+        with self._planning:
             if self._load is None:
-                with training_stream():  # Memory allocated here becomes optimizer state.
-                    plan = self._registry.plan_load(manifest)
-                    self._registry.begin_load(manifest)
-                    is_here = kept.fill(plan)
-                    present = plan.present_pieces() if self._only_differing else ()
-                self._load = _Load(address, plan, Stripes(0 if is_here else manifest.size_bytes, present))
+                load = self._plan(address, manifest)
+                with self._changed:
+                    self._check_running()  # A load that began now would never be stopped.
+                    self._load = load
         first = self._load.plan.manifest
         if replace(manifest, header_bytes=first.header_bytes) != first:
             raise StateError(f"its manifest differs from that of {self._load.donor} for the same version")
+
+    def _plan(self, address: str, manifest: Manifest) -> _Load:
+        """Find memory for the version, and what is left to fetch."""
+        self._check_running()
+        with training_stream():  # Memory allocated here becomes optimizer state.
+            plan = self._registry.plan_load(manifest)
+        # The other groups wait until the training thread has the manifest, so tensors are compared only afterwards.
+        self._registry.begin_load(manifest)
+        shard = kept.take()
+        present = plan.reuse(shard, self._compared) if self._only_differing else ()
+        return _Load(address, plan, Stripes(manifest.size_bytes, present))
+
+    def _compared(self, count: int) -> None:
+        self._check_running()
+        self.on_bytes(count)
+
+    def _check_running(self) -> None:
+        if self.stopped:
+            raise StateError("the fetch has ended")
 
     def _work(self, address: str, connection: DonorConnection | None = None) -> None:
         """Fetch stripes from one donor until nothing is wanted, or the donor has failed too often."""
@@ -346,6 +364,7 @@ class _Fetch:
         worker.run()
         with self._changed:
             self._workers.remove(worker)
+            self._ended_workers += 1
 
     def _replace_slow(self) -> None:
         """When some connections are idle, abort those that hold them up, so that their stripes are reassigned."""
@@ -358,4 +377,6 @@ class _Fetch:
     def contributed(self, address: str, stripes: Stripes) -> None:
         """Record that a stripe from ``address`` was verified."""
         self._contributed[address] = None
-        self._on_progress(stripes.verified_bytes, stripes.size_bytes)
+        self._on_progress(
+            stripes.verified_bytes - stripes.present_bytes, stripes.size_bytes - stripes.present_bytes
+        )

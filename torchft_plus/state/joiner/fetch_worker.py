@@ -101,7 +101,6 @@ class FetchWorker:
     ) -> None:
         self._host = host
         self._address = address
-        self._plan = plan
         self._staging = plan.receive_staging()
         self._stripes = stripes
         self._connection = connection
@@ -148,7 +147,7 @@ class FetchWorker:
         if not asked:
             return 0, 0.0, 0.0
         received_bytes, seconds = self._received_bytes, time.monotonic() - self._started
-        owed_bytes = sum(last - first for first, last in asked) * PIECE_BYTES
+        owed_bytes = sum(end - start for start, end in (self._stripes.span(*one) for one in asked))
         return max(1, owed_bytes - received_bytes), received_bytes / max(seconds, 1e-9), seconds
 
     def replace(self) -> None:
@@ -172,7 +171,7 @@ class FetchWorker:
                 self._connection = self._host.connect(self._address)
                 self._announced = 0
             verified = self._stripes.verified_since(self._announced)[:_MAX_ANNOUNCED]
-            self._connection.ask(self._plan, *stripe, verified)
+            self._connection.ask(*self._stripes.span(*stripe), verified)
             self._announced += len(verified)
 
     def _stripe_pieces(self) -> tuple[int, int]:

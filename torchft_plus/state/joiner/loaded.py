@@ -2,38 +2,47 @@
 
 from __future__ import annotations
 
+from typing import NoReturn
+
+import torch
+
 from torchft_plus.state.errors import StateError
-from torchft_plus.state.model.digest import plain, range_digest
-from torchft_plus.state.model.load_plan import tensor_digest
+from torchft_plus.state.model.checksums import checksums_of, shared_indices
 from torchft_plus.state.model.manifest import Manifest
 from torchft_plus.state.model.registry import StateRegistry
-from torchft_plus.state.model.sources import CapturedTensor, StateDictSource
+from torchft_plus.state.model.segments import gather, segments_of
+from torchft_plus.state.model.sources import StateDictSource
 
 
 def check_loaded(registry: StateRegistry, manifest: Manifest) -> None:
-    """Raise StateError unless the shared tensors behind ``state_dict`` callables now have the donors' digests.
+    """Raise StateError unless the shared tensors behind ``state_dict`` callables now have the donors' checksums.
 
     The fetch has checked the bytes that arrived, but a callable may drop or convert some of them.
     """
-    entries: dict[str, CapturedTensor] = {}
-    names = [
-        name for name, one in registry.sources.items() if isinstance(one, StateDictSource) and one.shared
-    ]
-    for name in names:
-        entries |= registry.sources[name].capture().entries
-    specs = manifest.tensors
+    sources = {
+        name: one for name, one in registry.sources.items() if isinstance(one, StateDictSource) and one.shared
+    }
+    if not sources or not manifest.checksums:
+        return
+    entries = {name: entry for one in sources.values() for name, entry in one.capture().entries.items()}
+    segments = segments_of(manifest.tensors)
+    loaded: dict[int, list[torch.Tensor]] = {}
+    for index in shared_indices(segments):
+        specs = manifest.tensors[segments[index].first : segments[index].last]
+        if specs[0].name.partition("/")[0] in sources:
+            for spec in specs:
+                if spec.name not in entries or entries[spec.name].local.nbytes != spec.size_bytes:
+                    _refuse(spec.name, "")
+            loaded[index] = [entries[spec.name].local for spec in specs]
+    for index, checksum in checksums_of(segments, loaded, lambda index: gather(loaded[index])).items():
+        if checksum != manifest.checksums[index]:
+            segment = segments[index]
+            last = manifest.tensors[segment.last - 1].name
+            _refuse(segment.name, f" or another one up to {last!r}" if segment.is_batch else "")
 
-    def digest_range(number: int, first: int, last: int) -> int:
-        return range_digest([plain(entries[specs[number].name].local)[first:last]], specs[number].device)
 
-    for number, (spec, theirs) in enumerate(zip(specs, manifest.tensor_digests, strict=False)):
-        source = spec.name.partition("/")[0]
-        if not spec.shared or source not in names:
-            continue
-        local = entries[spec.name].local if spec.name in entries else None
-        is_there = local is not None and local.numel() * local.element_size() == spec.size_bytes
-        if not is_there or tensor_digest(specs, digest_range, number) != theirs:
-            raise StateError(
-                f"after loading, tensor {spec.name!r} differs from what the other groups sent, so this group exits before it"
-                f" contributes: the function that loads {source!r} must restore everything that the save function returns"
-            )
+def _refuse(name: str, others: str) -> NoReturn:
+    raise StateError(
+        f"after loading, tensor {name!r}{others} differs from what the other groups sent, so this group exits before it"
+        f" contributes: the function that loads {name.partition('/')[0]!r} must restore everything that the save function returns"
+    )

@@ -35,8 +35,10 @@ def allocate(spec: TensorSpec, known: Iterable[torch.Tensor]) -> torch.Tensor:
         StateError: the manifest's placements cannot be made here.
     """
     dtype = dtype_by_name(spec.dtype)
-    known, again = itertools.tee(known)
     on_host = spec.device == "cpu" and spec.placements is None
+    if on_host and spec.strides is None:
+        return torch.empty(spec.shape, dtype=dtype, device="cpu")
+    known, again = itertools.tee(known)
     like = next(
         (one for one in itertools.islice(known, 1 if on_host else None) if one.device.type == spec.device),
         None,

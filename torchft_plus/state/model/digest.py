@@ -11,13 +11,12 @@ the other, because the device type is part of the layout.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 
 import torch
 import xxhash
 
-from torchft_plus.state.model.manifest import TensorSpec
 from torchft_plus.state.model.memory import bytes_of, is_plain_memory
 
 MASK = (1 << 64) - 1
@@ -26,7 +25,6 @@ TABLE_WORDS = 256 << 10
 """Words per chunk. The resulting 2 MB table fits in the level-2 cache of a CPU or an accelerator."""
 _ROWS = 16
 """Chunks per call on an accelerator, which produce 32 MB of intermediate products."""
-_HOST_RANGE_BYTES, _DEVICE_RANGE_BYTES = 4 << 20, 64 << 20
 _GAMMA = 0x9E3779B97F4A7C15
 _FIRST = 0xBF58476D1CE4E5B9
 _SECOND = 0x94D049BB133111EB
@@ -82,34 +80,19 @@ def device_digest(data: torch.Tensor) -> torch.Tensor:
     Returns:
         A scalar int64 tensor on the same device. The digest is ``unsigned`` of its value.
     """
-    words_count, tail_bytes = divmod(len(data), WORD_BYTES)
-    body = data[: words_count * WORD_BYTES]
-    if body.storage_offset() % WORD_BYTES:
-        body = body.clone()  # unaligned memory cannot be viewed as int32
-    sums = _chunk_sums(body.view(torch.int32), _table(data.device))
-    if tail_bytes:
-        sums = _add_tail(sums, data[-tail_bytes:], words_count)
+    sums = chunk_sums(data)
     places = torch.arange(len(sums), dtype=torch.int64, device=data.device)
     return _mix(sums ^ _mix(places)).sum()
 
 
-def state_digest(specs: Iterable[TensorSpec], digest_range: Callable[[int, int, int], int]) -> str:
-    """Return the digest of all shared tensors of a version, for its manifest.
-
-    Args:
-        specs: The tensors, in manifest order.
-        digest_range: Called with a tensor's index and a byte range ``[first, last)``; returns the ``range_digest``
-            of those bytes.
-    """
-    digests: list[int] = []
-    for number, spec in enumerate(specs):
-        if spec.shared:
-            step = _HOST_RANGE_BYTES if spec.device == "cpu" else _DEVICE_RANGE_BYTES
-            starts = range(0, spec.size_bytes, step)
-            digests.append(
-                combine([digest_range(number, at, min(at + step, spec.size_bytes)) for at in starts])
-            )
-    return f"{combine(digests):016x}"
+def chunk_sums(data: torch.Tensor, lane: int = 0) -> torch.Tensor:
+    """Return an int64 sum for each chunk of a 1-D uint8 tensor. Each ``lane`` has its own table of factors."""
+    words_count, tail_bytes = divmod(len(data), WORD_BYTES)
+    body, table = data[: words_count * WORD_BYTES], _table(data.device, lane)
+    if body.storage_offset() % WORD_BYTES:
+        body = body.clone()  # unaligned memory cannot be viewed as int32
+    sums = _chunk_sums(body.view(torch.int32), table)
+    return _add_tail(sums, data[-tail_bytes:], words_count, table) if tail_bytes else sums
 
 
 def range_digest(data: Sequence[torch.Tensor], device: str) -> int:
@@ -141,10 +124,10 @@ def _chunk_sums(words: torch.Tensor, table: torch.Tensor) -> torch.Tensor:
     return torch.cat(sums) if sums else torch.zeros(0, dtype=torch.int64, device=words.device)
 
 
-def _add_tail(sums: torch.Tensor, tail: torch.Tensor, words_count: int) -> torch.Tensor:
+def _add_tail(sums: torch.Tensor, tail: torch.Tensor, words_count: int, table: torch.Tensor) -> torch.Tensor:
     """Add the last one to three bytes as one more word."""
     shifts = 8 * torch.arange(len(tail), dtype=torch.int64, device=tail.device)
-    word = (tail.to(torch.int64) << shifts).sum() * _table(tail.device)[words_count % TABLE_WORDS]
+    word = (tail.to(torch.int64) << shifts).sum() * table[words_count % TABLE_WORDS]
     if words_count % TABLE_WORDS == 0:
         return torch.cat([sums, word.reshape(1)])
     sums[-1] += word
@@ -168,7 +151,9 @@ def _signed(value: int) -> int:
 
 
 @lru_cache(maxsize=16)
-def _table(device: torch.device) -> torch.Tensor:
+def _table(device: torch.device, lane: int = 0) -> torch.Tensor:
     """Random odd numbers, the same on all devices."""
-    steps = torch.arange(1, TABLE_WORDS + 1, dtype=torch.int64) * _signed(_GAMMA) + _SEED
+    steps = (torch.arange(1, TABLE_WORDS + 1, dtype=torch.int64) + lane * TABLE_WORDS) * _signed(
+        _GAMMA
+    ) + _SEED
     return (_mix(steps) | 1).to(device)

@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import torch
 from torch.distributed.tensor import DTensor
 
 from torchft_plus.state.errors import StateError
+from torchft_plus.state.model.checksums import checksums_of, passing_probe, shared_indices, state_digest
+from torchft_plus.state.model.composite import local_of
 from torchft_plus.state.model.copies import written
-from torchft_plus.state.model.digest import plain, range_digest, state_digest
-from torchft_plus.state.model.manifest import PIECE_BYTES, Manifest, TensorSpec
+from torchft_plus.state.model.manifest import Manifest
 from torchft_plus.state.model.memory import bytes_of, is_expanded, is_plain_memory, local_tensor
+from torchft_plus.state.model.segments import gather, scatter, segments_of
 from torchft_plus.state.model.staging import Bytes, ReceiveStaging, Span
 
 
 class LoadPlan:
-    """Receive memory for each tensor of a manifest: the target itself if it is contiguous, otherwise a bounce buffer.
+    """Receive memory for each segment of a manifest: the target if it is one contiguous tensor, else a bounce buffer.
 
     The bytes are written directly, without autograd's knowledge. The tensors must not be used in any computation
     until the version is applied.
@@ -25,28 +27,38 @@ class LoadPlan:
     Args:
         manifest: The version to receive.
         targets: The destination for each of ``manifest.tensors``, in order.
+        held: This rank's present tensors by name, as plain tensors, for ``reuse``.
 
     Raises:
-        StateError: A target cannot be written to.
+        StateError: A target cannot be written to, or the manifest has the wrong number of checksums.
     """
 
-    def __init__(self, manifest: Manifest, targets: Sequence[torch.Tensor]) -> None:
+    def __init__(
+        self, manifest: Manifest, targets: Sequence[torch.Tensor], held: Mapping[str, torch.Tensor]
+    ) -> None:
         self.manifest = manifest
+        self._held = held
         self._targets = tuple(targets)
-        self._starts = [spec.offset for spec in manifest.tensors]
-        self._lengths = [spec.size_bytes for spec in manifest.tensors]
-        self._bounces: dict[int, torch.Tensor] = {}
-        self._memory: list[Bytes] = []
-        for index, (spec, target) in enumerate(zip(manifest.tensors, targets, strict=True)):
-            local = local_tensor(target, spec.name)
-            if is_expanded(local):
+        self._segments = segments_of(manifest.tensors)
+        if len(manifest.checksums) not in (0, len(self._segments)):
+            raise StateError(
+                f"the manifest has {len(manifest.checksums)} checksums for {len(self._segments)} segments"
+            )
+        self._starts = [segment.offset for segment in self._segments]
+        self._lengths = [segment.size_bytes for segment in self._segments]
+        for spec, target in zip(manifest.tensors, targets, strict=True):
+            if is_expanded(local_of(target)):
                 raise StateError(
                     f"tensor {spec.name!r} was expanded, so its elements share memory and it cannot be received: "
                     "register the tensor that it was expanded from"
                 )
-            if not is_plain_memory(local):
-                local = torch.empty(spec.shape, dtype=local.dtype, device=local.device)
-                self._bounces[index] = local
+        self._bounced: set[int] = set()
+        self._memory: list[Bytes] = []
+        for index, segment in enumerate(self._segments):
+            local = local_tensor(targets[segment.first], segment.name)
+            if segment.is_batch or not is_plain_memory(local):
+                local = torch.empty(segment.size_bytes, dtype=torch.uint8, device=local.device)
+                self._bounced.add(index)
             # ``data`` has its own version counter, so our copies to a GPU are not mistaken for writes by the script.
             self._memory.append(Bytes(bytes_of(local).data))
         self._ready = written(memory.tensor for memory in self._memory)
@@ -71,37 +83,60 @@ class LoadPlan:
         parts = parts_between(self._lengths, self._starts, start, end)
         return [(self._memory[index], first, last) for index, first, last in parts]
 
-    def copy_from(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Fill each of the manifest's tensors from a 1-D uint8 tensor instead of receiving it."""
-        for memory, data in zip(self._memory, tensors, strict=True):
-            memory.tensor.copy_(data)
+    def copy_from(self, data: torch.Tensor) -> None:
+        """Fill all tensors from the version's data, a 1-D uint8 tensor, instead of receiving them."""
+        for memory, segment in zip(self._memory, self._segments, strict=True):
+            memory.tensor.copy_(data[segment.offset : segment.end])
+
+    def reuse(
+        self, kept: Mapping[str, torch.Tensor], on_bytes: Callable[[int], None]
+    ) -> list[tuple[int, int]]:
+        """Fill the segments that this process already holds, so that they need not be received.
+
+        A segment counts only if the bytes in its receive memory have the donors' checksum.
+
+        Args:
+            kept: Bytes by tensor name, to try instead of this rank's present tensors.
+            on_bytes: Called with a byte count while large tensors are read.
+
+        Returns:
+            The byte ranges of the data that were filled, in order.
+        """
+        segments, specs, theirs = self._segments, self.manifest.tensors, self.manifest.checksums
+        held, self._held = {**self._held, **kept}, {}
+        sources: dict[int, list[torch.Tensor]] = {}
+        for index in shared_indices(segments) if theirs else ():
+            own = specs[segments[index].first : segments[index].last]
+            if all(spec.name in held and held[spec.name].nbytes == spec.size_bytes > 0 for spec in own):
+                sources[index] = [held[spec.name] for spec in own]
+
+        def fill(index: int) -> torch.Tensor:
+            data, memory = gather(sources[index]), self._memory[index].tensor
+            return memory if data.data_ptr() == memory.data_ptr() else memory.copy_(data)
+
+        for event in self._ready:
+            event.wait()
+        likely = passing_probe(segments, sources, lambda index: gather(sources[index]), theirs)
+        ours = checksums_of(segments, likely, fill, on_bytes)
+        return [
+            (self._starts[index], segments[index].end) for index in likely if ours[index] == theirs[index]
+        ]
 
     def finish(self) -> None:
         """Record that all bytes have been received, verified and copied to their destination."""
-        self._complete = True
+        self._complete, self._held = True, {}
 
     def state_digest(self) -> str:
         """Return the digest of the received state, to compare with the manifest's. Call after ``finish``."""
-        return state_digest(self.manifest.tensors, self._digest_range)
+        shared = shared_indices(self._segments)
+        return state_digest(checksums_of(self._segments, shared, self._arrived))
 
-    def present_pieces(self) -> set[int]:
-        """Return the pieces that lie wholly in shared tensors whose memory already has the donors' digest."""
-        specs = self.manifest.tensors
-        if not self.manifest.tensor_digests:
-            return set()
-        present = set(range(-(-self.manifest.size_bytes // PIECE_BYTES)))
-        for number, (spec, theirs) in enumerate(zip(specs, self.manifest.tensor_digests, strict=True)):
-            pieces = range(spec.offset // PIECE_BYTES, -(-spec.end // PIECE_BYTES))
-            if present.isdisjoint(pieces):
-                continue
-            if not spec.shared or tensor_digest(specs, self._digest_range, number) != theirs:
-                present.difference_update(pieces)
-        return present
-
-    def _digest_range(self, number: int, first: int, last: int) -> int:
-        spec = self.manifest.tensors[number]
-        arrived = self._bounces.get(number, self._targets[number])
-        return range_digest([plain(local_tensor(arrived, spec.name))[first:last]], spec.device)
+    def _arrived(self, index: int) -> torch.Tensor:
+        """Return a segment's bytes, from the target itself if possible, because a script may have replaced its memory."""
+        segment = self._segments[index]
+        if index in self._bounced:
+            return self._memory[index].tensor
+        return gather([local_tensor(self._targets[segment.first], segment.name)])
 
     def complete_tensors(self) -> dict[str, torch.Tensor]:
         """Copy the bounce buffers into their targets, and return the targets by name. Training thread only.
@@ -111,24 +146,19 @@ class LoadPlan:
         """
         if not self._complete:
             raise StateError("the state was not received completely and cannot be applied")
-        with torch.no_grad():
-            for index, bounce in self._bounces.items():
-                local_tensor(self._targets[index], self.manifest.tensors[index].name).copy_(bounce)
-        self._bounces.clear()
-        return {spec.name: target for spec, target in zip(self.manifest.tensors, self._targets, strict=True)}
-
-
-def tensor_digest(
-    specs: Sequence[TensorSpec], digest_range: Callable[[int, int, int], int], number: int
-) -> str:
-    """``state_digest`` of the tensor ``number`` alone."""
-    return state_digest([specs[number]], lambda _, first, last: digest_range(number, first, last))
+        specs = self.manifest.tensors
+        while self._bounced:
+            segment, memory = self._segments[index := self._bounced.pop()], self._memory[index]
+            pairs = zip(
+                self._targets[segment.first : segment.last], specs[segment.first : segment.last], strict=True
+            )
+            scatter(memory.tensor, [local_tensor(target, spec.name) for target, spec in pairs])
+            self._memory[index] = Bytes(memory.tensor.new_empty(0))
+        return {spec.name: target for spec, target in zip(specs, self._targets, strict=True)}
 
 
 def _touched(target: torch.Tensor) -> tuple[int, int]:
-    local = target.detach()
-    if isinstance(local, DTensor):
-        local = local.to_local()
+    local = local_of(target.detach()) if isinstance(target, DTensor) else target
     return (0 if local.is_inference() else local._version), local.data_ptr()
 
 

@@ -1,9 +1,10 @@
 """The manifest of a version, and the safetensors file that its bytes form. No I/O.
 
 Tensors are laid out back to back. Those whose size is a multiple of the cache line come first, so that they keep
-their cache-line alignment in the data; the others follow. Each of the two runs is sorted by name. ``offset`` counts
-from the start of the data. The *file* is a safetensors header of ``header_bytes`` bytes followed by the data. The
-data is split into *pieces* of ``PIECE_BYTES``, each with its own checksum.
+their cache-line alignment in the data; the others follow. Each of the two runs is sorted by name. A donor
+moves numerous small tensors to the end (``segments``). ``offset`` counts from the start of the data. The *file* is a
+safetensors header of ``header_bytes`` bytes followed by the data. The data is split into *pieces* of ``PIECE_BYTES``,
+each with its own checksum.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Any
 
 from lighthouse.common.messages import Head
 from torchft_plus.state.errors import StateError
+from torchft_plus.state.model.collection import collection_paused
 from torchft_plus.state.model.memory import CACHE_LINE_BYTES, SAFETENSORS_DTYPES, dtype_by_name
 from torchft_plus.state.model.values import Json, parse_json
 
@@ -34,9 +36,11 @@ MAX_DIMENSIONS = 64
 MAX_NAME_CHARACTERS = 1024
 MAX_DIGEST_CHARACTERS = 64
 MAX_STATE_BYTES = 1 << 50
+_FIELDS = ("name", "dtype", "shape", "device", "offset", "size_bytes")
+_FIELD_TYPES = (str, str, list, str, int, int)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)  # Never modified. A frozen one takes four times as long to create.
 class TensorSpec:
     """A named tensor of a version; for a DTensor the local shard."""
 
@@ -113,8 +117,8 @@ class Manifest:
     moves: dict[str, str] = field(default_factory=dict[str, str], compare=False)
     """Tensors that this donor has seen change outside optimizer steps, and where in the step. Replaying recorded
     steps does not update them. A donor that joined later may not have detected them yet."""
-    tensor_digests: tuple[str, ...] = ()
-    """Digest of each of ``tensors``, so that a joiner can skip those that it has. Empty if the donor provides none."""
+    checksums: tuple[str, ...] = ()
+    """The checksum of each segment of ``tensors``, or "" for one that is not shared. Empty in a checkpoint."""
 
     @property
     def size_bytes(self) -> int:
@@ -134,7 +138,7 @@ class Manifest:
             "trees": self.trees,
             "moves": self.moves,
             "state_digest": self.state_digest,
-            "tensor_digests": self.tensor_digests,
+            "checksums": self.checksums,
         }
         return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
 
@@ -175,6 +179,7 @@ def safetensors_header(head: Head, tensors: Sequence[TensorSpec]) -> bytes:
     return len(text).to_bytes(8, "little") + text
 
 
+@collection_paused()
 def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
     """Parse and fully validate an untrusted manifest.
 
@@ -220,13 +225,11 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
         raise StateError("the manifest has a signature whose fields are not all strings")
     if not all(isinstance(where, str) and len(where) <= 80 for where in moves.values()):
         raise StateError("the manifest has moves that are not described by short strings")
-    match document.get("tensor_digests", []):
-        case list(digests) if len(digests) in (0, len(entries)) and all(
-            isinstance(one, str) for one in digests
-        ):
+    match document.get("checksums", []):
+        case list(checksums) if len(checksums) <= len(entries) and all(type(one) is str for one in checksums):
             pass
         case _:
-            raise StateError("the manifest has tensor_digests that are not one string for each tensor")
+            raise StateError("the manifest has checksums that are not strings, or more of them than tensors")
     return Manifest(
         head=head,
         signature=signature,
@@ -236,7 +239,7 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
         trees=trees,
         moves=moves,
         state_digest=state_digest,
-        tensor_digests=tuple(digests),
+        checksums=tuple(checksums),
     )
 
 
@@ -263,18 +266,10 @@ def _parse_tensors(entries: list[Any]) -> tuple[TensorSpec, ...]:
 
 
 def _parse_tensor(entry: Any) -> TensorSpec:
-    match entry:
-        case {
-            "name": str(name),
-            "dtype": str(dtype),
-            "shape": list(shape),
-            "device": str(device),
-            "offset": int(offset),
-            "size_bytes": int(size_bytes),
-        } if len(name) <= MAX_NAME_CHARACTERS:
-            pass
-        case _:
-            raise StateError(f"the manifest has a malformed tensor entry: {str(entry)[:120]}")
+    fields: tuple[Any, ...] = tuple(map(entry.get, _FIELDS)) if type(entry) is dict else ()
+    if tuple(map(type, fields)) != _FIELD_TYPES or len(fields[0]) > MAX_NAME_CHARACTERS:
+        raise StateError(f"the manifest has a malformed tensor entry: {str(entry)[:120]}")
+    name, dtype, shape, device, offset, size_bytes = fields
     sizes = _parse_shape(shape, name)
     expected = math.prod(sizes) * dtype_by_name(dtype).itemsize
     if size_bytes != expected:
@@ -282,6 +277,8 @@ def _parse_tensor(entry: Any) -> TensorSpec:
             f"tensor {name!r} of the manifest has {size_bytes} bytes, but {dtype}{list(sizes)} takes "
             f"{expected}"
         )
+    if len(entry) == len(_FIELDS):
+        return TensorSpec(name, dtype, sizes, device[:16], offset, size_bytes)
     spec = TensorSpec(
         name,
         dtype,

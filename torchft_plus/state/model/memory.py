@@ -109,6 +109,8 @@ def is_plain_memory(local: torch.Tensor) -> bool:
 
 def is_expanded(local: torch.Tensor) -> bool:
     """Return whether several elements of ``local`` share one memory location."""
+    if local.is_contiguous():
+        return False
     return any(stride == 0 and size > 1 for stride, size in zip(local.stride(), local.shape, strict=True))
 
 

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from lighthouse.common.messages import Head
 from torchft_plus.state.errors import DisplacedError, StateError, UnsupportedStateError
 from torchft_plus.state.model.allocate import allocate, arrange, fits
+from torchft_plus.state.model.collection import collection_paused
 from torchft_plus.state.model.composite import leaves, local_of
 from torchft_plus.state.model.extra_source import ExtraStateSource
 from torchft_plus.state.model.load_plan import LoadPlan
@@ -533,6 +534,7 @@ class StateRegistry:
 
     # --- loading ---
 
+    @collection_paused()
     def plan_load(self, manifest: Manifest) -> LoadPlan:
         """Validate a donor's manifest against the registered state, and find or allocate memory for its tensors.
 
@@ -569,7 +571,7 @@ class StateRegistry:
                 allocated.add(spec.name)
             targets.append(target)
         self._check_complete(own.keys() - {spec.name for spec in manifest.tensors}, manifest)
-        plan = self._plan = LoadPlan(manifest, targets)
+        plan = self._plan = LoadPlan(manifest, targets, {name: entry.local for name, entry in own.items()})
         self._allocated = allocated
         return plan
 
@@ -627,6 +629,7 @@ class StateRegistry:
         for name, value in values.items():
             self._sources[name].apply_values(value)
 
+    @collection_paused()
     def apply_tensors(self, plan: LoadPlan) -> None:
         """Load the tensors and trees of a complete, verified version. Call on the training thread.
 

@@ -30,7 +30,7 @@ _STATE_DICT, _OTHERS, _OPTIONS = "state_dict", "others", "options"
 """Keys of an optimizer's tree, besides the indices of its parameters."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Never modified. A frozen one takes three times as long to create.
 class CapturedTensor:
     """A tensor as captured from a source."""
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import threading
-from collections.abc import Container
+from collections.abc import Sequence
 
 from torchft_plus.state.model.manifest import PIECE_BYTES
 
@@ -15,36 +14,49 @@ MAX_STRIPE_PIECES = 8
 _SHARE = 4
 
 
+def pieces_between(start: int, end: int) -> list[tuple[int, int]]:
+    """Cut the bytes ``[start, end)`` at the multiples of ``PIECE_BYTES``."""
+    cuts = range((start // PIECE_BYTES + 1) * PIECE_BYTES, end, PIECE_BYTES)
+    return list(zip([start, *cuts], [*cuts, end], strict=True)) if start < end else []
+
+
 class Stripes:
     """Hands out ranges of pieces to the connections, largest first, and takes back what failed.
 
+    Only the pieces that are wanted are numbered. One that borders on present bytes may be shorter than the others.
+
     Args:
         size_bytes: size of the data.
-        present: pieces that need not be fetched. They count as verified.
+        present: byte ranges that need not be fetched, in order. They count as verified.
     """
 
-    def __init__(self, size_bytes: int, present: Container[int] = ()) -> None:
+    def __init__(self, size_bytes: int, present: Sequence[tuple[int, int]] = ()) -> None:
         self.size_bytes = size_bytes
         self._changed = threading.Condition()
-        pieces = -(-size_bytes // PIECE_BYTES)
+        self._pieces: list[tuple[int, int]] = []
         self._wanted: list[tuple[int, int]] = []
         self._under_way = 0
         self._idle = 0
-        self._left = pieces
         self._verified: list[tuple[int, int]] = []
-        self._verified_bytes = 0
         self._refetched_bytes = 0
         self._stopped = False
-        for is_present, run in itertools.groupby(range(pieces), present.__contains__):
-            numbers = list(run)
-            first, last = numbers[0], numbers[-1] + 1
-            if is_present:
-                self._verified.append(span := (first * PIECE_BYTES, min(last * PIECE_BYTES, size_bytes)))
-                self._verified_bytes += span[1] - span[0]
-                self._left -= last - first
-            else:
-                self._wanted.insert(0, (first, last))
-        self.present_bytes = self._verified_bytes
+        done = 0
+        for start, end in [*present, (size_bytes, size_bytes)]:
+            if missing := pieces_between(done, start):
+                self._wanted.append((len(self._pieces), len(self._pieces) + len(missing)))
+                self._pieces += missing
+            elif self._verified and self._verified[-1][1] == start:
+                start = self._verified.pop()[0]
+            if start < end:
+                self._verified.append((start, end))
+            done = end
+        self._wanted.reverse()
+        self._left = len(self._pieces)
+        self.present_bytes = self._verified_bytes = sum(end - start for start, end in self._verified)
+
+    def span(self, first: int, last: int) -> tuple[int, int]:
+        """Return the bytes ``[start, end)`` of a range of pieces that ``take`` returned, or of a part of it."""
+        return self._pieces[first][0], self._pieces[last - 1][1]
 
     @property
     def complete(self) -> bool:
@@ -121,7 +133,7 @@ class Stripes:
             start = first
             for piece in [*sorted(bad), last]:
                 if start < piece:
-                    span = (start * PIECE_BYTES, min(piece * PIECE_BYTES, self.size_bytes))
+                    span = self.span(start, piece)
                     self._verified.append(span)
                     good_bytes += span[1] - span[0]
                     self._left -= piece - start
