@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 from torch.utils.data.distributed import DistributedSampler as TorchSampler
 
 from torchft_plus.data.place import rank_in_group
-from torchft_plus.process.scaling import starting_groups
-
-logger = logging.getLogger(__name__)
+from torchft_plus.process.scaling import note_untracked_split
 
 
 class DistributedSampler(TorchSampler[Any]):
@@ -41,11 +38,7 @@ class DistributedSampler(TorchSampler[Any]):
         **kwargs: Any,
     ) -> None:
         rank, ranks = rank_in_group(group_rank, num_replicas)
-        if starting_groups() is not None:
-            logger.warning(
-                "this run can be scaled, but DistributedSampler skips the samples of groups that are not running: use"
-                " CommittedDataLoader or ConstantBatch to train on all of them"
-            )
+        note_untracked_split("DistributedSampler")
         self.global_rank = ranks * replica_rank + rank
         self.global_world_size = ranks * num_replica_groups
         super().__init__(dataset, num_replicas=self.global_world_size, rank=self.global_rank, **kwargs)

@@ -33,7 +33,7 @@ from torchft_plus.manager.training.shard_step import ShardStep
 from torchft_plus.manager.training.step_data import DataOfSteps, StepData
 from torchft_plus.manager.training.warm_up import without_trace
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.process import standby
+from torchft_plus.process import scaling, standby
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.codec import codec as codec_named
 from torchft_plus.reduce.layout import MEBIBYTE
@@ -702,6 +702,7 @@ class Manager:
         else:
             self._agent.report(pb.RankFrame(ready=ready))
         self.started = True
+        scaling.report_untracked_splits(self.events)
 
     def _refuse_unregistered(self) -> None:
         """Raise RegistrationError if a recovering group could not receive some tensors, and would keep its own."""

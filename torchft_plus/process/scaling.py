@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
+
+from lighthouse.common.events import EventLog
+
+logger = logging.getLogger(__name__)
 
 STARTING_GROUPS_VARIABLE = "TORCHFT_PLUS_STARTING_GROUPS"
 """``launch.replicas``. It is empty unless the run file provides for another number of groups."""
@@ -12,3 +17,27 @@ def starting_groups() -> int | None:
     """Return the number of groups that a scalable run started with, or None if the run is not scalable."""
     text = os.environ.get(STARTING_GROUPS_VARIABLE, "")
     return int(text) if text.isdecimal() else None
+
+
+_untracked: set[str] = set()
+
+
+def note_untracked_split(sampler: str) -> None:
+    """Record that ``sampler``, which has no Manager, splits the data for a fixed number of groups."""
+    if os.environ.get("TORCHFT_PLUS_LAUNCHED"):
+        _untracked.add(sampler)
+
+
+def report_untracked_splits(events: EventLog) -> None:
+    """Make the launcher refuse to scale a run with such a sampler. If the run file asks for scaling, only warn."""
+    while _untracked:
+        text = f"{_untracked.pop()} skips the samples of groups that are not running"
+        if starting_groups() is None:
+            events.emit(
+                "fixed_split", reason=f"{text}: set launch.max_replicas before the run starts to accept that"
+            )
+        else:
+            logger.warning(
+                "%s", text := f"{text}: CommittedDataLoader and ConstantBatch train on all of them"
+            )
+            events.emit("warning", text=text)

@@ -11,7 +11,14 @@ import torch
 from data_world import Numbers
 from torch import nn
 
-from torchft_plus import CommittedDataLoader, DistributedDataParallel, Manager, Optimizer
+from torchft_plus import (
+    CommittedDataLoader,
+    DistributedDataParallel,
+    DistributedSampler,
+    EpochDataLoader,
+    Manager,
+    Optimizer,
+)
 from torchft_plus.manager.training.outcome import ManagerError
 
 
@@ -50,6 +57,31 @@ def test_a_batch_that_did_not_count_is_given_again_and_a_skipped_one_is_told(
     lines = (tmp_path / "replica_0.0.jsonl").read_text().splitlines()
     (told,) = [event for event in map(json.loads, lines) if event["kind"] == "samples_skipped"]
     assert (told["start"], told["end"]) == (4, 6) and told["data"] in manager.positions
+
+
+@pytest.mark.parametrize(
+    ("loader", "starting", "kind"),
+    [
+        ("DistributedSampler", "", "fixed_split"),
+        ("DistributedSampler", "1", "warning"),
+        ("EpochDataLoader", "1", "fixed_split"),
+    ],
+)
+def test_the_launcher_learns_of_data_that_cannot_follow_a_scaled_run(
+    manager: Manager, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loader: str, starting: str, kind: str
+) -> None:
+    monkeypatch.setenv("TORCHFT_PLUS_LAUNCHED", "1")
+    monkeypatch.setenv("TORCHFT_PLUS_STARTING_GROUPS", starting)
+    model, optimizer = wrapped(manager)
+    if loader == "DistributedSampler":
+        DistributedSampler(Numbers(8), 0, 1)
+    else:
+        EpochDataLoader(manager, Numbers(8), groups=1)
+    optimizer.zero_grad()
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    lines = (tmp_path / "replica_0.0.jsonl").read_text().splitlines()
+    assert [json.loads(line)["kind"] for line in lines if loader in line] == [kind]
 
 
 def test_a_batch_that_was_drawn_for_another_position_does_not_count(manager: Manager) -> None:
