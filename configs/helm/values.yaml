@@ -13,6 +13,7 @@ hostMemory: 2Gi
 hostGraceSeconds: 45            # launch.stop_grace_s + 30, and busy_timeout_ms with checkpoint_on_sigterm
 dataClaim: ""                   # a ReadWriteMany claim for data and checkpoints, mounted at /data
 runClaim: ""                    # a ReadWriteMany claim for the run folder; by default dataClaim
+workerPools: []                 # each [[launch.workers]] with hosts, as {name, hosts, gpus, cpus, memory} with one pod's requests
 podPatches: []                  # the contents of files such as configs/kubernetes/rdma.yaml, applied in order
 
 lighthouseArguments: []         # such as --min-replicas=2

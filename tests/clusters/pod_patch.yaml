@@ -1,6 +1,9 @@
 all:
   spec:
     imagePullSecrets: [{name: registry}]
+worker:
+  spec:
+    nodeSelector: {example.org/pool: rollout}
 host:
   metadata:
     labels: {team: ours}

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -33,6 +34,9 @@ VARIANTS = {
     "plain": PLAIN,
     "one": f"{PLAIN} --one-job-set --token-secret mine --lighthouse-replicas 2 --run-claim runs --launch.max_replicas 3"
     f" --pod-patch {Path(__file__).with_name('pod_patch.yaml')}",
+    "workers": f"{PLAIN} --queue q --pod-patch {Path(__file__).with_name('pod_patch.yaml')} --launch.gpus_per_rank 1"
+    ' --launch.workers [{name="judge",count=2,gpus=1,command=["true"]},'
+    '{name="roll_out",count=5,hosts=2,gpus=2,command=["true"]}]',
     "restricted": f"{PLAIN} --pod-patch {PATCHES}/restricted.yaml --launch.max_replicas 4",
     "all": f"{PLAIN} --tls-secret tls --data-claim data --queue q --topology example.org/rack --launch.gpus_per_rank 4"
     " --launch.hosts_per_replica 2 --launch.spare_hosts 1 --fault_tolerance.process_group rccl"
@@ -76,7 +80,10 @@ def validate(made: dict[str, Any]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
-    [VARIANTS["all"], *(pytest.param(VARIANTS[k], marks=pytest.mark.long) for k in ("plain", "one"))],
+    [
+        VARIANTS["all"],
+        *(pytest.param(VARIANTS[k], marks=pytest.mark.long) for k in ("plain", "workers", "one")),
+    ],
 )
 def test_every_object_fits_its_schema_and_a_mistake_would_not(render: Render, options: str) -> None:
     objects = render(options.replace("demo", "d" * 36))
@@ -108,6 +115,23 @@ def test_the_commands_in_the_pods_are_ours(render: Render) -> None:
     from torchft_plus.config import RunFile
 
     assert RunFile.load(Path(FILE), launcher[2:]).launch.cluster.adopt
+
+
+def test_workers_are_requested_beside_the_groups_or_in_their_own_job_set(render: Render) -> None:
+    jobs = {
+        made["metadata"]["name"]: made["spec"]["replicatedJobs"][0]["template"]["spec"]
+        for made in render(VARIANTS["workers"])
+        if made["kind"] == "JobSet"
+    }
+    assert list(jobs) == ["demo-g0", "demo-g1", "demo-w0"] and jobs["demo-w0"]["completions"] == 2
+    pod = jobs["demo-w0"]["template"]["spec"]
+    assert pod["containers"][0]["resources"] == {
+        "requests": {"cpu": "3", "memory": "48Gi"},
+        "limits": {"nvidia.com/gpu": 6},
+    }
+    assert pod["nodeSelector"] == {"example.org/pool": "rollout"} and "hostNetwork" not in pod
+    (values,) = render(f"{VARIANTS['workers']} --values")
+    assert (values["gpusPerHost"], values["hostCpus"], values["hostMemory"]) == (3, 3, "24Gi")
 
 
 def test_a_patch_merges_appends_and_deletes(render: Render) -> None:
@@ -259,6 +283,7 @@ def test_a_real_api_server_takes_the_objects_and_lets_their_accounts_do_what_we_
     for name, value in server.pod_variables("all-launcher").items():
         monkeypatch.setenv(name, value)
     check_backend(server)
+    check_worker_pods(server, jobs["workers-w0-hosts-0"], monkeypatch)
     check_leases(run, server.pod_variables("plain-lighthouse"))
 
     def is_admitted(template: dict[str, Any]) -> bool:
@@ -451,6 +476,31 @@ def check_backend(server: ApiServer) -> None:
         Loss("host-2-1", "its pod pod1 exited (OOMKilled, status 137): last", certain=True),
         Loss("host-2-2", "its pod pod2 exited (ContainerStatusUnknown, status 137)", certain=False),
     ]
+
+
+def check_worker_pods(server: ApiServer, template: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    metadata = {"name": "worker", "annotations": {"batch.kubernetes.io/job-completion-index": "1"}}
+    server.create(
+        {"apiVersion": "v1", "kind": "Pod", **template, "metadata": template["metadata"] | metadata}
+    )
+    set_state(server, "worker", running={})
+    for name, value in server.pod_variables("workers-launcher").items():
+        monkeypatch.setenv(name, value)
+    for name in ("workers-g0", "workers-g1"):
+        server.patch(f"{JOB_SETS}/{name}", {"spec": {"suspend": True}})
+    pauses = []
+
+    def admit(seconds: float) -> None:
+        pauses.append(server.patch(f"{JOB_SETS}/workers-g0", {"spec": {"suspend": False}}))
+
+    with monkeypatch.context() as patch:
+        patch.setattr("torchft_plus.launch.backends.kubernetes.time", SimpleNamespace(sleep=admit))
+        backend, losses = KubernetesBackend([], "workers"), []
+    assert len(pauses) == 1, "the run is still queued while only its workers are admitted"
+    backend.replace("host-roll_out-1")
+    eventually(lambda: losses.extend(backend.poll()) or losses)
+    backend.close(keep_agents=True)
+    assert losses == [Loss("host-roll_out-1", "its pod worker was deleted", certain=False)]
 
 
 def check_leases(run: ClusterRun, variables: dict[str, str]) -> None:

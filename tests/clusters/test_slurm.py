@@ -274,6 +274,19 @@ def test_chaos_within_an_allocation(slurm: SlurmCluster, make_run: MakeRun) -> N
     assert run.start("chaos", command, **slurm.environment).wait(300) == 0
 
 
+@pytest.mark.long
+def test_workers_get_the_last_node_and_are_restarted_there(slurm: SlurmCluster, make_run: MakeRun) -> None:
+    pool = '[[launch.workers]]\nname = "a"\ncommand = ["sleep", "600"]\nhosts = 1'
+    run = make_run(2, f"spare_hosts = 1\n{ENVIRONMENT}\n{pool}")
+    submit(slurm, run)
+    run.await_all()
+    run.until(lambda: run.events("launcher", "worker", state="running"), "the worker")
+    kill([run.events("launcher", "worker", state="running", host="n4")[0]["pid"]])
+    run.until(lambda: run.events("launcher", "worker", state="running", host="n4", life=2), "its restart")
+    summary = run.finish()
+    assert (summary["failures"], summary["workers"]) == ([], {"a_0": {"state": "stopped", "restarts": 1}})
+
+
 def test_without_an_allocation_it_is_refused(make_run: MakeRun) -> None:
     message = make_run(2).tool("run", "run.toml", "--launch.backend", "slurm", status=2)
     assert "there is no allocation" in message

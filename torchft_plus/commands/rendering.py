@@ -238,6 +238,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         "topology",
     )
     vendor = "amd" if run.fault_tolerance.process_group == "rccl" else "nvidia"
+    layout = run.worker_layout
     values = kubernetes.Values(
         name=name,
         run_file=toml_file.read_text(run.path),
@@ -245,12 +246,22 @@ def _kubernetes(options: argparse.Namespace) -> int:
         groups=-(-launch.host_count // size),
         max_groups=-(-launch.most_hosts // size) if launch.max_replicas else 0,
         hosts_per_group=size,
-        gpus_per_host=run.gpus_per_host,
+        gpus_per_host=layout.gpus_per_group_host,
         gpu_resource=options.gpu_resource or f"{vendor}.com/gpu",
-        host_cpus=launch.ranks_per_host,
+        host_cpus=launch.ranks_per_host + sum(map(layout.slots, layout.beside_groups)),
         host_memory=f"{_host_memory_gib(run)}Gi",
         host_grace_seconds=math.ceil(longest_shutdown_s(run)),
         pod_patches=[_read_patch(path) for path in options.pod_patch],
+        worker_pools=[
+            {
+                "name": pool.name,
+                "hosts": pool.hosts,
+                "gpus": layout.gpus_per_host(pool),
+                "cpus": layout.slots(pool),
+                "memory": f"{_memory_gib(layout.slots(pool), layout.gpus_per_host(pool))}Gi",
+            }
+            for pool in layout.dedicated
+        ],
         lighthouse_arguments=quorum_arguments(run),
         token="" if options.values or options.token_secret else secrets.token_hex(32),
         **{key: getattr(options, key) for key in same},
@@ -266,10 +277,17 @@ def _kubernetes(options: argparse.Namespace) -> int:
 
 
 def _host_memory_gib(run: RunFile) -> int:
-    """Return the default request of a host: a share for each rank, and the catch-up memory that the run file allows."""
-    ranks = run.launch.ranks_per_host
+    """Return the default request of a host: a share for each process, and the catch-up memory that the run file allows."""
+    ranks, layout = run.launch.ranks_per_host, run.worker_layout
+    workers = sum(
+        _memory_gib(layout.slots(pool), layout.gpus_per_host(pool)) for pool in layout.beside_groups
+    )
     catch_up_bytes = ranks * 1e6 * (run.fault_tolerance.catch_up_max_mb or 0)
-    return (8 * run.gpus_per_host or 2 * ranks) + math.ceil(catch_up_bytes / 2**30)
+    return _memory_gib(ranks, run.gpus_per_host) + workers + math.ceil(catch_up_bytes / 2**30)
+
+
+def _memory_gib(processes: int, gpus: int) -> int:
+    return 8 * gpus or 2 * processes
 
 
 def _read_patch(path: Path) -> kubernetes.Object:
@@ -370,7 +388,7 @@ def _skypilot(options: argparse.Namespace) -> int:
         )
     if not 0 < options.port <= 65_535:
         raise ConfigError(f"--port is {options.port}: give 1 to 65535.")
-    if run.uses_gpus and not options.accelerator:
+    if run.worker_layout.most_gpus and not options.accelerator:
         raise ConfigError("the run uses GPUs: name their type with --accelerator, such as H100.")
     if not re.fullmatch(r"[\w.-]*", options.accelerator):
         raise ConfigError(

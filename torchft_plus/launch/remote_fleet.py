@@ -141,15 +141,12 @@ class RemoteFleet:
         received = self._server.take()
         for host in (report.hello.host for _, report in received if report and report.HasField("hello")):
             self._backend.admit(host)
-        for host in self._backend.hosts if self._known is not self._backend.hosts else ():
-            if host not in self._agents:
-                self.hosts, self._agents[host] = (*self.hosts, host), _Agent(now_s, now_s, is_added=True)
-                updates.added.append(host)
-        self._known = self._backend.hosts
+        self._add_hosts(now_s, updates)
         for stream, report in received:
             self._take(stream, report, now_s, updates, runs)
         if self._leave_by_s is None:
             self._keep_agents(now_s, updates)
+            self._add_hosts(now_s, updates)
         updates.events.sort(key=lambda event: event.time)
         return updates
 
@@ -198,6 +195,13 @@ class RemoteFleet:
         for copy in self._copies.values():
             copy.close()
         return True
+
+    def _add_hosts(self, now_s: float, updates: Updates) -> None:
+        for host in self._backend.hosts if self._known is not self._backend.hosts else ():
+            if host not in self._agents:
+                self.hosts, self._agents[host] = (*self.hosts, host), _Agent(now_s, now_s, is_added=True)
+                updates.added.append(host)
+        self._known = self._backend.hosts
 
     def _check_owner(self, now_s: float) -> None:
         if now_s - self._checked_s >= 1.0 and self._leave_by_s is None:

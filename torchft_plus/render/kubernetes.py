@@ -55,6 +55,7 @@ class Values:
     queue: str
     topology: str
     pod_patches: Sequence[Object]
+    worker_pools: Sequence[Object] = ()
 
     @property
     def all_groups(self) -> int:
@@ -95,6 +96,7 @@ def manifests(values: Values) -> list[Object]:
         _launcher(values),
         _disruption_budget(values),
         *(_job_set(values, group) for group in ([None] if values.restart_job else range(values.all_groups))),
+        *(_worker_job_set(values, index, pool) for index, pool in enumerate(values.worker_pools)),
     ]
 
 
@@ -271,6 +273,18 @@ def _launcher(values: Values) -> Object:
 
 def host_pod(values: Values, group: int | None) -> Object:
     """Return the pod template of a group's hosts, or of all groups' if ``group`` is None."""
+    pod = _agent_pod(values, "host", group, values.host_cpus, values.host_memory, values.gpus_per_host)
+    if values.topology:
+        pod["metadata"].setdefault("annotations", {})["kueue.x-k8s.io/podset-preferred-topology"] = (
+            values.topology
+        )
+    return pod
+
+
+def _agent_pod(
+    values: Values, component: str, group: int | str | None, cpus: int, memory: str, gpus: int
+) -> Object:
+    """Return the pod template of an agent. ``group`` is the middle of its host's name: a group's number or a pool's name."""
     index = _field("GROUP", "metadata.annotations['jobset.sigs.k8s.io/job-index']")
     own = [
         "--host=host-$(GROUP)-$(HOST)",
@@ -284,17 +298,17 @@ def host_pod(values: Values, group: int | None) -> Object:
             index if group is None else {"name": "GROUP", "value": str(group)},
             _field("HOST", "metadata.annotations['batch.kubernetes.io/job-completion-index']"),
         ],
-        "resources": {"requests": {"cpu": str(values.host_cpus), "memory": values.host_memory}},
+        "resources": {"requests": {"cpu": str(cpus), "memory": memory}},
     }
-    if values.gpus_per_host:
-        container["resources"]["limits"] = {values.gpu_resource: values.gpus_per_host}
+    if gpus:
+        container["resources"]["limits"] = {values.gpu_resource: gpus}
     volumes = _run_volumes(values) | {
         "folder": (_FOLDER, {"emptyDir": {}}),
         "shm": ("/dev/shm", {"emptyDir": {"medium": "Memory"}}),
     }
     pod = _pod(
         values,
-        "host",
+        component,
         container,
         volumes,
         automountServiceAccountToken=False,
@@ -302,10 +316,6 @@ def host_pod(values: Values, group: int | None) -> Object:
         terminationGracePeriodSeconds=values.host_grace_seconds,
     )
     pod["metadata"]["labels"] |= {} if group is None else {"torchft-plus/group": str(group)}
-    if values.topology:
-        pod["metadata"].setdefault("annotations", {})["kueue.x-k8s.io/podset-preferred-topology"] = (
-            values.topology
-        )
     return pod
 
 
@@ -329,29 +339,30 @@ def storage_of(values: Values, path: str) -> Literal["shared", "pod", "unknown"]
 
 
 def _job_set(values: Values, group: int | None) -> Object:
-    """Return the JobSet of one group, or of all groups if ``group`` is None.
+    """Return the JobSet of one group, or of all groups if ``group`` is None."""
+    suffix, jobs = ("groups", values.all_groups) if group is None else (f"g{group}", 1)
+    job_set = _agents(values, suffix, host_pod(values, group), jobs, values.hosts_per_group)
+    if group is not None and values.is_on_demand:
+        job_set["metadata"]["labels"][ON_DEMAND_LABEL] = str(group)
+        job_set["spec"]["suspend"] = group >= values.groups
+    return job_set
+
+
+def _worker_job_set(values: Values, index: int, pool: Object) -> Object:
+    pod = _agent_pod(values, "worker", pool["name"], pool["cpus"], pool["memory"], pool["gpus"])
+    job_set = _agents(values, f"w{index}", pod, 1, pool["hosts"])
+    job_set["metadata"]["labels"] |= _labels(values, "worker")
+    return job_set
+
+
+def _agents(values: Values, suffix: str, pod: Object, jobs: int, size: int) -> Object:
+    """Return a JobSet of ``jobs`` Jobs with ``size`` pods each.
 
     Its Jobs replace their own pods and never fail. JobSet could not restart a failed Job while a pod is stuck on a dead
     node, because it deletes the old Job in the foreground.
     """
-    size = values.hosts_per_group
-    job = _job(
-        host_pod(values, group), _MAX_INT32, completionMode="Indexed", completions=size, parallelism=size
-    )
-    spec = {
-        "replicatedJobs": [
-            {
-                "name": "hosts",
-                "replicas": values.all_groups if group is None else 1,
-                "template": {"spec": job},
-            }
-        ],
-    }
-    job_set = _object(
-        values, "jobset.x-k8s.io/v1alpha2", "JobSet", "groups" if group is None else f"g{group}", spec=spec
-    )
+    job = _job(pod, _MAX_INT32, completionMode="Indexed", completions=size, parallelism=size)
+    spec = {"replicatedJobs": [{"name": "hosts", "replicas": jobs, "template": {"spec": job}}]}
+    job_set = _object(values, "jobset.x-k8s.io/v1alpha2", "JobSet", suffix, spec=spec)
     job_set["metadata"]["labels"] |= {"kueue.x-k8s.io/queue-name": values.queue} if values.queue else {}
-    if group is not None and values.is_on_demand:
-        job_set["metadata"]["labels"][ON_DEMAND_LABEL] = str(group)
-        job_set["spec"]["suspend"] = group >= values.groups
     return job_set

@@ -14,7 +14,7 @@ import yaml
 from torchft_plus.config import ConfigError
 
 Object = dict[str, Any]
-_SECTIONS = ("all", "host", "launcher", "lighthouse")
+_SECTIONS = ("all", "host", "worker", "launcher", "lighthouse")
 _PARTS = ("metadata", "spec", "container")
 
 

@@ -112,8 +112,8 @@ app.kubernetes.io/component: {{ last . }}
     "command" (list "python" "-m" "torchft_plus")
     "terminationMessagePolicy" "FallbackToLogsOnError")) }}
 {{- range $patch := $root.Values.podPatches }}
-  {{- range keys (omit $patch "all" "host" "launcher" "lighthouse") }}
-    {{- fail (printf "podPatches has the unknown key %q: use all, host, launcher, lighthouse" .) }}
+  {{- range keys (omit $patch "all" "host" "worker" "launcher" "lighthouse") }}
+    {{- fail (printf "podPatches has the unknown key %q: use all, host, worker, launcher, lighthouse" .) }}
   {{- end }}
   {{- range list "all" $component }}
     {{- $section := get $patch . | default dict | toJson | fromJson }}
@@ -132,8 +132,20 @@ app.kubernetes.io/component: {{ last . }}
 
 {{/* The hosts' pod template, as JSON. Arguments: the root, the group's number, or "" for all groups. */}}
 {{- define "hostPod" -}}
+{{- $values := (first .).Values }}
+{{- $host := dict "name" (last .) "cpus" $values.hostCpus "memory" $values.hostMemory "gpus" $values.gpusPerHost }}
+{{- $pod := include "agentPod" (list (first .) "host" $host) | fromJson }}
+{{- with $values.topology }}
+  {{- include "merge" (list $pod.metadata (dict "annotations" (dict "kueue.x-k8s.io/podset-preferred-topology" .))) }}
+{{- end }}
+{{- toJson $pod }}
+{{- end }}
+
+{{/* An agent's pod template, as JSON. Arguments: the root, the component, and a mapping like those of workerPools. */}}
+{{- define "agentPod" -}}
 {{- $root := first . }}
-{{- $group := toString (last .) }}
+{{- $size := last . }}
+{{- $group := toString $size.name }}
 {{- $values := $root.Values }}
 {{- $own := list "--host=host-$(GROUP)-$(HOST)" (printf "--launcher=%s-launcher:29520" $root.Release.Name)
   "--folder=/var/lib/torchft-plus" }}
@@ -143,19 +155,16 @@ app.kubernetes.io/component: {{ last . }}
   "name" "agent"
   "args" (concat (list "agent") (include "runArguments" $root | fromYamlArray) $own)
   "env" (list (ternary $index (dict "name" "GROUP" "value" $group) (empty $group)) $host)
-  "resources" (dict "requests" (dict "cpu" (toString $values.hostCpus) "memory" $values.hostMemory)) }}
-{{- if $values.gpusPerHost }}
-  {{- $_ := set $container.resources "limits" (dict $values.gpuResource $values.gpusPerHost) }}
+  "resources" (dict "requests" (dict "cpu" (toString $size.cpus) "memory" $size.memory)) }}
+{{- if $size.gpus }}
+  {{- $_ := set $container.resources "limits" (dict $values.gpuResource $size.gpus) }}
 {{- end }}
 {{- $volumes := concat (include "runVolumes" $root | fromYamlArray) (list
   (list "folder" "/var/lib/torchft-plus" (dict "emptyDir" dict))
   (list "shm" "/dev/shm" (dict "emptyDir" (dict "medium" "Memory")))) }}
 {{- $spec := dict
   "automountServiceAccountToken" false "restartPolicy" "Never" "terminationGracePeriodSeconds" $values.hostGraceSeconds }}
-{{- $pod := include "pod" (list $root "host" $container $volumes $spec) | fromJson }}
+{{- $pod := include "pod" (list $root (index . 1) $container $volumes $spec) | fromJson }}
 {{- with $group }}{{ $_ := set $pod.metadata.labels "torchft-plus/group" . }}{{ end }}
-{{- with $values.topology }}
-  {{- include "merge" (list $pod.metadata (dict "annotations" (dict "kueue.x-k8s.io/podset-preferred-topology" .))) }}
-{{- end }}
 {{- toJson $pod }}
 {{- end }}

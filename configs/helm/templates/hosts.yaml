@@ -31,3 +31,23 @@ spec:
           podReplacementPolicy: TerminatingOrFailed
           template: {{ include "hostPod" (list $ (ternary "" $group $one)) }}
 {{- end }}
+{{- range $index, $pool := .Values.workerPools }}
+---
+{{ include "head" (list $ "jobset.x-k8s.io/v1alpha2" "JobSet" (printf "w%d" $index)) }}
+    app.kubernetes.io/component: worker
+    {{- with $.Values.queue }}
+    kueue.x-k8s.io/queue-name: {{ quote . }}
+    {{- end }}
+spec:
+  replicatedJobs:
+    - name: hosts
+      replicas: 1
+      template:
+        spec:
+          completionMode: Indexed
+          completions: {{ $pool.hosts }}
+          parallelism: {{ $pool.hosts }}
+          backoffLimit: 2147483647
+          podReplacementPolicy: TerminatingOrFailed
+          template: {{ include "agentPod" (list $ "worker" $pool) }}
+{{- end }}

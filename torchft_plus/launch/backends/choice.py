@@ -46,7 +46,7 @@ def make_fleet(
 
 
 def _backend(run: RunFile, environment: Mapping[str, str]) -> Backend:
-    options = run.launch.cluster
+    options, for_workers = run.launch.cluster, run.worker_layout.host_names
     match options.backend:
         case "slurm":
             return SlurmBackend(
@@ -59,12 +59,12 @@ def _backend(run: RunFile, environment: Mapping[str, str]) -> Backend:
             return SshBackend(options.hosts, options.ssh_command)
         case "kubernetes":
             return KubernetesBackend(
-                numbered_hosts(run, run.launch.most_hosts),
+                numbered_hosts(run, run.launch.most_hosts) + for_workers,
                 environment.get(RUN_VARIABLE, ""),
                 bool(run.launch.max_replicas),
             )
         case "monarch":
-            return MonarchBackend(numbered_hosts(run), options.monarch_hosts)
+            return MonarchBackend(numbered_hosts(run) + for_workers, options.monarch_hosts)
         case _:
             hosts = numbered_hosts(run)
-            return Backend(hosts, numbered_hosts(run, run.launch.most_hosts)[len(hosts) :])
+            return Backend(hosts + for_workers, numbered_hosts(run, run.launch.most_hosts)[len(hosts) :])

@@ -24,6 +24,7 @@ logger = logging.getLogger(__name__)
 RUN_LABEL = "torchft-plus/run"
 GROUP_LABEL = "torchft-plus/group"
 """With one JobSet for all groups, JobSet's Job index is used instead."""
+_COMPONENT = "app.kubernetes.io/component"
 _JOB_INDEX = "jobset.sigs.k8s.io/job-index"
 _POD_INDEX = "batch.kubernetes.io/job-completion-index"
 _POLL_S, _RETRY_S = 2.0, 30.0
@@ -62,15 +63,17 @@ class KubernetesRun:
             ) from error
 
     def await_admission(self) -> None:
-        """Block while all JobSets are suspended, so that the time in Kueue's queue does not count as a timeout."""
+        """Block while all groups' JobSets are suspended, so that the time in Kueue's queue does not count as a timeout."""
         is_queued = False
         while True:
             try:
-                job_sets = self.api.call("GET", self._job_sets)[1]["items"]
+                job_sets = self.api.call("GET", f"{self._job_sets},{_COMPONENT}!=worker")[1]["items"]
                 if not job_sets or not all(one["spec"].get("suspend") for one in job_sets):
                     return
                 if not is_queued:
-                    logger.warning("All JobSets of this run are suspended. Waiting until one is admitted.")
+                    logger.warning(
+                        "All JobSets of this run's groups are suspended. Waiting until one is admitted."
+                    )
                 is_queued = True
             except ApiError:
                 if not is_queued:
@@ -153,7 +156,7 @@ class KubernetesBackend(Backend):
         self.can_grow = is_scalable  # Without JobSets on demand, a queue may still admit hosts.
         self._api = self._run.api
         self._pods_path = f"/api/v1/namespaces/{self._api.namespace}/pods"
-        self._selector = f"{RUN_LABEL}={name},app.kubernetes.io/component=host"
+        self._selector = f"{RUN_LABEL}={name},{_COMPONENT}+in+(host,worker)"
         self._running: dict[str, Any] = {}
         """Maps each host to its pod that was last seen running."""
         self._seen_ended: set[str] | None = None
@@ -221,7 +224,7 @@ class KubernetesBackend(Backend):
             self._closing.wait(_POLL_S)
 
     def _scale(self) -> None:
-        hosts = self.hosts
+        hosts = [host for host in self.hosts if _group_of(host) in self._is_running]
         wanted = set(map(_group_of, hosts))
         for group in [
             group for group, is_running in self._is_running.items() if is_running != (group in wanted)
