@@ -36,10 +36,14 @@ TORCHFT_MODES = ("torchft async", "torchft sync")
 
 WORKLOADS = {
     "mlp": "MLP of 10.6 M parameters, batch 32: DDP and Optimizer",
+    "tensors300": "300 tiny parameter tensors: DDP and Optimizer",
+    "tensors2000": "2,000 tiny parameter tensors: DDP and Optimizer",
     "model16": "Model of 16 parameters: DDP and Optimizer",
     "calls": "start_quorum, allreduce of 16 floats, should_commit (plain: allreduce)",
 }
-BLOCK_STEPS = {"mlp": 4, "model16": 60, "calls": 60}
+BLOCK_STEPS = {"mlp": 3, "tensors300": 4, "tensors2000": 2, "model16": 40, "calls": 40}
+ONLY_DEFAULTS = ("tensors300", "tensors2000")
+"""Workloads that measure each system with its default settings only."""
 Blocks = list[dict[str, float]]
 """One block for each round: wall and CPU time, page faults and the sentinel's time, per step and process."""
 
@@ -48,7 +52,7 @@ class Pair:
     """Two processes of one system that step together. ``system`` names them in the results."""
 
     def __init__(self, stage: Stage, workload: str, system: str) -> None:
-        addresses = _start_lighthouses(stage)
+        addresses = _start_lighthouses(stage, 1 if workload in ONLY_DEFAULTS else 2)
         self.system, self.modes = system, (*PLAIN_MODES, *addresses)
         self.workers = [stage.worker(f"rank-{rank}", "overhead.worker", **WARM_MALLOC) for rank in (0, 1)]
         setup = {"workload": workload, "lighthouses": addresses}
@@ -66,7 +70,7 @@ class Pair:
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--rounds", 40, "blocks of steps per mode")
+    option(parser, "--rounds", 16, "blocks of steps per mode")
     option(parser, "--workloads", list(WORKLOADS), "workloads to train")
     parser.add_argument("--before", metavar="COMMIT", help="measure this commit too")
 
@@ -92,16 +96,16 @@ def measure(options: Namespace) -> Result:
         for (pair, mode, steps), blocks in series.items():
             names = {"workload": workload, "system": pair.system, "mode": mode}
             result["rows"].append(names | _figures(blocks, series[pair, BASE, steps]))
-            if mode == PLUS and pair.system == PLUS:
+            if mode == PLUS and pair.system == PLUS and PLUS_WITHOUT in pair.modes:
                 result["sentinel"].append(names | _sentinel_cost(blocks, series[pair, PLUS_WITHOUT, steps]))
     return result | {"digest_gb_s": digest_speed(), "rounds": options.rounds, "block_steps": BLOCK_STEPS}
 
 
-def _start_lighthouses(stage: Stage) -> dict[str, str]:
+def _start_lighthouses(stage: Stage, modes: int) -> dict[str, str]:
     """Our modes are two jobs of one Lighthouse; torchft knows no jobs."""
     if stage.is_ours:
-        return dict.fromkeys((PLUS, PLUS_WITHOUT), stage.lighthouse(2, 2)[1])
-    return {mode: stage.lighthouse(2, 2)[1] for mode in TORCHFT_MODES}
+        return dict.fromkeys((PLUS, PLUS_WITHOUT)[:modes], stage.lighthouse(2, 2)[1])
+    return {mode: stage.lighthouse(2, 2)[1] for mode in TORCHFT_MODES[:modes]}
 
 
 def _paired(blocks: Blocks, base: Blocks, key: str) -> Result:
@@ -165,6 +169,7 @@ def _cost_line(cost: dict[str, Any]) -> dict[str, object]:
 
 def _line(row: dict[str, Any]) -> dict[str, object]:
     ratio, wall, cpu, cpu_ratio = row["ratio"], row["step_ms"], row["cpu_ms"], row["cpu_ratio"]
+    cpu_interval = f"{cpu_ratio['median_low']:.3f}..{cpu_ratio['median_high']:.3f}"
     names: dict[str, str] = {
         BASE: f"plain DDP ({row['system']}'s environment)",
         "plain_again": "plain DDP again (A/A)",
@@ -178,7 +183,8 @@ def _line(row: dict[str, Any]) -> dict[str, object]:
         "95 % interval": f"{ratio['median_low']:.3f}..{ratio['median_high']:.3f}",
         "ms/step": f"{wall['median']:.2f} [{wall['p10']:.2f}..{wall['p90']:.2f}]",
         "CPU ms/step": f"{cpu['median']:.2f}",
-        "CPU ratio": f"{cpu_ratio['median']:.3f}",
+        "CPU ratio": f"{cpu_ratio['median']:.3f}"
+        + (f" [{cpu_interval}]" if row["workload"] in ONLY_DEFAULTS else ""),
         "page faults/step": f"{row['faults']['median']:.0f}",
     }
 
@@ -195,7 +201,8 @@ NOTES = [
     "alone.",
     "All processes keep freed memory (MALLOC_TRIM_THRESHOLD_ and others). Otherwise the random layout of the heap "
     "changes a step by up to 15 ms in any mode.",
-    "CPU: all threads of a training process, including heartbeats and agents, but not the Lighthouses.",
+    "CPU: all threads of a training process, including heartbeats and agents, but not the Lighthouses. Brackets after "
+    "a CPU ratio are its 95 % interval.",
     "The sentinel's own time is the CPU time that the training thread spends in it, including the optimizers' options. "
     "The noise in step times is many times larger.",
     "torchft's logs are switched off (RUST_LOG=error), which favours it.",

@@ -21,4 +21,12 @@ def lines(result: Result) -> list[Line]:
             "Step that reduces 16 floats, ms",
             **{who: cell("calls", mode, "step_ms") for who, mode in modes.items()},
         ),
+        *(
+            Line(
+                f"CPU time of a step with {count:,} tensors, relative to DDP",
+                **{who: cell(f"tensors{count}", mode, "cpu_ratio") for who, mode in modes.items()},
+            )
+            for count in (300, 2000)
+            if find(result.get("rows", []), workload=f"tensors{count}")
+        ),
     ]

@@ -36,6 +36,8 @@ PLUS_MODES = ("torchft_plus", "torchft_plus, no sentinel")
 WIDTHS = {"mlp": [1024, 2048, 2048, 2048, 64], "model16": [15, 1]}
 """Layer widths of the workloads that are models: 10.6 M and 16 parameters."""
 BATCH = 32
+TENSORS = {"tensors300": 300, "tensors2000": 2000}
+"""Workloads of so many parameter tensors. Their layers and batches are tiny, so that only the host's work counts."""
 DEADLINE = timedelta(seconds=60)
 
 
@@ -89,14 +91,14 @@ class Modes:
             self.steps[mode] = self._managed(mode, address)
 
     def _plain(self) -> Step:
-        if self._workload not in WIDTHS:
+        if self._workload == "calls":
             return plain_calls(torch.ones(16))
-        module = mlp(WIDTHS[self._workload])
+        module = self._module()
         model = nn.parallel.DistributedDataParallel(module)
         return train_step(model, sgd(module), *self._batch())
 
     def _managed(self, mode: str, address: str) -> Step:
-        module = mlp(WIDTHS.get(self._workload, [4, 4]))
+        module = self._module()
         optimizer = sgd(module)
         member = Membership(f"replica_{self._rank}", address, min_replicas=2)
         if mode in PLUS_MODES:
@@ -108,17 +110,22 @@ class Modes:
             tuning = TorchftTuning(use_async_quorum=mode == "torchft async")
             system = torchft_system(member, tuning, model=module)
         self.systems.append(system)
-        if self._workload not in WIDTHS:
+        if self._workload == "calls":
             return managed_calls(system, torch.ones(16))
         model, wrapped = system.wrap(module, optimizer)
         return train_step(model, wrapped, *self._batch())
 
+    def _module(self) -> nn.Module:
+        if self._workload in TENSORS:
+            return mlp([16] * (TENSORS[self._workload] // 2 + 1))[::2]
+        return mlp(WIDTHS.get(self._workload, [4, 4]))
+
     def _batch(self) -> tuple[torch.Tensor, torch.Tensor]:
-        widths = WIDTHS[self._workload]
+        rows, widths = (8, [16]) if self._workload in TENSORS else (BATCH, WIDTHS[self._workload])
         generator = torch.Generator().manual_seed(1 + self._rank)
         return (
-            torch.randn(BATCH, widths[0], generator=generator),
-            torch.randn(BATCH, widths[-1], generator=generator),
+            torch.randn(rows, widths[0], generator=generator),
+            torch.randn(rows, widths[-1], generator=generator),
         )
 
 

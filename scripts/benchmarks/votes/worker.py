@@ -1,4 +1,7 @@
-"""``LIGHTHOUSE GROUPS``: forks leaders that step as fast as they can, kills one, and prints the figures of ``bench votes``."""
+"""``LIGHTHOUSE GROUPS [EVICT_MB]``: forks leaders that step as fast as they can, kills one, and prints the figures.
+
+With ``EVICT_MB``, each leader copies that much memory before each step, and that time is not counted.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,8 @@ from itertools import pairwise
 from statistics import mean, median
 from typing import Any
 
+import numpy as np
+
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Progress
 from torchft_plus.manager.agent.leader import LeaderAgent
@@ -26,9 +31,10 @@ WARM_STEPS = 10
 class Rank:
     """Stands where the agent delivers its commands, and has every step's data at once."""
 
-    def __init__(self, lighthouse: str, name: str, groups: int, results: Any) -> None:
+    def __init__(self, lighthouse: str, name: str, groups: int, results: Any, evict_mb: int = 0) -> None:
         self._name, self._results = name, results
-        self._steps = max(30, 4_000 // groups)
+        self._steps = max(30, (200 if evict_mb else 2_000) // groups)
+        self._memory, self._evicting_s = np.ones((2, evict_mb << 19), np.uint8), 0.0
         self._step, self._quorum, self._times = 0, pb.ConfigureCommand(), []
         settings = Settings.resolve(
             min_replica_size=1, replica_id=name, lighthouse_address=lighthouse, timeout_ms=600_000
@@ -55,7 +61,7 @@ class Rank:
         """False when a measurement is over."""
         assert commit.scalars["tokens"] == 8 * commit.contributors == 8 * len(commit.positions)
         self._step = commit.head.step
-        self._times.append((time.thread_time(), time.monotonic()))
+        self._times.append((time.thread_time() - self._evicting_s, time.monotonic()))
         if self._step < WARM_STEPS + self._steps:
             return True
         cpu_s, wall_s = (
@@ -65,6 +71,10 @@ class Rank:
         return False
 
     def _post(self) -> None:
+        if self._memory.size:
+            started_s = time.thread_time()
+            self._memory[0] = self._memory[1]
+            self._evicting_s += time.thread_time() - started_s
         attempt = pb.Attempt(quorum_id=self._quorum.quorum_id, step=self._step + 1)
         evidence = pb.RankEvidence(
             digests=[pb.SliceDigest(step=self._step, slices=1, filled=1, digest=7)], options=1
@@ -73,6 +83,7 @@ class Rank:
             attempt=attempt,
             finite=True,
             weight=1,
+            own_us=1_000,
             scalars={"loss": 0.1, "tokens": 8},
             positions={self._name: self._step},
             evidence=evidence,
@@ -81,13 +92,13 @@ class Rank:
         self._agent._report(pb.RankFrame(done=pb.RankDone(attempt=attempt)))
 
 
-def main(lighthouse: str, groups: int) -> None:
+def main(lighthouse: str, groups: int, evict_mb: int = 0) -> None:
     context = multiprocessing.get_context("fork")
     results = context.Queue()
     gc.freeze()
     for number in range(groups):
         context.Process(
-            target=Rank, args=(lighthouse, f"replica_{number}", groups, results), daemon=True
+            target=Rank, args=(lighthouse, f"replica_{number}", groups, results, evict_mb), daemon=True
         ).start()
     _, pids, cpu_s, wall_s, _ = zip(*sorted(results.get(timeout=400) for _ in range(groups)), strict=True)
     time.sleep(0.5)  # The victim must have let go of the queue's lock.
@@ -100,4 +111,4 @@ def main(lighthouse: str, groups: int) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]))
+    main(sys.argv[1], *map(int, sys.argv[2:]))
