@@ -28,6 +28,7 @@ logger = logging.getLogger(__name__)
 
 ENVIRONMENT_VARIABLE = "TORCHFT_PLUS_EVENTS"
 OVERFLOW = "overflow"
+_encode = json.JSONEncoder(default=str).encode
 
 
 class EventLog:
@@ -73,7 +74,7 @@ class EventLog:
 
     def _line(self, kind: str, **fields: Any) -> bytes:
         event = {"time": time(), "kind": kind, "process": self._process, FORMAT_FIELD: FORMAT, **fields}
-        return json.dumps(event, default=str).encode() + b"\n"
+        return _encode(event).encode() + b"\n"
 
     def _write(self, line: bytes) -> None:
         file = self._file

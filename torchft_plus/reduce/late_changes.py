@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import Any
 
 import torch
@@ -30,14 +31,14 @@ class LateChanges:
         """Whether ``fired`` must be called in every hook."""
         self._parameters: Sequence[Any] = parameters
         self._hooks = hooks
-        self._at_hook: dict[int, tuple[tuple[int, int] | None, torch.Tensor | None]] = {}
+        self._at_hook: dict[int, tuple[list[int], torch.Tensor | None]] = {}
         self._posted: list[int] = []
-        self._posted_versions: list[tuple[int, int] | None] = []
+        self._posted_versions: list[int] = []
 
     def fired(self, index: int) -> None:
         """Record the gradient of parameter ``index`` as the reducer's hook sees it."""
         if not self.found:
-            self._at_hook[index] = self._versions([index])[0], content(self._parameters[index].grad)
+            self._at_hook[index] = self._versions([index]), content(self._parameters[index].grad)
             self.found = self._has_later_hooks([index])
 
     def may_post(self, indices: Sequence[int]) -> bool:
@@ -69,19 +70,23 @@ class LateChanges:
         if self._at_hook and not self.found:
             versions, contents = zip(*self._at_hook.values(), strict=True)
             now = [content(self._parameters[at].grad) for at in self._at_hook]
-            self.found = self._versions(self._at_hook) != list(versions) or read(contents) != read(now)
+            self.found = self._versions(self._at_hook) != list(chain(*versions)) or read(contents) != read(
+                now
+            )
         self.thorough = self.thorough and not (self.found or (counts and self._at_hook))
         self.forget()
         return self.found
 
-    def _versions(self, indices: Iterable[int]) -> list[tuple[int, int] | None]:
-        """Return ``version`` of each gradient, inlined for plain tensors."""
-        parameters, plain = self._parameters, torch.Tensor
-        gradients = [parameters[at].grad for at in indices]
-        return [
-            (id(one), one._version) if type(one) is plain else None if one is None else version(one)  # pyright: ignore[reportPrivateUsage]
-            for one in gradients
-        ]
+    def _versions(self, indices: Iterable[int]) -> list[int]:
+        """Return ``version`` of each gradient in one flat list, which gives the garbage collector no work."""
+        parameters, plain, found = self._parameters, torch.Tensor, list[int]()
+        for at in indices:
+            gradient = parameters[at].grad
+            if type(gradient) is plain:
+                found += id(gradient), gradient._version  # pyright: ignore[reportPrivateUsage]
+            else:
+                found += (0, 0) if gradient is None else version(gradient)
+        return found
 
     def _has_later_hooks(self, indices: Sequence[int]) -> bool:
         parameters, own = self._parameters, self._hooks

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from operator import attrgetter
+from operator import attrgetter, eq
 from typing import Any
 
 import torch
@@ -78,25 +78,35 @@ class GradientList:
         self.named = named
         self._parameters = [parameter for _, parameter in named]
         self._shapes = list(shapes)
+        self._fitted = False
 
     def any(self) -> bool:
         """Return whether any of the parameters has a gradient."""
         return bool([True for parameter in self._parameters if parameter.grad is not None])
 
-    def read(self) -> list[torch.Tensor | None]:
+    def read(self, again: bool = False) -> list[torch.Tensor | None]:
         """Return the local part of each gradient, or None for a parameter that has none.
+
+        Args:
+            again: the gradients were checked earlier in this step. Plain ones are then not checked again, because torch
+                refuses to assign one of another shape.
 
         Raises:
             ValueError: a gradient is not dense, or has the wrong local shape.
         """
         gradients: list[Any] = [parameter.grad for parameter in self._parameters]
         present, shapes = gradients, self._shapes
-        if set(map(type, gradients)) != {torch.Tensor}:
+        are_plain = set(map(type, gradients)) == {torch.Tensor}
+        if are_plain and again and self._fitted:
+            return gradients
+        if not are_plain:
             gradients = [one._local_tensor if isinstance(one, DTensor) else one for one in gradients]  # pyright: ignore[reportPrivateUsage]
             present = [one for one in gradients if one is not None]
             shapes = [shape for shape, one in zip(shapes, gradients, strict=True) if one is not None]
-        if set(map(_layout_of, present)) <= _DENSE and list(map(_shape_of, present)) == shapes:
+        if set(map(_layout_of, present)) <= _DENSE and all(map(eq, map(_shape_of, present), shapes)):
+            self._fitted = True
             return gradients
+        self._fitted = False
         return [_with_shape(*named, shape) for named, shape in zip(self.named, self._shapes, strict=True)]
 
 

@@ -27,6 +27,7 @@ from torchft_plus.reduce.streams import Streams
 PATIENCE_S = 0.1
 """A wait longer than this, in seconds, is reported to the repeater."""
 
+_EXACT_COUNTS = {torch.bfloat16: 256, torch.float16: 2048}
 _NO_OPERATION = ended(
     CommunicatorError("there is no communicator yet: the operation will start once the quorum is ready")
 )
@@ -84,7 +85,7 @@ class RecordedWork(Work):
         self._streams = streams
         self._tensor = tensor
         self._local = local_part(tensor.detach())
-        self._op = op
+        self._op, self._averages = op, op == ReduceOp.AVG
         self._saved = self._local.clone(memory_format=torch.contiguous_format)
         self._saved_mark = streams.mark()
         """Marks the copy of the input. Posting, on any thread, is ordered after it."""
@@ -240,7 +241,7 @@ class RecordedWork(Work):
         if communicator.error is not None:
             operation: Operation = ended(communicator.error)
         else:
-            with torch.no_grad(), self._streams.packing([self._saved_mark]):
+            with self._streams.packing([self._saved_mark]):
                 staging, operation = self._start(communicator)
                 self._streams.keep(self._saved)
                 if (
@@ -296,7 +297,7 @@ class RecordedWork(Work):
     # --- internals ---------------------------------------------------------------------------------------------------
 
     def _start(self, communicator: Communicator) -> tuple[torch.Tensor, Operation]:
-        world_size, average = communicator.spec.world_size, self._op == ReduceOp.AVG
+        world_size, average = communicator.spec.world_size, self._averages
         factor = contribution_factor(1.0, world_size, 0) if average else 1.0
         if self._codec is not None and world_size > 1:
             staging = _stage_exactly(self._saved, average, self._contributes, factor)
@@ -304,7 +305,12 @@ class RecordedWork(Work):
                 communicator, self._codec, staging.view(-1), int(average), last=True
             )
         else:
-            staging = _stage(self._saved, self._op, self._contributes, world_size, factor)
+            if average:
+                staging = _stage_average(self._saved, self._contributes, world_size, factor)
+            elif self._contributes:
+                staging = self._saved.clone()
+            else:
+                staging = torch.full_like(self._saved, NEUTRAL[self._op](self._saved.dtype))
             operation = communicator.allreduce(staging, ReduceOp.SUM if average else self._op)
         return staging, operation
 
@@ -314,7 +320,6 @@ class RecordedWork(Work):
     def _is_over(self) -> bool:
         return self._closed or self._has_result()
 
-    @torch.no_grad()
     def _write(self) -> bool:
         """Copy the result of the last posting into the tensor, once; False if there is none."""
         staging = self._staging
@@ -324,8 +329,10 @@ class RecordedWork(Work):
             if self._world_size == 1:
                 self._streams.follow(self._staged_mark)
             self._streams.keep(staging)
-            average = self._op == ReduceOp.AVG
-            self._local.copy_(_average(staging, self._world_size, self._saved) if average else staging)
+            if self._averages:
+                _write_average(self._local, staging, self._world_size)
+            else:
+                self._local.copy_(staging)
             self._written_from, self._written_mark = staging, self._streams.mark()
         else:
             self._streams.follow(
@@ -362,22 +369,19 @@ NEUTRAL: dict[ReduceOp.RedOpType, Callable[[torch.dtype], float | int]] = {
 """The neutral element of each operation, which a joiner contributes."""
 
 
-def _stage(
-    saved: torch.Tensor, op: ReduceOp.RedOpType, contributes: bool, world_size: int, factor: float
-) -> torch.Tensor:
-    """Return a copy of the input, or the neutral element. For an average, scale it and append a contributor count.
+def _stage_average(saved: torch.Tensor, contributes: bool, world_size: int, factor: float) -> torch.Tensor:
+    """Return the scaled input followed by a count of one contributor, or zeros.
 
     The count is reduced in the same dtype, and must be exact. bfloat16 counts exactly to 256; above that, float32 is
     used.
     """
-    if op != ReduceOp.AVG:
-        return saved.clone() if contributes else torch.full_like(saved, NEUTRAL[op](saved.dtype))
-    exact = world_size <= 2 / torch.finfo(saved.dtype).eps
-    dtype = saved.dtype if exact else torch.float32
-    staging = torch.zeros(saved.numel() + 1, dtype=dtype, device=saved.device)
-    if contributes:
-        torch.mul(saved.view(-1).to(dtype), factor, out=staging[:-1])
-        staging[-1] = 1
+    elements, dtype = saved.numel(), saved.dtype
+    if world_size > _EXACT_COUNTS.get(dtype, world_size):
+        saved = saved.float()
+    if not contributes:
+        return saved.new_zeros(elements + 1)
+    staging = saved.new_ones(elements + 1)
+    torch.mul(saved, factor, out=staging.as_strided(saved.shape, saved.stride()))
     return staging
 
 
@@ -390,7 +394,10 @@ def _stage_exactly(saved: torch.Tensor, average: bool, contributes: bool, factor
     return staging if average else staging.view(saved.shape)
 
 
-def _average(staging: torch.Tensor, world_size: int, like: torch.Tensor) -> torch.Tensor:
+def _write_average(target: torch.Tensor, staging: torch.Tensor, world_size: int) -> None:
     """Unscale the sum, and divide it by the number of contributors. With no contributors the sum is already zero."""
-    contributors = staging[-1].clamp(min=1)
-    return (staging[:-1] / (contributors * contribution_factor(1.0, world_size, 0))).view(like.shape)
+    factor, total = contribution_factor(1.0, world_size, 0), staging[:-1]
+    if staging.is_cpu and type(target) is torch.Tensor and target.dtype == staging.dtype:
+        torch.div(total.view(target.shape), max(1.0, staging[-1].item()) * factor, out=target)
+    else:  # Reading the count would wait for a device.
+        target.copy_((total / (staging[-1].clamp(min=1) * factor)).view(target.shape))

@@ -296,7 +296,7 @@ class GradientReducer:
         parts: list[tuple[StagedBucket, list[torch.Tensor | None]]] = []
         for bucket, absent in zip(self._order.buckets, all_absent, strict=True):
             staged, listed = self._buckets[bucket], self._lists[bucket]
-            gradients = listed.read()
+            gradients = listed.read(again=self._weight > 0)
             for place in absent:
                 if place < len(gradients):
                     listed.named[place][1].grad = gradients[place] = None

@@ -10,6 +10,7 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.verdict import Action, Finding, describe, healed_entry, items_of, judge
 
 _REMEMBERED = 256
+_NOTHING_NEW = Finding(Action.GO_ON)
 _CHECKED_EVERY = 10
 """The minimum number of commits between two ``checked`` events."""
 
@@ -34,6 +35,8 @@ class Watch:
         """The cycle's index, its number of slices, and its number of non-empty slices."""
         self._compared: set[int] = set()
         """The steps compared since the last ``checked`` event."""
+        self._judged: list[list[pb.SliceDigest]] | None = None
+        """The digests of the last round, by group rank, if all blocks had the same evidence."""
 
     def new_quorum(self) -> None:
         """Clear the previous quorum's verdict."""
@@ -74,7 +77,14 @@ class Watch:
         Returns:
             The verdict, and the events to log.
         """
+        # Blocks repeat their digests until the next one is due, so most rounds have nothing new.
+        digests, judged, self._judged = _common_digests(blocks), self._judged, None
+        if digests is not None and digests == judged:
+            self._judged = digests
+            return _NOTHING_NEW, []
         finding = judge(blocks, names)
+        if finding.action is Action.GO_ON:
+            self._judged = digests
         if finding.inspect is not None:
             self._suspect = finding.inspect
         if finding.differences:
@@ -131,3 +141,12 @@ class Watch:
         fields = {"step": step, "commits": len(self._compared), "slices": slices}
         self._compared.clear()
         return fields
+
+
+def _common_digests(blocks: Sequence[pb.ControlBlock]) -> list[list[pb.SliceDigest]] | None:
+    """Return the digests by group rank if several blocks all have the same evidence and none inspects, else None."""
+    evidence = blocks[0].evidence[:]
+    for block in blocks:
+        if block.inspects or block.evidence[:] != evidence:
+            return None
+    return [one.digests[:] for one in evidence] if len(blocks) > 1 else None

@@ -293,3 +293,16 @@ def test_recorded_operations_and_gradients_share_a_communicator_without_mixing()
     assert first == second
     assert all(row[:2] == [3.0, 21.0] for row in first)
     assert all(row[2:] == pytest.approx(first[0][2:]) for row in first)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
+@pytest.mark.parametrize("shape", [(), (0,), (3, 1, 50)])
+def test_an_average_of_three_is_the_sum_divided_once(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
+    own = torch.randn(shape, generator=torch.Generator().manual_seed(0)).add(5).to(dtype)
+    own = own.permute(list(reversed(range(own.dim()))))
+    communicator = HeldCommunicator(3, lambda staging, _: staging[-1].add_(2))
+    recorded, tensor = RecordedOperations(), own.clone().requires_grad_()
+    recorded.begin(communicator, 1.0)
+    work = recorded.start(tensor, ReduceOp.AVG)
+    communicator.end()
+    assert work.wait() and torch.equal(tensor, own / torch.tensor(3, dtype=dtype))

@@ -339,3 +339,14 @@ def test_options_of_a_real_optimizer() -> None:
         optimizer.param_groups[0][key] = old
     optimizer.param_groups[0]["lr"] = torch.tensor(0.1)
     assert option_values([("o", optimizer)])["o group 0 lr"] == "a tensor"
+
+
+def test_a_difference_is_found_after_rounds_that_repeat_their_digests() -> None:
+    same = block(said(digest(1)), said(digest(1)))
+    for differing in (said(digest(2)), said(digest(1), options=2)):
+        watch = Watch()
+        for _ in range(3):
+            assert watch.examine([same] * 3, NAMES, 7)[0].action is Action.GO_ON
+        blocks = [same, same, block(said(digest(1)), differing)]
+        for _ in range(2):
+            assert watch.examine(blocks, NAMES, 7)[0].action is Action.INSPECT

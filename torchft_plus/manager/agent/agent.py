@@ -81,9 +81,13 @@ class Agent(ABC):
                 f"the ranks of {self._settings.replica_id} did not connect: {self.failure}"
             ) from self.failure
 
-    def report(self, frame: pb.RankFrame) -> None:
-        """Send a report to the leader (any thread)."""
-        self._call(self._report, frame)
+    def report(self, *frames: pb.RankFrame) -> None:
+        """Send reports to the leader, in order (any thread). They wake the agent once."""
+        self._call(self._report_all, frames)
+
+    def _report_all(self, frames: tuple[pb.RankFrame, ...]) -> None:
+        for frame in frames:
+            self._report(frame)
 
     def relay_events(self, unsent: UnsentEvents) -> None:
         """Start forwarding these events to the Lighthouse, a few times per second. Call after ``start``."""

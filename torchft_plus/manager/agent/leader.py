@@ -409,8 +409,8 @@ class LeaderAgent(Agent):
     def _on_peer_frame(self, quorum_id: int, rank: int, frame: pb.PeerFrame) -> None:
         if frame.HasField("rendezvous"):
             self._hand_down(rank, frame.rendezvous)
-        else:
-            self._with_core(lambda core: core.peer_frame(quorum_id, rank, frame, self._now_ms()))
+        elif self.core is not None:
+            self._carry_out(self.core.peer_frame(quorum_id, rank, frame, self._now_ms()))
 
     def _share(self, group_rank: int, value: pb.RendezvousValue) -> None:
         """Send a rendezvous value to all members. It does not affect the protocol, so it bypasses the core."""

@@ -326,7 +326,8 @@ class Mesh:
                 self._loop.call_soon(self._on_frame, self.quorum.id, *effect)
             else:
                 self._on_frame(self.quorum.id, *effect)
-        self._alarm.set(self._relay.deadline_ms())
+        if self._relay.topology.is_tree:
+            self._alarm.set(self._relay.deadline_ms())
 
     def _lost(self, connection: FrameConnection, reason: str) -> None:
         rank = self._ranks.get(connection)

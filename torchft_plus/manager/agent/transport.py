@@ -110,16 +110,15 @@ class FrameConnection(asyncio.Protocol):
                 _limit_silence(sock, self._silence_limit_ms)
 
     def data_received(self, data: bytes) -> None:
+        is_one_frame = 0 <= len(data) - HEADER_BYTES == int.from_bytes(data[:HEADER_BYTES]) <= MAX_FRAME_BYTES
+        if is_one_frame and self._heard and self._admitted and not self._buffer and not self._closed:
+            self._deliver(data[HEADER_BYTES:])
+            return
         self._buffer += data
         if not self._admitted:
             self._arrived.set()
         while self._admitted and not self._closed and (frame := self._take(MAX_FRAME_BYTES)) is not None:
-            try:
-                message = self._parse(frame)
-            except DecodeError:
-                self._fail(ConnectionError("received a frame that is not a valid message"))
-                return
-            self.on_frame(self, message)
+            self._deliver(frame)
 
     def connection_lost(self, exc: Exception | None) -> None:
         _open_descriptors.pop(self._descriptor, None)
@@ -170,6 +169,14 @@ class FrameConnection(asyncio.Protocol):
         self._closed = True
         if self._transport is not None:
             self._transport.close()
+
+    def _deliver(self, frame: bytes) -> None:
+        try:
+            message = self._parse(frame)
+        except DecodeError:
+            self._fail(ConnectionError("received a frame that is not a valid message"))
+        else:
+            self.on_frame(self, message)
 
     def _take(self, limit_bytes: int) -> bytes | None:
         """The first frame of the buffer, if it is complete."""

@@ -94,31 +94,43 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
     skipped if a script has seen results that this attempt replaces. That includes a joiner's script, because the
     joiner records the values that its script copied.
     """
-    replaced = any(block.replaced for block in blocks)
-    contributing = [block for block in blocks if block.weight > 0]
+    contributing: list[pb.ControlBlock] = []
     scalars: dict[str, float] = {}
     positions: dict[str, int] = {}
-    total_weight = 0.0  # Python's sum() rounds differently since 3.12.
-    for block in contributing:
-        total_weight += block.weight
-        for name in sorted(block.scalars):
-            scalars[name] = scalars.get(name, 0.0) + block.scalars[name]
-    # Skip a batch whose gradients were not finite: reading it again would give the same result.
-    for block in blocks:
-        if block.weight > 0 or not block.finite:
-            positions.update(block.positions)
-    nonfinite = tuple(
-        sorted(rank for at, block in enumerate(blocks) if not block.finite for rank in ranks_of(blocks, at))
-    )
-    bases, refetching = plan_fetches(blocks)
+    failed: list[int] = []
+    total_weight, contributors = 0.0, 0  # Python's sum() rounds differently since 3.12.
+    replaced = stale = abstained = change_wanted = trial = has_joiners = False
+    # This is one loop because it runs in every step with cold caches, where each call is expensive.
+    for at, block in enumerate(blocks):
+        replaced |= block.replaced
+        stale |= block.stale
+        abstained |= block.abstains
+        change_wanted |= block.change_wanted
+        trial |= block.returned
+        has_joiners |= block.fetch_failed or block.HasField("fetching")
+        weight, finite = block.weight, block.finite
+        if weight > 0:
+            contributing.append(block)
+            total_weight += weight
+            contributors += len(block.ranks) or 1
+            if own := block.scalars:
+                for name in sorted(own):
+                    scalars[name] = scalars.get(name, 0.0) + own[name]
+        if not finite:
+            failed += ranks_of(blocks, at)
+        # Skip a batch whose gradients were not finite: reading it again would give the same result.
+        if (weight > 0 or not finite) and (ends := block.positions):
+            positions.update(ends)
+    nonfinite = tuple(sorted(failed))
+    bases, refetching = plan_fetches(blocks) if has_joiners else ((), ())
     return Summary(
         total_weight=total_weight,
-        contributors=sum(len(block.ranks) or 1 for block in contributing),
+        contributors=contributors,
         skip=not contributing or replaced,
         replaced=replaced,
-        stale=any(block.stale for block in blocks),
-        abstained=any(block.abstains for block in blocks),
-        change_wanted=any(block.change_wanted for block in blocks),
+        stale=stale,
+        abstained=abstained,
+        change_wanted=change_wanted,
         scalars=scalars,
         positions=positions,
         digest_slices=agreed_slices([block.digest_slices for block in blocks]),
@@ -128,8 +140,8 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         and all(block.nonfinite_too_often for block in blocks if not block.finite),
         bases=bases,
         refetching=refetching,
-        reader_states=tuple(state for block in contributing for state in block.reader_states),
-        trial=any(block.returned for block in blocks),
+        reader_states=tuple([state for block in contributing for state in block.reader_states[:]]),
+        trial=trial,
         speeds=tuple([speed for block in blocks for speed in block.speeds[:]]),
     )
 

@@ -312,7 +312,7 @@ class RankCore:
             return [Post()]
         return [*self.weigh(step.weight, has_communicator=False), Post()]
 
-    def posted(self, report: pb.RankPosted) -> list[RankEffect]:
+    def posted(self, report: pb.RankPosted) -> list[pb.RankFrame]:
         """Handle the result of ``Post``: complete ``report``, which the shell has filled in, and send it."""
         step = self._step
         if step.reposts is None:

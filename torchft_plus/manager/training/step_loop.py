@@ -60,8 +60,6 @@ class _Running:
         self._left = len(operations)
         self._reported = False
         self._lock = threading.Lock()
-        if not operations:
-            report(done(attempt, None))
         for operation in operations:
             operation.add_done_callback(partial(self._ended, operation))
 
@@ -426,9 +424,14 @@ class StepLoop:
         report.MergeFrom(self._from_script)
         self._sentinel.fill(report)
         self.meter.fill(report, self._recorded.waited_s)
-        self._carry_out(self.core.posted(report))
-        operations = tuple(operation for part in parts for operation in part.operations)
-        _Running(operations, report.attempt, self._agent.report)
+        frames = self.core.posted(report)
+        operations = [operation for part in parts for operation in part.operations]
+        running = tuple([one for one in operations if not one.poll() or one.error is not None])
+        if running:
+            self._agent.report(*frames)
+            _Running(running, report.attempt, self._agent.report)
+        else:
+            self._agent.report(*frames, done(report.attempt, None))
 
     def _obey(self, command: pb.Command) -> StepOutcome | None:
         body = command.WhichOneof("body")

@@ -9,9 +9,11 @@ and later ones get it ever more rarely.
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from operator import attrgetter
 from typing import Protocol
 
 import torch
@@ -25,6 +27,8 @@ CLOSE_STEPS = 4
 CONTENT_BYTES = 256 << 10
 """Number of bytes that a close check reads from the start of each tensor."""
 EXTRA_STATE_CHANGES = "as extra state"
+_PLAIN = (torch.Tensor, torch.nn.Parameter)
+_version_of = attrgetter("_version")
 
 
 class Kind(Enum):
@@ -108,19 +112,26 @@ def _version(tensor: torch.Tensor) -> int:
 
 def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
     try:
-        return [tensor._version for tensor in tensors]
+        return list(map(_version_of, tensors))
     except RuntimeError:
         return [_version(tensor) for tensor in tensors]
 
 
 def _looks(tensors: Sequence[torch.Tensor]) -> list[tuple[int, int]]:
+    addresses: list[int] = []
     contents: list[int] = [0] * len(tensors)
     sums: dict[int, torch.Tensor] = {}
     with torch.no_grad():
-        # A buffer comes as its module holds it, which may be a DTensor or consist of other tensors.
-        tensors = [next(iter(leaves(tensor)), torch.empty(0)) for tensor in tensors]
         for index, tensor in enumerate(tensors):
-            local = tensor.detach()
+            if _is_readable(tensor):
+                # A view of the bytes would take five torch calls, which cost far more than copying a small tensor.
+                addresses.append(address := tensor.data_ptr())
+                start = ctypes.string_at(address, min(tensor.nbytes, CONTENT_BYTES))
+                contents[index] = xxhash.xxh3_64_intdigest(start)
+                continue
+            # A buffer comes as its module holds it, which may be a DTensor or consist of other tensors.
+            local = next(iter(leaves(tensor)), torch.empty(0)).detach()
+            addresses.append(local.data_ptr())
             if not is_plain_memory(local) or local.numel() == 0:
                 continue
             if lies_on_host(local):
@@ -133,7 +144,18 @@ def _looks(tensors: Sequence[torch.Tensor]) -> list[tuple[int, int]]:
         if sums:
             for index, content in zip(sums, torch.stack(list(sums.values())).tolist(), strict=True):
                 contents[index] = content
-    return [(tensor.data_ptr(), content) for tensor, content in zip(tensors, contents, strict=True)]
+    return list(zip(addresses, contents, strict=True))
+
+
+def _is_readable(tensor: torch.Tensor) -> bool:
+    """Return whether ``tensor`` is a contiguous range of allocated host memory. FSDP frees the storage of live tensors."""
+    return (
+        type(tensor) in _PLAIN
+        and tensor.is_cpu
+        and tensor.layout is torch.strided
+        and tensor.is_contiguous()
+        and 0 < tensor.nbytes <= tensor.untyped_storage().nbytes() - tensor.storage_offset() * tensor.itemsize
+    )
 
 
 def describe_moves(outside: Mapping[str, str]) -> tuple[str, ...]:

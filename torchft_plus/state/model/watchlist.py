@@ -81,8 +81,7 @@ class RegisteredTensors:
         """See ``Watchlist``."""
         if self._named_for is None:
             self.names()
-        found = [owned.get(key) for owned, key in self._slots]
-        present = [_NOTHING if tensor is None else tensor for tensor in found]
+        present = [_NOTHING if (tensor := owned.get(key)) is None else tensor for owned, key in self._slots]
         present += self._fixed
         for source in self._others:
             present += [_local(tensor) for _, tensor in _of(source)]
