@@ -1,0 +1,88 @@
+"""TorchRL's losses and trainers through a kill. The fetch is slowed, so that the restarted group replays some updates."""
+
+import json
+
+import pytest
+import torch
+from rl_runs import assert_equal, events, run
+
+from lighthouse.history.event import parse_event
+from lighthouse.history.record import RunRecord
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
+LONG = pytest.mark.long
+
+
+def assert_replayed(folder, results, steps):
+    assert [one["obstacles"] for (one,) in results] == [()] * len(results)
+    assert events(folder, 1, "caught_up")[-1]["recorded_steps"] >= 3
+    assert not events(folder, 1, "replay_rejected") and not events(folder, 0, "divergence")
+    commits = [(one["step"], one["skipped"]) for one in events(folder, 0, "commit")]
+    assert commits == [(step + 1, False) for step in range(steps)]
+    assert events(folder, 1, "commit")[-1]["contributed"]
+    for (one,) in results[1:]:
+        assert_equal(one["state"], results[0][0]["state"])
+
+
+@pytest.mark.parametrize(
+    ("frames", "updates", "steps", "least_return"),
+    [(64, 4, 48, 0), pytest.param(384, 12, 504, 200, marks=LONG)],
+)
+def test_ppo_with_a_group_that_is_killed_in_the_middle_of_a_round(
+    tmp_path, frames, updates, steps, least_return
+):
+    pause_s = 8 if least_return else 0  # The collection at step 240 takes this long.
+    results = run(
+        tmp_path,
+        "ppo",
+        groups=3,
+        kill=updates + 2,
+        frames=frames,
+        updates=updates,
+        steps=steps,
+        pause_s=pause_s,
+    )
+    assert_replayed(tmp_path, results, steps)
+    (first,), (healed,), _ = results
+    assert list(first["seen"]) == list(range(0, steps, updates)) and healed["seen"]
+    for step, (weights, observations, _) in healed["seen"].items():
+        assert torch.equal(weights, first["seen"][step][0]) and not torch.equal(
+            observations, first["seen"][step][1]
+        )
+
+    # The killed process has contributed its first round, but not its second.
+    rounds = sum(len(one["seen"]) for (one,) in results) + 1
+    assert torch.equal(healed["moments"], first["moments"]) and first["moments"][-1] == rounds * frames
+    assert all(torch.equal(one["clip"], torch.tensor(0.2)) for (one,) in results)
+
+    returns = torch.cat(
+        [seen[2] for (one,) in results for step, seen in one["seen"].items() if step >= steps * 0.7]
+    )
+    assert returns.mean() > least_return
+
+    record, lines = (
+        RunRecord(1),
+        [one | {"replica_id": f"replica_{group}"} for group in range(3) for one in events(tmp_path, group)],
+    )
+    for line in sorted(lines, key=lambda one: one["time"]):
+        record.add(parse_event(line["replica_id"], 0, json.dumps(line).encode()))
+    collecting = [one for one in lines if one["kind"] == "phase" and one["name"] == "collecting"]
+    assert {one["step"] for one in collecting} == set(first["seen"])
+    assert all(one.seconds < pause_s for one in record.absences.stalls.longest if pause_s and one.step == 241)
+    assert record.digests.verdict(True).compared >= steps - 1 and not record.digests.verdict(True).unequal
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "kill"),
+    [
+        ("dqn", 5),
+        ("sac", 4),
+        ("td3", 5),
+        ("ppo", 4),
+        *(pytest.param(*one, marks=LONG) for one in [("dqn", 4), ("sac", 5), ("td3", 4), ("ppo", 5)]),
+    ],
+)
+def test_a_stock_trainer_keeps_its_targets_and_schedules(tmp_path, algorithm, kill):
+    results = run(tmp_path, "stock_trainer", algorithm=algorithm, kill=kill, steps=48)
+    assert_replayed(tmp_path, results, 48)
+    assert results[1][0]["state"]["steps"] == ([24, 48] if algorithm == "td3" else [48])
