@@ -70,6 +70,7 @@ _LISTINGS = (
         torchft=False,
     ),
     Listing("convergence", 60, "--quick", by_default=False, torchft=False),
+    Listing("cartpole", 30, "--runs killed", by_default=False, torchft=False),
 )
 BENCHES = {listing.name: listing for listing in _LISTINGS}
 """In the order of the page."""
