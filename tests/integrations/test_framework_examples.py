@@ -12,7 +12,7 @@ import pytest
 from lighthouse.server.threaded import LighthouseServer
 
 ROOT = Path(__file__).parents[2]
-EXAMPLES = {"hf_trainer": 500, "accelerate_loop": 1000, "lightning_module": 1000}
+EXAMPLES = {"hf_trainer": 500, "accelerate_loop": 1000, "lightning_module": 1000, "grpo": 200}
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.parametrize("example", EXAMPLES)]
 
 
@@ -22,8 +22,12 @@ def events(folder, group, kind):
 
 
 def test_the_example_survives_a_kill_under_the_launcher(example, tmp_path):
-    command = [sys.executable, "-m", "torchft_plus", "run", "configs/frameworks.toml"]
-    command += ["--launch.command", json.dumps(["python", f"docs/examples/{example}.py"])]
+    command = [sys.executable, "-m", "torchft_plus", "run"]
+    if example == "grpo":
+        command += ["configs/grpo.toml"]
+    else:
+        script = json.dumps(["python", f"docs/examples/{example}.py"])
+        command += ["configs/frameworks.toml", "--launch.command", script]
     command += ["--launch.folder", str(tmp_path / "run")]
     environment = os.environ | {"PYTHONPATH": str(ROOT), "CHECKPOINTS": str(tmp_path / "checkpoints")}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=800)
