@@ -31,6 +31,7 @@ from torch.utils.data import DataLoader
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.lightning import FaultTolerantModelParallelStrategy, FaultTolerantStrategy
 from torchft_plus.integrations.transformers import FaultTolerantMixin, Trainer
+from torchft_plus.state.joiner.fsdp import reshard_all
 
 
 class Probe:
@@ -77,6 +78,7 @@ class Probe:
             time.sleep(self.pause_s)
 
     def finish(self, model, **fields):
+        reshard_all()  # After an evaluation, the model holds gathered parameters in the compute dtype.
         weights = {
             name: one.detach().full_tensor() if isinstance(one, DTensor) else one.detach()
             for name, one in model.named_parameters()

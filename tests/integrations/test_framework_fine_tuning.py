@@ -24,6 +24,17 @@ def test_sft_trainer_with_lora_matches_its_ddp_and_survives_a_kill(tmp_path):
 
 
 @pytest.mark.long
+def test_lora_on_a_model_sharded_in_bfloat16_survives_a_kill(tmp_path):
+    options = {"ranks": 2, "fsdp": "full", "sft": True, "bf16": True, "resume": True, "wait_for_return_at": 6}
+    job = run(tmp_path, "trainer", epochs=8, faults={"replica_0": [[5, "SIGKILL"]]}, **options)
+    ranks = job.ranks_by_step()
+    assert (len(ranks), ranks[5], ranks[-1]) == (24, [2, 3], [0, 1, 2, 3])
+    loaded = dict(peft.PeftModel.from_pretrained(make_model(), job.folder / "model").named_parameters())
+    assert all(one.any() for name, one in loaded.items() if "lora_B" in name)
+    torch.testing.assert_close(job.weights(), [loaded] * 4, rtol=0, atol=0)
+
+
+@pytest.mark.long
 def test_distilgpt2_learns_as_much_with_two_kills_as_without(tmp_path):
     options = {"script": HERE / "lora_worker.py", "steps": 80, "deadline_s": 800}
     calm = run(tmp_path / "calm", "trainer", **options).rows("ends")[0]

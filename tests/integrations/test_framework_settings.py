@@ -13,13 +13,14 @@ from framework_recipe import make_data, make_model, make_optimizer
 from framework_worker import Module
 from lightning.pytorch.callbacks import StochasticWeightAveraging
 from torch.utils.data import DataLoader, IterableDataset
+from trl.trainer.utils import RepeatSampler
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, SettingsError
 from torchft_plus.integrations import support
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
-from torchft_plus.integrations.transformers import Trainer
+from torchft_plus.integrations.transformers import FaultTolerantMixin, Trainer
 
 
 class Stream(IterableDataset):
@@ -62,6 +63,15 @@ def test_trainer_refuses(manager, tmp_path, name, arguments):
     assert not manager.started
 
 
+def test_the_mixin_must_come_first_and_does_not_split_the_completions_of_a_prompt(manager, tmp_path):
+    with pytest.raises(TypeError, match="first"):
+        type("Wrong", (transformers.Trainer, FaultTolerantMixin), {})
+    trainer = make_trainer(manager, tmp_path)
+    trainer._get_train_sampler = lambda data: RepeatSampler(data, 2)
+    with pytest.raises(SettingsError, match="GRPOTrainer"):
+        trainer.train()
+
+
 def test_trainer_skips_an_incomplete_checkpoint_and_refuses_one_without_a_position(manager, tmp_path):
     trainer = make_trainer(manager, tmp_path, save_steps=1)
     trainer.train(resume_from_checkpoint=True)
@@ -101,6 +111,17 @@ def test_trainer_loads_the_best_model_that_an_earlier_writer_has_saved(manager, 
 def test_accelerator_refuses(manager, name, arguments):
     with pytest.raises(SettingsError, match=name):
         Accelerator(cpu=True, manager=manager, **arguments)
+
+
+def test_accelerator_warns_of_a_loss_that_mixes_the_job_and_the_group(manager, monkeypatch, caplog):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
+    accelerator, model = Accelerator(cpu=True, manager=manager), make_model()
+    *_, loader = accelerator.prepare(model, make_optimizer(model), DataLoader(make_data(False), 2))
+    assert accelerator.num_processes == 2
+    tokens = accelerator.gather(next(iter(loader))["labels"]).numel()
+    assert "state.num_processes" not in caplog.text
+    assert accelerator.num_processes / tokens == 1 / 8
+    assert "state.num_processes" in caplog.text
 
 
 def test_accelerator_refuses_to_train_on_a_loader_that_is_not_split_among_the_groups(manager):

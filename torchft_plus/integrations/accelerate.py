@@ -57,6 +57,7 @@ class Accelerator(_Accelerator):
         variables = (f"ACCELERATE_USE_{name}" for name in ("DEEPSPEED", "MEGATRON_LM"))
         refuse({name: os.environ.get(name, "").lower() == "true" for name in variables})
         self._job_wide = False
+        self._used_in_steps: set[str] = set()
         super().__init__(*args, **kwargs)
         kind = self.distributed_type
         refuse(
@@ -92,6 +93,7 @@ class Accelerator(_Accelerator):
     @property
     def num_processes(self) -> int:
         """The number of ranks of all groups, including groups that are down."""
+        self._note_use("num_processes")
         return self._job.manager.data_world_size() if self._job_wide else self.state.num_processes
 
     @property
@@ -103,6 +105,29 @@ class Accelerator(_Accelerator):
     def is_main_process(self) -> bool:
         """Whether this process is the job's writer. The role moves when its group dies."""
         return self._job.manager.is_writer() if self._job_wide else self.state.is_main_process
+
+    def gather(self, *args: Any, **kwargs: Any) -> Any:
+        """Gather over the ranks of this group."""
+        self._note_use("gather")
+        return super().gather(*args, **kwargs)
+
+    def reduce(self, *args: Any, **kwargs: Any) -> Any:
+        """Reduce over the ranks of this group."""
+        self._note_use("gather")
+        return super().reduce(*args, **kwargs)
+
+    def _note_use(self, name: str) -> None:
+        """Warn once if a loss may be computed from both the job's size and a sum over the group."""
+        if name in self._used_in_steps or not (self._job_wide and self._job.manager.in_step):
+            return
+        self._used_in_steps.add(name)
+        if len(self._used_in_steps) == 2 and self._job.manager.data_world_size() > self.state.num_processes:
+            text = (
+                "the training step uses accelerator.num_processes, which counts all groups, and gather() or reduce(), "
+                "which cover one group. To scale a loss by their result, use accelerator.state.num_processes"
+            )
+            logger.warning("%s", text)
+            self._job.manager.events.emit("warning", text=text)
 
     @contextmanager
     def _within_group(self) -> Generator[None]:

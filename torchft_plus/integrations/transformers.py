@@ -45,6 +45,13 @@ class FaultTolerantMixin(_Base):
         SettingsError: a setting is not supported. The message names it.
     """
 
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        if transformers.Trainer in cls.__mro__[: cls.__mro__.index(FaultTolerantMixin)]:
+            raise TypeError(
+                f"list FaultTolerantMixin first in the bases of {cls.__name__}, or it has no effect"
+            )
+
     def __init__(self, *args: Any, manager: Manager | None = None, **kwargs: Any) -> None:
         check_version("transformers")
         check_version("accelerate")
@@ -84,6 +91,8 @@ class FaultTolerantMixin(_Base):
                 "auto_find_batch_size": args.auto_find_batch_size,
                 "enable_jit_checkpoint": args.enable_jit_checkpoint,
                 "push_to_hub": args.push_to_hub,
+                # A restarted group would keep its initial reference model.
+                "sync_ref_model": getattr(args, "sync_ref_model", False),
                 "ignore_data_skip": args.ignore_data_skip,
                 "split_batches": args.accelerator_config.split_batches,
                 "several GPUs in one process (start one rank for each)": args.n_gpu > 1,
@@ -103,6 +112,11 @@ class FaultTolerantMixin(_Base):
                 loader = super().get_train_dataloader()
             finally:
                 del self.accelerator.prepare_data_loader
+            if type(getattr(loader, "sampler", None)).__name__ == "RepeatSampler":
+                raise SettingsError(
+                    f"{type(self).__name__} compares several completions of each prompt, which FaultTolerantMixin would "
+                    "split among the groups. For GRPO, use torchft_plus.rl.trl.GRPOTrainer"
+                )
             args = self.args
             seed = args.seed if args.data_seed is None else args.data_seed
             self._job.wrap_loader(loader, accumulate=args.gradient_accumulation_steps, seed=seed)

@@ -40,8 +40,8 @@ class GRPOTrainer(FaultTolerantMixin, _GRPOTrainer):
         self._generates = True
 
     def create_accelerator_and_postprocess(self) -> None:
-        # The first two change state outside the optimizer, which would then differ between the groups.
-        names = ("sync_ref_model", "use_adaptive_entropy", "log_completions_hub_repo")
+        # Each group would adapt its own entropy coefficient, and upload the completions.
+        names = ("use_adaptive_entropy", "log_completions_hub_repo")
         refuse({name: getattr(self.args, name) for name in names})
         super().create_accelerator_and_postprocess()
 
