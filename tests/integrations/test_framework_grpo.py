@@ -25,7 +25,7 @@ def assert_equal_weights(job, processes):
 @pytest.mark.parametrize(
     "arguments",
     [
-        pytest.param({}, marks=pytest.mark.e2e, id="default"),
+        pytest.param({}, marks=pytest.mark.long, id="default"),
         pytest.param({"loss_type": "grpo", "num_iterations": 2}, marks=pytest.mark.long, id="two iterations"),
         pytest.param(
             {"steps_per_generation": 3, "shuffle_dataset": False, "loss_type": "dr_grpo"},

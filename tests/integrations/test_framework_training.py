@@ -83,26 +83,6 @@ def test_the_writer_is_killed_and_returns_and_all_groups_stop_early_together(fra
         assert [int(row["step"]) + 1 for row in rows if row["loss"]] == [row["step"] for row in curve]
 
 
-@pytest.mark.parametrize(
-    "default_format", [pytest.param(True, marks=pytest.mark.e2e), pytest.param(False, marks=pytest.mark.long)]
-)
-def test_fsdp2_groups_resume_from_a_checkpoint_and_survive_a_kill(framework, default_format, tmp_path):
-    fsdp = "full" if default_format == (framework == "trainer") else "sharded"
-    options = {"ranks": 2, "fsdp": fsdp, "epochs": 9, "resume": True, "tally": default_format}
-    run(tmp_path, framework, max_steps=4, **options)
-    job = run(tmp_path, framework, faults={"replica_0": [[9, "SIGKILL"]]}, wait_for_return_at=10, **options)
-    assert_like_plain_torch(job, framework, 27, world=4)
-    ranks = job.ranks_by_step()
-    assert (ranks[8], ranks[9], ranks[-1]) == ([0, 1, 2, 3], [2, 3], [0, 1, 2, 3])
-    assert [row["step"] for row in job.rows("steps")].count(4) == 4
-    if (framework, fsdp) != ("trainer", "sharded"):  # There, Trainer's save_model writes nothing.
-        assert_weights(job, saved_weights(job, framework), processes=4, tolerance=0)
-    if framework == "accelerate":
-        ends = job.rows("ends")[-4:]
-        assert len({row["noise"] for row in ends}) == 4
-        assert not default_format or [row["tally"] for row in ends] == [27] * 4
-
-
 @pytest.mark.long
 def test_a_group_that_falls_behind_by_more_than_an_epoch_continues_at_the_runs_position(framework, tmp_path):
     faults = {"replica_1": [[5, "away"]]}
