@@ -97,7 +97,7 @@ class ModelBuffers:
         self.layout: BucketLayout = plan(entries, flags=False)
         self._entries = entries
         self._kinds = list(map(_kind_of, self.reduced()))
-        self._saved_kinds: list[object] = []
+        self._saved_kinds: Sequence[object] = []
         self._buckets = [
             StagedBucket(bucket, self._tensor(bucket.slots[0].index).device) for bucket in self.layout.buckets
         ]
@@ -109,8 +109,11 @@ class ModelBuffers:
         kinds = list(map(_kind_of, held))
         if kinds != self._saved_kinds:
             self._saved, self._saved_kinds = [tensor.clone() for tensor in held], kinds
-        elif held:
+        elif {(type(one), one.layout) for one in held} == {(torch.Tensor, torch.strided)}:
             torch._foreach_copy_(self._saved, held)  # pyright: ignore[reportPrivateUsage]
+        else:  # A subclass may not implement the batched copy.
+            for saved, tensor in zip(self._saved, held, strict=True):
+                saved.copy_(tensor)
 
     def saved(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Return each buffer (its local shard, for a DTensor) with its saved copy. Empty before the first ``save``."""
