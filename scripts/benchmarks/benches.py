@@ -51,6 +51,7 @@ _LISTINGS = (
     ),
     Listing("restart", 45, "--kills 1", by_default=False, torchft=False),
     Listing("overhead", 20, "--rounds 2"),
+    Listing("titan", 20, "--rounds 2 --steps 1 --seq-len 32", torchft=False),
     Listing("frameworks", 20, "--rounds 2 --width 32", by_default=False, torchft=False),
     Listing("state", 40, "--sizes-mb 16 64 --repeats 2 --joins 1 --faults 1 --fault-mb 64 --stopped-s 1"),
     Listing("fetch", 10, "--repeats 1 --layers 2 --tensors 100", torchft=False),

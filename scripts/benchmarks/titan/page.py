@@ -1,0 +1,20 @@
+"""What docs/benchmarks.md shows of ``bench titan`` beside its table."""
+
+from __future__ import annotations
+
+from benchmarks.harness.bench import Result
+from benchmarks.harness.summary import NOT_MEASURED, Cell, Figure, Line, find
+from benchmarks.titan.bench import PLUGIN, STOCK
+
+
+def lines(result: Result) -> list[Line]:
+    def cell(job: str) -> Cell:
+        row = find(result.get("rows", []), job=job)
+        ends = ("", "_low", "_high")
+        return Figure(*(row["wall_ratio"][f"median{end}"] for end in ends)) if row else NOT_MEASURED
+
+    return [
+        Line(
+            "TorchTitan's step time, relative to one stock job", cell(PLUGIN), NOT_MEASURED, plain=cell(STOCK)
+        )
+    ]
