@@ -121,6 +121,14 @@ def test_an_added_group_that_cannot_start_does_not_end_the_run():
     assert only(End, effects) == [End(True, "all groups have ended")]
 
 
+def test_a_removed_group_that_cannot_be_killed_does_not_fail_the_run():
+    run = Run()
+    run.do(Scale("", 1))
+    assert run.do(after_ms=LIMITS.busy_timeout_ms) == [Kill("b")]
+    run.do(after_ms=60_000)
+    assert only(End, run.do(exited("a", 0, 0, True), gone("a"))) == [End(True, "all groups have ended")]
+
+
 def test_hosts_are_asked_for_in_whole_groups_and_offered_back_beyond_the_spares():
     run = Run("12345", size=2, grows=True, spare_hosts=1)
     assert run.host_demand(0) == (0, ())

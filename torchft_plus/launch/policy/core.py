@@ -606,7 +606,7 @@ class RestartPolicy:
         return f"its groups {self._budget.describe()}, more than launch.max_run_failures" if is_over else None
 
     def _give_up(self, group: SupervisedGroup, why: str) -> None:
-        self._enter(group, Phase.STOPPED if group.is_new else Phase.GIVEN_UP)
+        self._enter(group, Phase.STOPPED if group.is_new or group.incarnation.removed else Phase.GIVEN_UP)
         self._effects.append(Say(f"{group.replica_id} {why}, and will not be restarted; see its log."))
         wanted = [other for other in self.groups.values() if other.is_wanted]
         left = sum(
