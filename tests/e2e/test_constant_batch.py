@@ -114,6 +114,9 @@ def test_a_straggler_and_kills_change_nothing(make_cluster: MakeCluster, ranks: 
         bring_in(cluster, victim, ranks)
     (cluster.folder / "slow-b").unlink()
     until_shares(cluster, a=2, b=2, c=2)
+    # To the others this group looks like one of an earlier version.
+    cluster.kill("c")
+    bring_in(cluster, "c", ranks, options=json.dumps({"balance": False}))
     assert_as_without_failures(cluster, ranks)
 
 

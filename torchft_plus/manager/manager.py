@@ -20,6 +20,7 @@ from torchft_plus.device.threads import note_training_thread
 from torchft_plus.manager import process_end
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
+from torchft_plus.manager.core.shards import common_policy
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.manager.memory_table import memory_table
 from torchft_plus.manager.runtime import Runtime
@@ -727,7 +728,7 @@ class Manager:
         parts = [f"{name}={value}" for name, value in sorted(self.state.signature().items())]
         parts += [
             *(reduction.digest() for reduction in self._loop.reductions),
-            batch.SerializeToString().hex(),
+            common_policy(batch).SerializeToString().hex(),
         ]
         return pb.RankReady(
             initial_digest=initial_digest,

@@ -64,8 +64,9 @@ class DiLoCo:
         should_quantize: send pseudo-gradients in 8 bits. Same as ``codec="int8"``.
         fragment_sync_delay: inner steps between sending a pseudo-gradient and applying the result.
         fragment_update_alpha: fraction of the local parameters that a sync keeps. With 0 they are replaced entirely.
-        sync_seconds: also end a window after this many seconds, or when other groups are waiting at their sync.
-            Pseudo-gradients are then weighted by tokens (``step_tokens``). Use it when groups differ in speed.
+        sync_seconds: also end a window after this many seconds, or when faster groups reach their sync.
+            Pseudo-gradients are then weighted by tokens (``step_tokens``). Use it when groups differ in speed: any
+            value above the length of a window will do.
         sync_min_groups: how many groups must be waiting before a slower group ends its window early. Default: 1.
         sync_least_groups: the earlier spelling of ``sync_min_groups``.
         sync_grace_seconds: how long those groups wait, in seconds, before the slower group ends its window early.

@@ -208,7 +208,7 @@ def test_a_shard_moves_once_every_rank_has_opened_it() -> None:
     assert (effects.of["log commit"]["own_s"], effects.of["log commit"]["units"]) == (0.5, 4)
 
 
-def test_with_a_member_of_an_earlier_release_all_spread_the_shards_evenly() -> None:
+def test_with_a_member_of_an_earlier_version_all_spread_the_shards_evenly() -> None:
     """That member computes ``assign`` from the same blocks, even if it is only a joiner."""
     a, ours = balancing("abC"), OURS | {"shards": range(6), "compute_us": 6 * COST_US}
     slow = {"work": [SLOW_PEER["work"][0] | {"shards": [6, 7]}], "balances": True}

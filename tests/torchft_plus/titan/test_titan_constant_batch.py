@@ -26,11 +26,13 @@ def runs(tmp_path: Path) -> Iterator[Runs]:
     started.close()
 
 
-def train(runs: Runs, name: str, steps: int, *arguments: str, groups: int = 1, dies_in_step: int = 0) -> None:
+def train(
+    runs: Runs, name: str, steps: int, *arguments: str, groups: int = 1, dies_in_step: int = 0, **more: str
+) -> None:
     """A run of its own. The first group's result has ``name``, and the last group may die for good."""
     runs.close()
     runs.start_lighthouse(expected=groups)
-    lives = [{"REPLICA_ID": f"replica_{index}", "TITAN_SAVE": "1"} for index in range(groups)]
+    lives = [{"REPLICA_ID": f"replica_{index}", "TITAN_SAVE": "1", **more} for index in range(groups)]
     lives[-1]["TITAN_DIE_IN_STEP"] = str(dies_in_step or "")
     started = [
         runs.start(name + "_" * at, steps, *arguments, groups=groups, **life) for at, life in enumerate(lives)
@@ -58,6 +60,19 @@ def test_a_death_changes_nothing_and_neither_do_audits(runs: Runs) -> None:
     assert runs.events("replica_0", "audit")[0]["distrusted"] == []
     assert runs.result("struck")["tokens"] == 6 * 3 * 32
     assert_same_training(runs, "struck", "calm")
+
+
+@pytest.mark.long
+def test_a_slow_groups_shards_move_and_nothing_changes(runs: Runs) -> None:
+    """By then the readers have shared a state to open from. The slow group's trial follows 16 steps later."""
+    slow_from, steps = 50, 75
+    options = (*CONSTANT, "--fault_tolerance.reader_state_every=2", "--optimizer.lr=1e-4")
+    train(runs, "calm", steps, *options)
+    train(runs, "slow", steps, *options, groups=2, TITAN_SLOW_FROM=str(slow_from))
+    moved = runs.events("replica_1", "shards_moved")[0]
+    assert (moved["shards"], moved["source"]) == ([0, 1], ["replica_0"])
+    assert not runs.events("replica_1", "top_up") and not runs.events("replica_1", "samples_lost")
+    assert_same_training(runs, "slow", "calm")
 
 
 @pytest.mark.long

@@ -16,6 +16,7 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -27,6 +28,7 @@ import torch
 from lighthouse.common.messages import Head
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.manager.training.step_meter import StepMeter
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.titan import cpu, versions
 from torchft_plus.titan.__main__ import main
@@ -173,6 +175,21 @@ def die_in_step(deadly: int) -> None:
     )
 
 
+def slow_down(first_step: int) -> None:
+    """Give the Manager's speeds a clock by which replica_0 is four times slower from that step on."""
+    now_s, stock = [0.0], StepMeter.__init__
+    StepMeter.__init__ = lambda self, _: stock(self, lambda: now_s[0])
+
+    def timed(engine: Any, step: int, compute: Callable[[], torch.Tensor]) -> torch.Tensor:
+        now_s[0] += 4 if step >= first_step and os.environ["REPLICA_ID"] == "replica_0" else 1
+        for thread in threading.enumerate():
+            if thread.name == "open":
+                thread.join(120)  # Shards then move in a fixed step.
+        return compute()
+
+    wrap_micro_batch(timed)
+
+
 def change_data(read_s: float, batches: int) -> None:
     """Make torchtitan's own data slow, or finite."""
     if VERSION < (0, 4):
@@ -288,6 +305,8 @@ if __name__ == "__main__":
         die_in_sync(int(sync))
     if step := os.environ.get("TITAN_DIE_IN_STEP"):
         die_in_step(int(step))
+    if step := os.environ.get("TITAN_SLOW_FROM"):
+        slow_down(int(step))
     if refused := os.environ.get("TITAN_REFUSE"):
         manager = RefusingManager({int(attempt) for attempt in refused.split(",")})
         mixin.connect = session.connect = lambda config: manager

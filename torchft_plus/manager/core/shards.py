@@ -35,6 +35,14 @@ class Coverage:
         return not self.excluded and not self.top_ups
 
 
+def common_policy(policy: pb.BatchPolicy) -> pb.BatchPolicy:
+    """Return the part of ``policy`` that must be equal in all groups. They agree on ``balance`` in every round."""
+    common = pb.BatchPolicy()
+    common.CopyFrom(policy)
+    common.balance = False
+    return common
+
+
 def assign(
     policy: pb.BatchPolicy, held: Mapping[int, Sequence[int]], without: Collection[int] = ()
 ) -> dict[int, list[int]]:

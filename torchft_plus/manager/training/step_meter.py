@@ -26,7 +26,10 @@ class StepMeter:
 
     def restart(self, script_waited_s: float) -> None:
         """Start measuring at a commit. ``script_waited_s`` is the script's total wait for ``allreduce`` results."""
-        self._since_s = self.now_s() - script_waited_s
+        now_s = self.now_s()
+        self._since_s = now_s - script_waited_s
+        if self._paused_s is not None:
+            self._paused_s = now_s
         self.waited_s, self.compute_s, self.inner_steps = 0.0, 0.0, 0
 
     def discard(self) -> None:
