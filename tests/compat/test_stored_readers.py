@@ -38,6 +38,7 @@ def stream(dataset, reader_states):
         replica_id=lambda: "replica_0",
         follow=lambda data: None,
         add_reader=lambda reader: None,
+        events=SimpleNamespace(emit=lambda kind, **fields: None),
     )
     return manager, CommittedStream(manager, StatefulDataLoader(dataset, batch_size=2), epochs=3, groups=1)
 
