@@ -26,6 +26,8 @@ Topic = tuple[str, str]
 """A job and the name of its published weights."""
 Source = tuple[str, str]
 """An address and the digest of the part that it serves."""
+_Download = tuple[str, tuple[str, ...]]
+"""A reader's address and the digests of a version."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,6 @@ class Reader:
     """The last report of a reader."""
 
     worker: str
-    address: str
     version: Held | None
     heard_ms: int
 
@@ -74,8 +75,8 @@ class Offer:
 class _Listing:
     learners: dict[tuple[str, int], Learner] = field(default_factory=dict[tuple[str, int], Learner])
     readers: dict[str, Reader] = field(default_factory=dict[str, Reader])
-    downloads: dict[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
-    """The digests that each serving reader was last sent to download, in the order of their requests."""
+    downloads: dict[str, _Download] = field(default_factory=dict[str, _Download])
+    """What each serving reader was last sent to download, in the order of their requests."""
     offers: list[Offer] | None = None
     """A cache, newest first."""
 
@@ -155,18 +156,18 @@ class WeightsDirectory:
         return len(offer.groups) >= len({name for name, _ in self._listings[topic].learners})
 
     def assign(
-        self, topic: Topic, reader_id: str, offer: Offer, failed: Container[Source] = ()
+        self, topic: Topic, reader_id: str, address: str, offer: Offer, failed: Container[Source] = ()
     ) -> tuple[list[Source], list[str]]:
-        """Record that a reader downloads ``offer``. Returns its learners, and the readers that it should prefer."""
+        """Record that a reader downloads ``offer``. Returns its learners, and the readers that it should prefer.
+
+        ``address`` is where the reader serves others, or empty. It comes from the query, because a report that the
+        reader wrote before it began to serve may arrive later.
+        """
         listing = self._listings[topic]
         listing.downloads.pop(reader_id, None)
-        earlier = [
-            listing.readers[one].address
-            for one, digests in listing.downloads.items()
-            if digests == offer.digests
-        ]
-        if reader_id in listing.readers and listing.readers[reader_id].address:
-            listing.downloads[reader_id] = offer.digests
+        earlier = [one for one, digests in listing.downloads.values() if digests == offer.digests]
+        if address and reader_id in listing.readers:
+            listing.downloads[reader_id] = (address, offer.digests)
         most = max(2, _CONNECTIONS // len(offer.digests))
         turn = most * len(earlier) % len(offer.groups)
         groups = offer.groups[turn:] + offer.groups[:turn]

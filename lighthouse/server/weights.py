@@ -48,13 +48,13 @@ class WeightsService:
                 return b""
             sent = request.reader
             version = _held(sent.version, now_ms) if sent.HasField("version") else None
-            reader = Reader(_name(sent.worker, "reader.worker"), request.address, version, now_ms)
+            reader = Reader(_name(sent.worker, "reader.worker"), version, now_ms)
             self._directory.note_reader(topic, _name(sent.id, "reader.id"), reader, request.leaving)
         except (wire.DecodeError, ValueError) as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         if not sent.HasField("query"):
             return b""
-        return (await self._find(topic, sent, version and version.head)).SerializeToString()
+        return (await self._find(topic, request, version and version.head)).SerializeToString()
 
     def readers(self, job_id: str) -> list[pb.ReaderStatus]:
         """Return the status of a job's readers."""
@@ -71,8 +71,8 @@ class WeightsService:
             found.append(status)
         return found
 
-    async def _find(self, topic: Topic, reader: pb.WeightsReader, after: Head | None) -> pb.WeightsReply:
-        query, directory = reader.query, self._directory
+    async def _find(self, topic: Topic, request: pb.WeightsRequest, after: Head | None) -> pb.WeightsReply:
+        query, directory = request.reader.query, self._directory
         failed = {(one.address, one.digest) for one in query.failed}
         end_ms = self._now_ms() + min(query.wait_ms, REPORT_EVERY_MS)
         while True:
@@ -85,7 +85,7 @@ class WeightsService:
                     await self._changed.wait()
         if offer is None:
             return pb.WeightsReply()
-        learners, readers = directory.assign(topic, reader.id, offer, failed)
+        learners, readers = directory.assign(topic, request.reader.id, request.address, offer, failed)
         return pb.WeightsReply(
             head=pb.Head(**asdict(offer.head)),
             age_ms=now_ms - offer.published_ms,

@@ -43,7 +43,7 @@ def test_a_later_quorum_is_newer_than_a_higher_step():
 def test_the_silent_are_forgotten():
     directory = WeightsDirectory()
     note(directory, "dead", Head(2, 1))
-    directory.note_reader(TOPIC, "id", Reader("dead", "", None, 0))
+    directory.note_reader(TOPIC, "id", Reader("dead", None, 0))
     note(directory, "alive", Head(1, 1), now_ms=FORGET_AFTER_MS)
     directory.expire(FORGET_AFTER_MS + 1)
     assert directory.newest(TOPIC).head.step == 1 and directory.readers("job") == []
@@ -53,12 +53,29 @@ def test_readers_form_a_tree_without_cycles_and_with_bounded_load():
     directory, load = WeightsDirectory(), Counter()
     note(directory, "a", Head(1, 1))
     for number in range(200):
-        directory.note_reader(TOPIC, str(number), Reader("worker", f"reader:{number}", None, 0))
-        learners, readers = directory.assign(TOPIC, str(number), directory.newest(TOPIC))
+        directory.note_reader(TOPIC, str(number), Reader("worker", None, 0))
+        learners, readers = directory.assign(TOPIC, str(number), f"reader:{number}", directory.newest(TOPIC))
         assert learners == [("a:1", "1.0")] and len(readers) == (0 if number < 2 else 2)
         assert all(int(address.partition(":")[2]) < number for address in readers)
         load.update(readers)
     assert max(load.values()) == 4
+
+
+def test_a_late_report_does_not_erase_the_address_of_a_source():
+    """A new reader's first report has no address yet, and may arrive after its first query."""
+    with LighthouseServer("127.0.0.1:0") as lighthouse:
+
+        def call(**fields):
+            request = pb.WeightsRequest(job_id="job", name="policy", **fields)
+            return exchange_weights(lighthouse.address(), request, timeout_s=60, security=Security())
+
+        part = pb.WeightsHeld(head=pb.Head(step=3), digest="abc")
+        call(address="127.0.0.1:9", learner={"replica_id": "a", "group_world_size": 1, "parts": [part]})
+        for port in "123":
+            reader = {"id": port, "worker": "worker"}
+            reply = call(address=f"127.0.0.1:{port}", reader=reader | {"query": pb.WeightsQuery()})
+            call(reader=reader)
+        assert reply.readers == ["127.0.0.1:1", "127.0.0.1:2"]
 
 
 def test_the_read_only_token_cannot_publish_and_bad_reports_are_refused():
