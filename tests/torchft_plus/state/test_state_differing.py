@@ -108,6 +108,37 @@ def test_small_tensors_arrive_bit_for_bit_in_a_few_batches(monkeypatch: pytest.M
     assert transfer(donor, joiner) == 65 * 30
 
 
+@pytest.mark.parametrize("count", [2, 40])
+@pytest.mark.parametrize("layout", [torch.clone, torch.t])
+def test_tensors_created_in_inference_mode_are_received(count: int, layout) -> None:
+    theirs = {str(index): torch.full((2, 2), index + 1.0).tril() for index in range(count)}
+    with torch.inference_mode():
+        ours = {name: layout(torch.zeros(2, 2)) for name in theirs}
+    donor, joiner = StateRegistry(), StateRegistry()
+    donor.register_tensors("x", lambda: theirs)
+    joiner.register_tensors("x", lambda: ours)
+    assert transfer(donor, joiner) == 16 * count
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+    assert transfer(joiner, donor) == 0
+
+
+@pytest.mark.parametrize("count", [1, 40])
+@pytest.mark.parametrize("changed", [False, True])
+def test_tied_and_overlapping_tensors_arrive_whole(count: int, changed: bool) -> None:
+    def tensors(last: float) -> dict[str, torch.Tensor]:
+        flat = torch.arange(40_000.0)
+        flat[-1] = last
+        views = {f"view {index}": flat[-10 * (index + 1) :][:10] for index in range(count)}
+        return {"a": flat, "b": flat, "c": flat.view(200, 200).t(), "first": flat[:20_000], **views}
+
+    theirs, ours = tensors(1), tensors(2 if changed else 1)
+    donor, joiner = StateRegistry(), StateRegistry()
+    donor.register_tensors("x", lambda: theirs)
+    joiner.register_tensors("x", lambda: ours)
+    assert transfer(donor, joiner) == (3 * 160_000 + 40 * count if changed else 0)
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("change", [lambda one: one.data.zero_(), lambda one: setattr(one, "data", -one)])
 def test_a_skipped_tensor_that_changes_during_the_fetch_fails_it(change) -> None:
     theirs = {name: torch.ones(100) for name in "abcd"}
