@@ -141,6 +141,11 @@ class Runtime:
         self.agent.watch_transfers(transfers.sample)
 
     @property
+    def state(self) -> StateRegistry:
+        """The state that this rank serves and fetches."""
+        return self._state
+
+    @property
     def stall_limit_ms(self) -> int:
         """How long a rank may keep the other ranks of its group waiting (rule M9)."""
         return max(self.settings.busy_timeout_ms, self.timeouts.current.timeout_ms)

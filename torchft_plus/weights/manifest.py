@@ -54,6 +54,8 @@ class Shard:
     sizes: Sequence[int]
     offset: int
     """In the part's bytes."""
+    sample: str = field(default="", compare=False)
+    """A hash of some values, if a rank outside the tensor's mesh may publish the same block."""
 
     def view(self, memory: torch.Tensor) -> torch.Tensor:
         """Return this block within the bytes of its part."""
@@ -82,7 +84,10 @@ class Manifest:
 
     def to_bytes(self) -> bytes:
         """Return the manifest as JSON."""
-        shards = [[one.name, one.dtype, one.shape, one.start, one.sizes, one.offset] for one in self.shards]
+        shards = [
+            [one.name, one.dtype, one.shape, one.start, one.sizes, one.offset, one.sample]
+            for one in self.shards
+        ]
         fields = [FORMAT, shards, self.samples, self.size_bytes, self.piece_bytes, self.checksums]
         return json.dumps(fields, separators=(",", ":")).encode()
 
@@ -126,7 +131,7 @@ class Whole:
 def join(manifests: Sequence[Manifest]) -> dict[str, Whole]:
     """Return the whole tensors of a version. Raises StateError if the ranks' parts do not form them."""
     found: dict[str, Whole] = {}
-    seen: set[object] = set()
+    seen: dict[object, Shard] = {}
     for rank, manifest in enumerate(manifests):
         for name, sample in manifest.samples.items():
             if manifests[0].samples.get(name) != sample:
@@ -142,9 +147,14 @@ def join(manifests: Sequence[Manifest]) -> dict[str, Whole]:
                     f"the ranks of a learner publish {shard.name!r} with different shapes or dtypes"
                 )
             # Of a block that several ranks have, such as a buffer, the lowest rank's counts.
-            if math.prod(shard.sizes) and (block := (shard.name, *shard.start)) not in seen:
-                seen.add(block)
+            first = seen.setdefault((shard.name, *shard.start), shard) if math.prod(shard.sizes) else None
+            if first is shard:
                 whole.blocks.append((rank, shard))
+            elif first is not None and first.sample != shard.sample:
+                raise StateError(
+                    f"ranks of a learner publish different tensors as {shard.name!r}: give each pipeline stage or "
+                    "expert its own names, for example by publishing a mapping"
+                )
     for name, whole in found.items():
         if not _is_grid([shard for _, shard in whole.blocks], whole.shape):
             raise StateError(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 import torch
@@ -16,7 +16,7 @@ from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
 from torchft_plus.state.errors import StateError
 from torchft_plus.weights.link import Link, held
-from torchft_plus.weights.manifest import Manifest, Version, digest_of
+from torchft_plus.weights.manifest import Manifest, Version, digest_of, identity
 from torchft_plus.weights.server import Part, Shelf, WeightServer, allocate
 from torchft_plus.weights.tensors import Tensors, lay_out
 
@@ -58,6 +58,7 @@ class Publisher:
         dtype: torch.dtype | None,
         learner: Learner,
         committed: Callable[[], Head | None],
+        before_step: Callable[[], Iterable[tuple[torch.Tensor, torch.Tensor]]] = tuple,
     ) -> None:
         if not (type(name) is str and is_name(name)):
             raise ValueError(f"the name of published weights is {name!r:.60}: give {NAME_RULE}")
@@ -70,6 +71,8 @@ class Publisher:
         self._lay_out = lambda: lay_out(source, dtype, learner.group_rank, learner.group_world_size)
         self._lay_out()  # Refuse unsupported tensors now, not in the middle of the run.
         self._every, self._learner, self._committed = every, learner, committed
+        self._before_step = before_step
+        """Returns the buffers that the running step may have changed, each with its committed value."""
         self._head: Head | None = None
         self._postponed = False
         self._copies: tuple[_Copy, ...] = ()
@@ -128,9 +131,10 @@ class Publisher:
         self._finish_hashing()
         layout, tensors = self._lay_out()
         published_s, memory = time.monotonic(), self._free_memory(layout)
+        saved = {identity(buffer): before for buffer, before in self._before_step()}
         with torch.inference_mode():
             for shard, tensor in tensors:
-                shard.view(memory).copy_(tensor)
+                shard.view(memory).copy_(saved.get(identity(tensor), tensor) if saved else tensor)
         self._head = head
         self._hashing = threading.Thread(
             target=self._offer, args=(head, published_s, layout, memory), name="weights-hash", daemon=True

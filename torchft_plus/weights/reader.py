@@ -12,7 +12,7 @@ import socket
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NoReturn
 
 import torch
@@ -146,7 +146,11 @@ class WeightReader:
         self._host = numeric(host) if (host := os.environ.get(BIND_VARIABLE)) else ""
         self._serves, self._timeout_s, self._id = serve, timeout_s, secrets.token_hex(16)
         self._held: tuple[Version, float] | None = None
-        """The version in use, and when it was published."""
+        """The last version that was delivered whole, and when it was published. Only newer ones are requested."""
+        self._unfinished: _Staged | None = None
+        """A version that was delivered only in part, so that the model holds a mixture."""
+        self._streamed: _Staged | None = None
+        """The held version, if it was streamed and not loaded into the target."""
         self._memory = allocate(0)
         self._parts: list[Part] = []
         self._direct = self._closed = False
@@ -160,8 +164,11 @@ class WeightReader:
 
     @property
     def version(self) -> Version | None:
-        """The version that was last loaded or streamed to its end; None before the first."""
-        return self._held and self._held[0]
+        """The version that was last loaded or streamed to its end.
+
+        None before the first, and while a stream or an interrupted copy has delivered only part of a version.
+        """
+        return None if self._unfinished else self._held and self._held[0]
 
     def update(self, wait_s: float = 0.0, at_least: int | None = None) -> Version | None:
         """Load the newest version into the target, in place. Floating-point tensors keep the target's dtype.
@@ -180,33 +187,35 @@ class WeightReader:
         """
         if self._target is None:
             raise ValueError("update() needs a model to load into: pass it to WeightReader, or use stream()")
-        staged = self._stage(wait_s, at_least)
+        staged = self._stage(wait_s, at_least, self._unfinished or self._streamed)
         if staged is None:
             return None
         target = self._check(staged.tensors)  # It may have changed during the download.
-        self._held = None  # If the copy is interrupted, the target holds no version.
+        self._unfinished = staged
         staged.load(target)
-        self._hold(staged)
+        self._hold(staged, streamed=False)
         return staged.version
 
     def stream(self, wait_s: float = 0.0, at_least: int | None = None) -> Iterator[tuple[str, torch.Tensor]]:
         """Download the newest version, and yield its names and whole tensors for an engine's own loader.
 
         Nothing is yielded before the whole version is verified, or if ``update`` would return None. The tensors are
-        new CPU tensors in the published dtype. ``version`` advances when the iteration ends, so an abandoned stream
-        is repeated by the next call. Arguments and errors are those of ``update``.
+        new CPU tensors in the published dtype. ``version`` is None from the first tensor until the iteration ends.
+        After an abandoned stream, the next call starts over, even if the learners are gone. Arguments and errors are
+        those of ``update``.
         """
-        staged = self._stage(wait_s, at_least)
+        staged = self._stage(wait_s, at_least, self._unfinished)
         if staged is None:
             return
+        self._unfinished = staged
         for name, whole in staged.tensors.items():
-            if self._parts is not staged.parts:
+            if self._parts is not staged.parts or self._unfinished is not staged:
                 raise StateError(
                     "this stream was overtaken by a later call of its reader: finish each stream first"
                 )
             yield name, staged.copy(name, torch.empty(whole.shape, dtype=whole.dtype, device="cpu"))
-        if self._parts is staged.parts:
-            self._hold(staged)
+        if self._unfinished is staged:
+            self._hold(staged, streamed=True)
 
     def close(self) -> None:
         """Stop serving other readers, and free the copy. The target keeps its values."""
@@ -218,7 +227,8 @@ class WeightReader:
         self._shelf.offer(())
         if self._server is not None:
             self._server.close()
-        self._parts, self._memory = [], allocate(0)
+        self._drop_parts()
+        self._memory = allocate(0)
 
     def __enter__(self) -> WeightReader:
         return self
@@ -229,12 +239,22 @@ class WeightReader:
     def __reduce__(self) -> NoReturn:
         raise TypeError("a WeightReader cannot be pickled or copied: create it in the process that uses it")
 
-    def _hold(self, staged: _Staged) -> None:
+    def _drop_parts(self) -> None:
+        """Forget the downloaded version. The list is emptied in place, so that no ``_Staged`` keeps its memory."""
+        self._parts.clear()
+        self._parts = []
+
+    def _hold(self, staged: _Staged, streamed: bool) -> None:
         self._held = (staged.version, staged.published_s)
+        self._unfinished, self._streamed = None, staged if streamed else None
         self._link.report_now()
 
-    def _stage(self, wait_s: float, at_least: int | None) -> _Staged | None:
-        """Find and download a newer version, trying other sources and versions after a failure."""
+    def _stage(self, wait_s: float, at_least: int | None, owed: _Staged | None) -> _Staged | None:
+        """Find and download a newer version, trying other sources and versions after a failure.
+
+        ``owed`` is a version that the caller has not received whole. It is returned without waiting if nothing newer
+        is offered and it is still in memory.
+        """
         if self._closed or os.getpid() != self._pid:
             raise StateError(
                 "this WeightReader is closed, or was created in another process: create a new one"
@@ -249,7 +269,9 @@ class WeightReader:
             while True:
                 # The Lighthouse may name this reader as a source before its reply arrives here.
                 self._shelf.offer(more_coming=True)
-                reply = self._ask(end_s, at_least or 0, failed)
+                if owed and (owed.parts is not self._parts or owed.version.step < (at_least or 0)):
+                    owed = None
+                reply = self._ask(0.0 if owed else end_s, at_least or 0, failed)
                 if reply is not None and reply.HasField("head"):
                     staged = self._download(reply, failed)
                     # Another reader drops a version when it moves on, but learners keep it for a slow download.
@@ -258,6 +280,10 @@ class WeightReader:
                         return staged
                     if (attempts := attempts + 1) < _ATTEMPTS:
                         continue
+                elif owed:
+                    return replace(
+                        owed
+                    )  # A new object, by which an abandoned stream knows that it is overtaken.
                 else:
                     failed.clear()
                 if (left_s := end_s - time.monotonic()) <= 0:
@@ -309,7 +335,7 @@ class WeightReader:
         """Return the parts to download into. A repeated attempt keeps the pieces that it has."""
         if {part.digest for part in self._parts} == manifests.keys():
             return {part.digest: part for part in self._parts}
-        self._parts = []
+        self._drop_parts()
         self._shelf.offer((), more_coming=True)
         sizes = [manifest.size_bytes for manifest in manifests.values()]
         if sum(sizes) != len(self._memory):

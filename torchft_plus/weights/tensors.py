@@ -112,9 +112,12 @@ def lay_out(
     size_bytes = 0
     for name, tensor, is_buffer in named_tensors(source):
         local, start = local_tensor(tensor, name), (0,) * tensor.dim()
+        sample = ""
         if isinstance(tensor, DTensor):
             if (start := _start_of(tensor, local, name)) is None:
                 continue
+            if tensor.device_mesh.size() < ranks and not is_buffer:
+                sample = _sample(local)
         elif ranks > 1 and not is_buffer:
             samples[name] = _sample(local)
             if rank:
@@ -122,7 +125,9 @@ def lay_out(
         kind = dtype if dtype is not None and local.is_floating_point() and not is_buffer else local.dtype
         key = (identity(local), kind)
         offset = copies[key][0].offset if key in copies else size_bytes
-        shards.append(Shard(name, dtype_name(kind), tuple(tensor.shape), start, tuple(local.shape), offset))
+        shards.append(
+            Shard(name, dtype_name(kind), tuple(tensor.shape), start, tuple(local.shape), offset, sample)
+        )
         if key not in copies:
             copies[key] = (shards[-1], local)
             size_bytes += -(-local.numel() * kind.itemsize // CACHE_LINE_BYTES) * CACHE_LINE_BYTES

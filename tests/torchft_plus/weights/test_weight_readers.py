@@ -141,6 +141,24 @@ def test_a_manager_publishes_committed_steps(manager):
     until(lambda: not fetch_status(address).jobs[0].readers)
 
 
+def test_buffers_of_an_uncommitted_forward_are_not_published(manager):
+    model, own = network(0), network(1)
+    wrapped = DistributedDataParallel(manager, model)
+    optimizer = Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
+    weights = manager.publish("policy", wrapped, every=None)
+    with WeightReader("policy", own, lighthouse_addr=manager._runtime.settings.lighthouse_address) as reader:
+        for _ in range(2):
+            expected = copy.deepcopy(model.state_dict())
+            optimizer.zero_grad()
+            loss = wrapped(torch.randn(4, 8)).square().mean()
+            assert weights.publish() and reader.update(WAIT_S) == weights.version
+            assert_holds(own, expected)
+            loss.backward()
+            optimizer.step()
+        assert weights.publish() and reader.update(WAIT_S).step == 2
+        assert_holds(own, model.state_dict())
+
+
 def test_a_resumed_run_publishes_its_first_step(manager):
     manager.restore_head(Head(5, 1))
     manager.state.register_module("model", model := network(0))
@@ -314,6 +332,36 @@ def test_a_download_that_breaks_off_changes_nothing(run, monkeypatch):
     in_first_piece(monkeypatch, publisher._server.close)
     assert reader.update() is None and reader.version == first
     assert_holds(own, expected)
+
+
+def test_an_abandoned_stream_leaves_no_version_and_is_repeated_without_the_learners(run):
+    model, own = network(0), network(1)
+    publisher, reader = run.publisher(model), run.reader()
+    run.publish(1)
+    own.load_state_dict(dict(reader.stream(WAIT_S)))
+    model.load_state_dict(network(2).state_dict())
+    run.publish(2)
+    abandoned = reader.stream(WAIT_S)
+    own.load_state_dict(dict([next(abandoned)]), strict=False)
+    assert reader.version is None, "the engine holds a mixture"
+    publisher.close()
+    run.lighthouse.shutdown()
+    assert list(reader.stream(at_least=3)) == [] and reader.version is None
+    own.load_state_dict(dict(reader.stream()))
+    assert_holds(own, model.state_dict())
+    with pytest.raises(StateError, match="overtaken"):
+        next(abandoned)
+    assert reader.version.step == 2 and list(reader.stream()) == []
+
+
+def test_a_streamed_version_is_still_loaded_into_the_target(run):
+    model, own = network(0), network(1)
+    run.publisher(model)
+    run.publish(1)
+    reader = run.reader(own)
+    assert dict(reader.stream(WAIT_S)) and reader.update().step == 1
+    assert_holds(own, model.state_dict())
+    assert reader.update() is None
 
 
 def test_groups_that_differ_are_never_mixed(run):

@@ -49,6 +49,14 @@ def layouts(rank):
     model.unshard()  # The module now holds rounded copies.
     torch.testing.assert_close(joined(model), expected, rtol=0, atol=0)
 
+    of_stage = whole + mesh["tp"].get_local_rank()
+    same, own = (distribute_tensor(one, mesh["dp"], [Shard(0)]) for one in (whole, of_stage))
+    torch.testing.assert_close(joined({"weight": same}), {"weight": whole}, rtol=0, atol=0)
+    with pytest.raises(StateError, match="different tensors as 'weight'"):
+        joined({"weight": own})
+    stages = joined({str(mesh["tp"].get_local_rank()): own})
+    torch.testing.assert_close(stages, {"0": whole, "1": whole + 1}, rtol=0, atol=0)
+
     for placement in (Partial(), _StridedShard(0, split_factor=2)):
         with pytest.raises(StateError, match="'odd'"):
             joined({"odd": DTensor.from_local(torch.ones(4), mesh["dp"], [placement])})

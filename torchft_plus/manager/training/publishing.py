@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import torch
 
@@ -27,6 +27,8 @@ class Publishing:
         self._publishers: dict[str, Publisher] = {}
         self._caught_up_step: int | None = None
         """The step of the state that this group last received from others, or of the skipped steps after it."""
+        self._begun_at: Head | None = None
+        """The head at which the last step began."""
 
     def add(self, name: str, source: Tensors, every: int | None, dtype: torch.dtype | None) -> Publisher:
         """See ``Manager.publish``."""
@@ -42,7 +44,9 @@ class Publishing:
             parse_address(self._runtime.server.addresses[-1])[0],
             settings.security,
         )
-        self._publishers[name] = Publisher(name, source, every, dtype, learner, self._committed)
+        self._publishers[name] = Publisher(
+            name, source, every, dtype, learner, self._committed, self._before_step
+        )
         return self._publishers[name]
 
     def refuse_windows(self, windowed: bool) -> None:
@@ -62,13 +66,21 @@ class Publishing:
         """Publish what is due. ``skipped`` means that the last step had no update."""
         if skipped and self._caught_up_step == self._runtime.loop.core.head.step - 1:
             self.caught_up()
+        self._begun_at = None
         for publisher in self._publishers.values():
             publisher.step_begins(recovered=self._caught_up_step is not None)
+        self._begun_at = self._runtime.loop.core.head
 
     def close(self) -> None:
         """Close all publishers."""
         for publisher in self._publishers.values():
             publisher.close()
+
+    def _before_step(self) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
+        """Until the running step is committed, return the buffers with the copies kept for its rollback."""
+        return (
+            self._runtime.state.kept_at_boundary() if self._begun_at == self._runtime.loop.core.head else ()
+        )
 
     def _committed(self) -> Head | None:
         """Return the head if the state is known to be the head's (rules M15 and M17)."""
