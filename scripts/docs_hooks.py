@@ -1,4 +1,4 @@
-"""For mkdocs (configs/mkdocs.yml): the README is the site's first page, and links out of docs/ still lead somewhere."""
+"""For mkdocs (configs/mkdocs.yml): the README is the site's first page, and links out of docs/ do not break."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from mkdocs.structure.files import File, Files
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
 
-# The top package makes its __all__ from a table. docs/api.md names each class where it is defined, and does not need it.
+# The top package builds its __all__ from a table. docs/api.md names each class where it is defined, and does not need
+# it.
 logging.getLogger("mkdocs.plugins.griffe").addFilter(
     lambda record: "torchft_plus.__all__" not in record.getMessage()
 )
 
 
 class InheritedDocstrings(griffe.Extension):
-    """A method that overrides one has its docstring, as in ``help()``. Without any it would be left out."""
+    """An overriding method inherits its docstring, as in ``help()``. Undocumented methods would be omitted."""
 
     def on_class(self, *, cls: griffe.Class, **_: Any) -> None:
         for base in cls.mro():
@@ -36,7 +37,7 @@ def on_files(files: Files, config: Any) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
-    """A link to a file of the checkout that is not on the site becomes its text."""
+    """Replace a link to a repository file outside the site with its text."""
     here = (DOCS / page.file.src_uri).parent
     written_in = ROOT if page.file.src_uri == "index.md" else here
 

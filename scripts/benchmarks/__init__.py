@@ -1,6 +1,6 @@
-"""What scripts/bench measures.
+"""The benchmarks of scripts/bench.
 
-``benches`` is the table of all. Each has a folder, in which ``bench`` measures and makes tables, a ``worker`` runs in the
-environment that is measured, and ``page`` has its lines and its plot for docs/benchmarks.md. ``harness`` starts processes
-and writes reports; ``systems`` trains with either system.
+``benches`` lists them. In each one's folder, ``bench`` measures and builds tables, ``worker`` runs in the measured
+environment, and ``page`` has the summary rows and plot for docs/benchmarks.md. ``harness`` starts processes and writes
+reports; ``systems`` trains with either system.
 """

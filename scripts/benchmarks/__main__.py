@@ -97,7 +97,7 @@ def _measure(options: Namespace, arguments: list[str]) -> int:
     for path in report.write(options.out, options.command, about.finished(), result, tables, bench.NOTES):
         print(path)
     failures = bench.failures(result)
-    if not failures:  # otherwise its logs are wanted
+    if not failures:  # Keep the logs of a failed run.
         shutil.rmtree(options.scratch, ignore_errors=True)
     return _tell(failures)
 

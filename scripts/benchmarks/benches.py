@@ -1,4 +1,4 @@
-"""The table of all benches. A new one is a folder and a row here."""
+"""The table of benches. To add one, add a folder and a row here."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ class Listing:
 
     name: str
     deadline_min: int
-    """A hung bench is ended after this: several times what it takes on two idle cores."""
+    """The timeout: several times the bench's duration on two idle cores."""
     quick: str
-    """The arguments of ``--quick``: every code path, no figure worth keeping."""
+    """The arguments for ``--quick``: they cover every code path, but give no useful figures."""
     full: str = ""
     by_default: bool = True
-    """It is part of a run that names no benches."""
+    """Whether it runs when no bench is named."""
     torchft: bool = True
-    """It measures torchft, too."""
+    """Whether it also measures torchft."""
 
     @property
     def bench(self) -> Bench:
-        """Its module ``bench``."""
+        """Its ``bench`` module."""
         return importlib.import_module(f"benchmarks.{self.name}.bench")
 
     @property
@@ -36,7 +36,7 @@ class Listing:
         return self.bench.__doc__.splitlines()[0].partition(": ")[2]
 
     def of_page(self, function: str, result: Result) -> Any:
-        """What ``lines`` or ``draw`` of its module ``page`` makes of a result; None if it has no such function."""
+        """Call ``lines`` or ``draw`` of its ``page`` module on a result; None if there is no such function."""
         module = f"benchmarks.{self.name}.page"
         page = importlib.util.find_spec(module) and importlib.import_module(module)
         return getattr(page, function)(result) if hasattr(page, function) else None
@@ -75,4 +75,4 @@ _LISTINGS = (
     Listing("cartpole", 30, "--runs killed", by_default=False, torchft=False),
 )
 BENCHES = {listing.name: listing for listing in _LISTINGS}
-"""In the order of the page."""
+"""In page order."""

@@ -115,7 +115,7 @@ def _with_result(text: str, name: str, result: Result, pictures: Path) -> str:
     picture = pictures / f"{name}.png"
     drawn = plots.available() and listing.of_page("draw", result)
     block = _measured(listing.bench, result, picture.name if drawn else "")
-    picture.unlink(missing_ok=True)  # A plot of older results must not stand beside the new tables.
+    picture.unlink(missing_ok=True)  # Do not show an old plot beside new tables.
     if drawn:
         plots.save(drawn, picture)
     if f"<!-- begin {name} -->" not in text:

@@ -1,4 +1,4 @@
-"""``bench all``: one bench after the other, each in a process of its own and with a deadline. An error in one ends no other."""
+"""``bench all``: runs each bench in turn, in its own process and with a timeout. One failure does not stop the rest."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from benchmarks.harness.children import ROOT
 DOCS = ROOT / "docs"
 QUICK_DEADLINE_MIN = 12
 SAID = "scripts/bench: "
-"""What the failures that a bench tells begin with."""
+"""The prefix of a bench's failure messages."""
 
 
 def main(options: Namespace) -> list[str]:
-    """Run them. Returns what failed, one sentence each.
+    """Run the benches. Return a message per failure.
 
     Raises:
-        RuntimeError: the environment of torchft could not be made.
+        RuntimeError: torchft's environment could not be created.
         ChildFailed: processes of a bench cannot be killed, and would disturb the next.
     """
-    # A background job of a shell has SIGINT ignored, and so would a bench that is to be interrupted.
+    # A shell's background job ignores SIGINT. Benches would inherit that, and be uninterruptible.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     out: Path = options.out
     out.mkdir(parents=True, exist_ok=True)
     names = options.only or [name for name, listing in BENCHES.items() if listing.by_default]
     torchft = None
-    if any(BENCHES[name].torchft for name in names):  # made here once, in nobody's deadline
+    if any(BENCHES[name].torchft for name in names):  # created once, outside any timeout
         torchft = torchft_environment.torchft_python(options.torchft_python)
     failed: list[str] = []
     for number, name in enumerate(names, 1):
@@ -54,7 +54,7 @@ def main(options: Namespace) -> list[str]:
 def run_one(name: str, out: Path, torchft_python: str | None, *, quick: bool) -> str:
     """Run a bench; its output goes to ``name``.log. Returns why it failed, or nothing.
 
-    Where it has written no figures, ``name``.failed.json says so; figures of an earlier run stay.
+    If it wrote no figures, ``name``.failed.json records that, and earlier figures are kept.
     """
     arguments = bench_arguments(name, quick=quick)
     places = ["--out", str(out.resolve())]
@@ -64,7 +64,7 @@ def run_one(name: str, out: Path, torchft_python: str | None, *, quick: bool) ->
     log, figures = out / f"{name}.log", out / f"{name}.json"
     before = _written_ns(figures)
     deadline_s = 60 * (QUICK_DEADLINE_MIN if quick else BENCHES[name].deadline_min)
-    # Unbuffered, so that its log has tables and errors in the order in which they came.
+    # Unbuffered, so that tables and errors are logged in order.
     command = [sys.executable, "-u", "-m", "benchmarks", *arguments, *places]
     ending = supervised.run(f"bench {name}", command, env, log, deadline_s)
     print(f"  {ending.seconds:.0f} s, exit status {ending.status}, see {log}", flush=True)
@@ -79,7 +79,7 @@ def run_one(name: str, out: Path, torchft_python: str | None, *, quick: bool) ->
 
 
 def bench_arguments(name: str, *, quick: bool) -> list[str]:
-    """What ``scripts/bench`` is called with for this bench."""
+    """The ``scripts/bench`` arguments for this bench."""
     return [name, *shlex.split(BENCHES[name].quick if quick else BENCHES[name].full)]
 
 
@@ -88,7 +88,7 @@ def _written_ns(path: Path) -> int | None:
 
 
 def reason_in(log: Path, status: int) -> str:
-    """Why a bench failed: what it said itself, else the end of its log."""
+    """Why a bench failed: its own messages, or else its log's tail."""
     if status < 0:
         return f"ended by signal {-status}"
     lines = [line.strip() for line in log.read_text(encoding="utf-8", errors="replace").splitlines()]

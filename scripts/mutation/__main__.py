@@ -35,7 +35,7 @@ def _accepted(target: str) -> set[str]:
 
 
 def _try_all(trials: Trials, mutants: list[Mutant], killed: dict[str, list], accepted: set[str]) -> None:
-    """Brings `killed` up to date: the name of each mutant that dies, with its checksum and its killer."""
+    """Updates `killed`: each killed mutant's name, checksum and killing test."""
     kills: dict[int, Counter[str]] = defaultdict(Counter)
     for mutant in mutants:
         last, nearby = killed.pop(mutant.name, (0, None))[1], kills[mutant.checksum]

@@ -162,7 +162,7 @@ class Trials:
         self._run_all(self._items, tests)
 
     def _try_reimported(self, mutant: Mutant | None, tests: list[str]) -> None:
-        """Imports the project anew, because a constant or a default has been copied to whoever uses it."""
+        """Reimports the project, because constants and defaults have been copied to their users."""
         root, first = str(Path.cwd()), next(iter(self._items.values()))
         for name, module in list(sys.modules.items()):
             file = str(getattr(module, "__dict__", {}).get("__file__"))

@@ -30,7 +30,7 @@ _ADDED = "Given to the tests beyond torchft's public API:\n" + "\n".join(
 
 @dataclass
 class Outcome:
-    """What became of one file's tests."""
+    """The results of one file's tests."""
 
     file: str
     passed: int = 0
@@ -40,7 +40,7 @@ class Outcome:
 
 
 def run_file(checkout: Path, file: str, folder: Path, timeout_s: int) -> Outcome:
-    """Run the tests of ``file`` (its path in the package)."""
+    """Run the tests of ``file`` (a path in the package)."""
     outcome = Outcome(file)
     module = "torchft." + file.removesuffix(".py").replace("/", ".")
     entry, report = folder / f"test_{module.replace('.', '_')}.py", folder / f"{module}.xml"

@@ -1,4 +1,4 @@
-"""Which of torchft's tests say nothing about torchft_plus, and why."""
+"""The torchft tests that do not apply to torchft_plus, and why."""
 
 from __future__ import annotations
 

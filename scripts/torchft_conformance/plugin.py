@@ -1,4 +1,4 @@
-"""Loaded into pytest: puts torchft_plus in torchft's place, and lets torchft's test modules be found in the checkout."""
+"""A pytest plugin that substitutes torchft_plus for torchft, and finds torchft's test modules in the checkout."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PACKAGE = Path(os.environ["TORCHFT_CHECKOUT"]) / "torchft"
 
 
 class _Tests(MetaPathFinder):
-    """Finds ``torchft.something_test`` and the helpers of tests in the checkout; nothing else of torchft."""
+    """Finds only ``torchft.something_test`` modules and test helpers in the checkout."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None

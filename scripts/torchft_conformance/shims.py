@@ -1,4 +1,4 @@
-"""What torchft's own tests are given beyond torchft's public API, so that they can run on torchft_plus."""
+"""Shims beyond torchft's public API that let its own tests run on torchft_plus."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ SHIMS = (
     "`should_commit` without a `start_quorum` before it is a step of its own, in which nothing is reduced: diloco_regression_test "
     'calls it twice in a row, which torchft\'s documentation forbids ("once per step") and ours refuses',
 )
-"""Each as a sentence, for ``--help`` and docs/from-torchft.md."""
+"""Their descriptions, for ``--help`` and docs/from-torchft.md."""
 
 
 def give() -> None:
-    """Put them in place, in this process."""
+    """Install the shims in this process."""
     from torchft_plus.torchft_api.checkpointing import http_transport
     from torchft_plus.torchft_api.local_sgd import DiLoCo
     from torchft_plus.torchft_api.manager import Manager

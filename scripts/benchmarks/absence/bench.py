@@ -55,7 +55,7 @@ def measure(options: Namespace) -> Result:
 
 
 def _until_it_is_back(survivor: Worker) -> list[Line]:
-    """The survivor's steps until the other group has been absent, and has contributed twice again."""
+    """The survivor's steps until the other group has left, returned and contributed twice."""
     lines: list[Line] = []
     while [line["groups"] for line in lines[-3:]] != [1, 2, 2]:
         if len(lines) >= MAX_STEPS:
@@ -90,7 +90,7 @@ def tables(result: Result) -> list[Table]:
 
 
 def failures(result: Result) -> list[str]:
-    """Nobody is counted out but who was killed."""
+    """Only killed groups may be evicted."""
     return [f"a group was evicted during a {one['what']}" for one in result["absences"] if one["evicted"]]
 
 

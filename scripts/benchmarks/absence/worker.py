@@ -1,4 +1,4 @@
-"""One group of ``bench absence``: torchdata's loader over a slow data set, and a save when it is told to."""
+"""One group of ``bench absence``: torchdata's loader over a slow data set, and a save on request."""
 
 from __future__ import annotations
 

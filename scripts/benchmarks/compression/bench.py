@@ -62,7 +62,7 @@ def _row(members: list[Result], mode: str, baseline: str) -> dict[str, object]:
 
 
 def failures(result: Result) -> list[str]:
-    """Members that do not hold the same bits."""
+    """Members must hold identical bits."""
     return [
         f"{mode} with {size} groups: the members' results differ"
         for size, members in result["groups"].items()
@@ -72,7 +72,7 @@ def failures(result: Result) -> list[str]:
 
 
 def _bytes(members: list[dict[str, Any]], mode: str) -> float:
-    """Received by each member in a sync, in the mean."""
+    """Mean bytes received per member and sync."""
     each = [count for member in members for count in member[mode]["received_bytes"]]
     return sum(each) / len(each)
 

@@ -1,4 +1,5 @@
-"""One member of ``bench compression``: averages the same gradients through each codec, and says bytes, times and errors."""
+"""One member of ``bench compression``: averages the same gradients through each codec, and reports bytes, times and
+errors."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ _VOCABULARY = 512
 def gradients(
     rank: int, width: int, layers: int
 ) -> tuple[list[tuple[str, nn.Parameter]], list[torch.Tensor]]:
-    """A small language model of the same seed on every member, and this member's gradients of one batch."""
+    """Return a small language model, seeded alike on all members, and this member's gradients for one batch."""
     torch.manual_seed(0)
     layer = nn.TransformerEncoderLayer(width, 8, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
     embedding = nn.Embedding(_VOCABULARY, width)
@@ -47,7 +48,7 @@ def gradients(
 
 
 def bytes_received(communicator: GlooCommunicator) -> int:
-    """What the kernel has received on the communicator's connections."""
+    """The kernel's count of bytes received on the communicator's connections."""
     total = 0
     for connection in communicator._group.sockets._connections:
         info = connection.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
@@ -56,7 +57,7 @@ def bytes_received(communicator: GlooCommunicator) -> int:
 
 
 def wait_ended(operations: Sequence[Operation]) -> None:
-    """Block until all have ended.
+    """Block until all have finished.
 
     Raises:
         RuntimeError: one failed.
@@ -70,7 +71,7 @@ def wait_ended(operations: Sequence[Operation]) -> None:
 
 
 def run(setup: dict[str, Any]) -> dict[str, Any]:
-    """All modes, each with a communicator of its own."""
+    """Run each mode on its own communicator."""
     rank, size = setup["rank"], setup["size"]
     store = TCPStore("127.0.0.1", setup["store_port"], is_master=False, timeout=DEADLINE)
     named, local = gradients(rank, setup["width"], setup["layers"])
@@ -105,11 +106,11 @@ def _measure(
     reducer = GradientReducer(named, codec=None if mode == "fp32" else codec(mode))
     times: list[float] = []
     received: list[int] = []
-    for _ in range(rounds + 1):  # the first one makes the staging
+    for _ in range(rounds + 1):  # The first allocates staging buffers.
         for (_, parameter), gradient in zip(named, local, strict=True):
             parameter.grad = gradient.clone()
         reducer.begin(communicator, 1.0)
-        wait_ended([communicator.allreduce(torch.zeros(1))])  # all begin together
+        wait_ended([communicator.allreduce(torch.zeros(1))])  # barrier
         before, started = bytes_received(communicator), time.perf_counter()
         wait_ended(reducer.post(communicator).operations)
         reducer.write_back(float(communicator.spec.world_size))
@@ -128,7 +129,7 @@ def _measure(
 
 
 def main() -> None:
-    """Answer one command after the other."""
+    """Answer commands in order."""
     channel = Channel()
     torch.set_num_threads(1)
     for setup in channel:

@@ -20,7 +20,7 @@ from benchmarks.harness.stage import Stage
 GROUPS = 4
 SYNC_EVERY = 20
 STEP_S = 0.05
-"""An inner step takes at least so long: four groups then fit on two cores, and kills fall into comparable places."""
+"""Minimum inner step time, so that four groups fit on two cores and kills land at comparable points."""
 TOKENS_PER_BATCH = 8 * 64
 VALIDATE_EVERY = 80
 RUN_DEADLINE_S, END_S = 900.0, 10.0
@@ -49,7 +49,7 @@ MODES = {
 
 @dataclass(slots=True)
 class Run:
-    """What one run came to."""
+    """The result of a run."""
 
     mode: str
     seed: int
@@ -58,11 +58,11 @@ class Run:
     batches: int = 0
     commits: int = 0
     lost: int = 0
-    """Inner steps that processes which were not killed computed in vain."""
+    """Inner steps wasted by surviving processes."""
     losses: dict[int, float] = field(default_factory=dict[int, float])
     """Committed batches of all groups -> loss on held-out text."""
     contributors: dict[int, int] = field(default_factory=dict[int, int])
-    """Committed batches -> groups that the last commit before them counted."""
+    """Committed batches -> contributing groups in the last commit before that point."""
 
     @property
     def final(self) -> float:
@@ -108,7 +108,7 @@ class _Job:
         self._lines: queue.SimpleQueue[tuple[str, int, dict[str, Any]]] = queue.SimpleQueue()
         self._lives = dict.fromkeys((f"replica_{share}" for share in range(GROUPS)), 0)
         self._in_sync: set[str] = set()
-        """Groups whose present life has told a commit."""
+        """Groups whose current process reported a commit."""
         self._lost: dict[tuple[str, int], int] = {}
         _, self._address = stage.lighthouse(1, GROUPS)
 
@@ -116,7 +116,7 @@ class _Job:
         """Train to the end of the budget.
 
         Raises:
-            ChildFailed: a group ended by itself, or it takes too long.
+            ChildFailed: a group exited unexpectedly, or the run timed out.
         """
         for name in self._lives:
             self._start(name)
@@ -142,7 +142,7 @@ class _Job:
         return self._result
 
     def _take(self) -> bool:
-        """One line of a worker; True if it has ended."""
+        """Handle a worker's line; True if it finished."""
         try:
             name, life, line = self._lines.get(timeout=POLL_S)
         except queue.Empty:
@@ -258,7 +258,7 @@ def _by_mode(result: Result) -> dict[str, list[dict[str, Any]]]:
 
 
 def _at(losses: dict[Any, float], at: int) -> float:
-    """The curve at a number of batches, between the two points beside it."""
+    """Interpolate the curve at a number of batches."""
     points = sorted((int(key), value) for key, value in losses.items())
     before = [p for p in points if p[0] <= at] or points[:1]
     after = [p for p in points if p[0] >= at] or points[-1:]

@@ -1,7 +1,7 @@
-"""One replica group of ``bench convergence``: a small transformer on made-up text, by DiLoCo or by a step at a time.
+"""One replica group of ``bench convergence``: a small transformer on synthetic text, with DiLoCo or per-step sync.
 
-A line for each commit: ``batches`` that all groups have committed, ``contributors``; ``loss`` on held-out text of the parameters
-that all groups share, where it was due and this group is the one to find it; ``refused``: inner steps that this process has lost.
+Each commit emits a line: ``batches`` committed by all groups; ``contributors``; ``loss`` of the shared parameters on
+held-out text, when due and this group's turn to evaluate; ``refused``, the inner steps that this process lost.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Block(nn.Module):
         self.up, self.down = nn.Linear(WIDTH, 4 * WIDTH), nn.Linear(4 * WIDTH, WIDTH)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """(batch, length, width) to the same."""
+        """Preserves the shape (batch, length, width)."""
         parts = self.mix(self.before(x)).unflatten(-1, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
         mixed = functional.scaled_dot_product_attention(parts[0], parts[1], parts[2], is_causal=True)
         x = x + self.out(mixed.transpose(1, 2).flatten(-2))
@@ -49,7 +49,7 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """Bytes in, the next byte out."""
+    """Predicts the next byte."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,14 +72,14 @@ def text(seed: int) -> torch.Tensor:
 
 
 def batch(source: torch.Tensor, key: tuple[int, ...], size: int) -> torch.Tensor:
-    """``size`` pieces of the text, always the same for the same key."""
+    """``size`` samples of the text, determined by the key."""
     chance = random.Random(str(key))
     starts = [chance.randrange(len(source) - LENGTH - 1) for _ in range(size)]
     return torch.stack([source[start : start + LENGTH + 1] for start in starts])
 
 
 class Group:
-    """This process: model, data, and what it tells the bench."""
+    """This process's model, data and reporting."""
 
     def __init__(self, channel: Channel, options: dict[str, Any]) -> None:
         self.channel, self.options = channel, options
@@ -117,7 +117,7 @@ class Group:
         return batch(self.text, (self.options["seed"], share, position), BATCH)
 
     def backward(self, tokens: torch.Tensor, batches: float) -> torch.Tensor:
-        """Forward and backward of one of so many batches, and the time that it would take elsewhere."""
+        """Forward and backward of one of several batches, plus emulated device time."""
         began = time.monotonic()
         (loss := self.model(tokens) / batches).backward()
         time.sleep(max(0.0, self.options["step_s"] - (time.monotonic() - began)))
@@ -129,7 +129,7 @@ class Group:
         self.position += 1
 
     def elastic_step(self, plan: StepPlan) -> StepOutcome:
-        """Each group that is there contributes a batch of its own."""
+        """Each live group contributes its own batch."""
         if plan.catching_up:
             return self.manager.finish_step()
         self.position = self.manager.positions.get(self.name, 0)
@@ -137,7 +137,7 @@ class Group:
         return self.manager.finish_step(positions={self.name: self.position})
 
     def tell(self, before: int, contributors: int) -> None:
-        """A commit."""
+        """Report a commit."""
         after, every = self.committed, self.options["validate_every"]
         line: dict[str, Any] = {"batches": after, "contributors": contributors, "refused": self.refused}
         due = after // every > before // every or after >= self.options["budget"]

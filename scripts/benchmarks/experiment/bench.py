@@ -70,7 +70,7 @@ def _slurm() -> Iterator[Any]:
     if reason := why_no_slurm():
         raise ChildFailed(f"this bench needs SLURM, but {reason}")
     folder = Path(tempfile.mkdtemp(prefix="slurm"))  # The path of a socket must be short.
-    # SLURM's jobs are not our children, so they would outlive a bench that SIGTERM ends at once.
+    # SLURM jobs are not our children, so they would outlive a bench killed by SIGTERM.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     cluster = SlurmCluster(folder)
     try:

@@ -1,7 +1,7 @@
 """``bench frameworks``: the step time of Trainer, Accelerate and Lightning, relative to each one's own DDP.
 
-Two replica groups of one rank run beside the framework's DDP job of two processes. Both jobs stay in their training loops,
-and take turns with blocks of steps, so that what the machine does meanwhile affects both alike.
+Two replica groups of one rank run beside the framework's DDP job of two processes. Both jobs stay in their training
+loops, and take turns with blocks of steps, so that machine noise affects both equally.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def tables(result: Result) -> list[Table]:
 
 
 def failures(result: Result) -> list[str]:
-    """Nothing can fail without an exception."""
+    """Every failure raises an exception."""
     return []
 
 

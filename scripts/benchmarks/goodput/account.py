@@ -1,4 +1,4 @@
-"""What a row of ``bench goodput`` has committed, and what it is compared with. Pure: no process, no clock."""
+"""Goodput accounting and its baseline, for ``bench goodput``. Pure: no processes or clocks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from benchmarks.systems.journal import Attempt
 
 KILL_WINDOW_S = 0.5
-"""A kill falls at a random moment of this window: some steps."""
+"""Kills occur at a random time in this window, a few steps long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,13 +17,13 @@ class Strike:
     """One kill of the schedule."""
 
     at_s: float
-    """After the start of the disturbed part."""
+    """Since the start of the disturbed phase."""
     order: tuple[str, ...]
-    """The first of these that trains is the victim."""
+    """The victim is the first of these that is training."""
 
 
 def schedule(names: Sequence[str], seconds: float, every_s: float, seed: int) -> list[Strike]:
-    """Kills ``every_s`` from each other, the first after ``every_s``; the same ones for the same seed."""
+    """Kills at intervals of ``every_s``, starting at ``every_s``; determined by the seed."""
     chance = random.Random(seed)
     strikes: list[Strike] = []
     while (at_s := (len(strikes) + 1) * every_s) < seconds:
@@ -34,14 +34,14 @@ def schedule(names: Sequence[str], seconds: float, every_s: float, seed: int) ->
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """A step that counts."""
+    """A committed step."""
 
     time: float
     participants: int
 
 
 def committed_steps(attempts: Iterable[Attempt]) -> list[Committed]:
-    """Each step once, from what all groups say of it: when the first one had it, and how many gradients are in it."""
+    """Merge the groups' reports into one entry per step: its earliest commit time and its number of gradients."""
     steps: dict[int, Committed] = {}
     for one in attempts:
         if not one.committed or not one.participants:
@@ -59,14 +59,14 @@ class Absence:
     replica_id: str
     killed: float
     ready: float | None = None
-    """Its new process has done its imports and built its model."""
+    """When its new process finished importing and building the model."""
     in_sync: float | None = None
-    """It has committed a step of its own."""
+    """When it first contributed to a commit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A part of a run, between two moments of the monotonic clock."""
+    """An interval of a run, on the monotonic clock."""
 
     start: float
     end: float
@@ -81,7 +81,7 @@ class Part:
         return sum(step.participants for step in steps if self.start <= step.time < self.end)
 
     def timeline(self, steps: Iterable[Committed], tokens_per_batch: int) -> list[tuple[int, int]]:
-        """(second, tokens committed in it), all seconds."""
+        """(second, tokens committed) for every second."""
         bins = [0] * max(1, round(self.seconds))
         for step in steps:
             if self.start <= step.time < self.end:
@@ -100,9 +100,9 @@ class Part:
 
 
 def corrected(share: float, absent_s: float, groups: int, seconds: float) -> float:
-    """``share`` of the undisturbed rate as a share of what the groups that were there could have committed.
+    """Rescale ``share`` from the undisturbed rate to the rate that the live groups could have reached.
 
-    Those could have committed the undisturbed rate times (1 - absent group-seconds / all group-seconds). Absent is only
-    whom the bench has killed: a system that lets healthy groups die or wait gets nothing for those.
+    That is the undisturbed rate times (1 - absent group-seconds / all group-seconds). Only groups killed by the bench
+    count as absent: a system gets no credit for healthy groups that it lets die or wait.
     """
     return share / (1.0 - absent_s / (groups * seconds))

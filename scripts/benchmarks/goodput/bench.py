@@ -33,13 +33,13 @@ ROWS = {
     "torchft tuned, allreduce": "torchft-tuned-allreduce",
     "checkpoint-restart": "",
 }
-"""Name of a row: its variant; empty: plain DDP under torchrun."""
+"""Row name -> variant; empty for plain DDP under torchrun."""
 LAUNCHED = {"launcher, zygote": [], "launcher, standby": ["--launch.standbys=1"]}
-"""Rows of torchft_plus under its own launcher, and their overrides. The bench itself starts the others' processes, cold."""
+"""Rows run by torchft_plus's launcher, and their overrides. The bench cold-starts the other rows' processes itself."""
 SETTLED_STEPS = 10
 COMPARE_DEADLINE_S = 60.0
 POLL_S = 0.05
-"""A supervisor looks so often after what it runs."""
+"""The supervisor's polling interval."""
 
 
 def add_options(parser: ArgumentParser) -> None:
@@ -90,7 +90,7 @@ class _Row:
         self._cores: dict[str, list[float]] = {"own_cores": [], "others_cores": []}
 
     def run(self) -> dict[str, Any]:
-        """Measure. A job that cannot go on is a row that says so."""
+        """Measure. If the job cannot continue, the row says so."""
         options = self._options
         try:
             wait_until(self._settle, f"{self._name} to train with all groups")
@@ -103,13 +103,13 @@ class _Row:
         return {"name": self._name, **self._account(undisturbed, disturbed), **self._cores, "ended_early": ""}
 
     def _settle(self) -> bool:
-        """Look after the job. Returns whether all train together."""
+        """Supervise the job. Return whether all groups train together."""
         self._job.tend()
         full = [step for step in self._job.steps() if step.participants == GROUPS]
         return len(full) >= SETTLED_STEPS and all(map(self._job.in_sync, self._job.names))
 
     def _play(self, seconds: float, strikes: list[Strike]) -> Part:
-        """Let it train, and note what was used of the machine meanwhile."""
+        """Let it train, and record the machine's load."""
         start = time.monotonic()
         own, busy = own_s(self._job.pids()), busy_s()
         left = list(strikes)
@@ -132,7 +132,7 @@ class _Row:
             self._skipped += 1
 
     def _compare(self, since: float) -> None:
-        """Train on until the groups that train can be compared, or for so long."""
+        """Train until the active groups can be compared, or until the timeout."""
         while time.monotonic() < since + COMPARE_DEADLINE_S and not self._job.compared_since(since):
             self._job.tend()
             time.sleep(POLL_S)
@@ -221,7 +221,7 @@ def _cpu_ms(row: dict[str, Any]) -> str:
 
 
 def failures(result: Result) -> list[str]:
-    """What must hold of ours; how fast it was on a machine that others may have used is in the table."""
+    """Check our invariants. Speed depends on other load, so it is only reported in the table."""
     found: list[str] = []
     for row in result["goodput"]["rows"]:
         if row["ended_early"]:

@@ -1,10 +1,11 @@
-"""One rank of row *checkpoint-restart* of ``bench goodput``: plain DDP under torchrun, which goes on from the last checkpoint.
+"""One rank of row *checkpoint-restart* of ``bench goodput``: plain DDP under torchrun, resuming from the last
+checkpoint.
 
-A rank's stdin and stdout are torchrun's, and so shared by all ranks and all their restarts: options come as an argument, and
-the end of stdin ends everybody. First a line with ``ready`` and the step that it goes on from, then one a step.
+All ranks and restarts share torchrun's stdin and stdout, so options come as an argument, and EOF on stdin stops all
+ranks. The first line has ``ready`` and the step resumed from; one line per step follows.
 
-Rank 0 copies the state each ``checkpoint_every`` steps, and writes the copy from a thread of its own while training goes on;
-if the last one is still being written then, it waits for that.
+Every ``checkpoint_every`` steps, rank 0 copies the state and writes it in a background thread, after waiting for the
+previous write to finish.
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ State = dict[str, Any]
 
 
 class Checkpoint:
-    """The file with the last state.
+    """The latest checkpoint.
 
     Args:
-        path: of the file; a new one replaces it as a whole.
+        path: the file, which each save replaces atomically.
     """
 
     def __init__(self, path: Path) -> None:
@@ -40,13 +41,13 @@ class Checkpoint:
         self._writer: threading.Thread | None = None
 
     def load(self) -> State | None:
-        """The last state; None before the first."""
+        """The latest state, or None if there is none."""
         if not self._path.exists():
             return None
         return torch.load(self._path, weights_only=True)
 
     def save(self, state: State) -> None:
-        """Copy ``state`` and have it written."""
+        """Copy ``state`` and start writing it."""
         if self._writer is not None:
             self._writer.join()
         copy = _copied(state)

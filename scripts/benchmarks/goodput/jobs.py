@@ -1,4 +1,4 @@
-"""The jobs of ``bench goodput``: replica groups under a supervisor of the bench's, and ranks under torchrun."""
+"""The jobs of ``bench goodput``: replica groups supervised by the bench, and ranks under torchrun."""
 
 from __future__ import annotations
 
@@ -24,50 +24,50 @@ from benchmarks.systems.workload import Workload
 
 MIN_REPLICAS = 1
 CHECKPOINT_EVERY = 5
-"""Steps between checkpoints: copying the state takes some ms of a step, and a kill rolls back half of this in the mean."""
+"""Steps between checkpoints. Copying the state takes a few ms, and a kill rolls back half this many on average."""
 
 
 class Job(Protocol):
-    """What the bench needs of a job."""
+    """The bench's interface to a job."""
 
     names: tuple[str, ...]
     absences: list[Absence]
     restarts: int
-    """Processes that were started, beyond the first of each group."""
+    """Process starts, excluding each group's first."""
     own_deaths: int
-    """Processes that ended, or were ended by their own system, without being killed by the bench."""
+    """Processes that exited, or were stopped by their own system, rather than killed by the bench."""
     total_losses: int
-    """How often nobody was left who had the state."""
+    """How often every copy of the state was lost."""
     deaths: list[str]
-    """A sentence about each of those that the bench supervises."""
+    """A message for each such exit that the bench supervises."""
 
     def in_sync(self, name: str) -> bool:
-        """It trains: its present process has committed a step of its own."""
+        """Whether its current process has contributed to a commit."""
 
     def kill(self, name: str) -> None:
         """SIGKILL."""
 
     def tend(self) -> None:
-        """Called often: note what has happened, start again what has ended."""
+        """Called often: record events and restart exited processes."""
 
     def steps(self) -> list[Committed]:
-        """All steps that count."""
+        """All committed steps."""
 
     def batches_lost(self) -> int:
-        """Computed by groups that trained, and counted in no commit; or rolled back."""
+        """Batches that training groups computed but never committed, or rolled back."""
 
     def digests(self) -> tuple[int, int] | None:
-        """(steps after which two groups held different parameters, steps compared); None: nothing to compare."""
+        """(steps with mismatched parameters, steps compared), or None if there is nothing to compare."""
 
     def compared_since(self, moment: float) -> bool:
-        """All groups that train have told the digest of one step after ``moment``."""
+        """Whether all training groups reported a digest for the same step after ``moment``."""
 
     def pids(self) -> list[int]:
-        """Of its processes that live."""
+        """Its live processes."""
 
 
 class SupervisedGroups(Job):
-    """Groups of ours or of torchft's. Whoever ends is started again at once."""
+    """torchft_plus or torchft groups, restarted as soon as they exit."""
 
     def __init__(self, stage: Stage, variant: Variant, workload: Workload) -> None:
         self._groups = Groups(stage, variant, MIN_REPLICAS, workload)
@@ -76,9 +76,9 @@ class SupervisedGroups(Job):
         self.restarts = self.own_deaths = self.total_losses = 0
         self.deaths: list[str] = []
         self._lost = 0
-        """Batches of processes that have ended."""
+        """Batches lost by exited processes."""
         self._ended: list[Journal] = []
-        """Of lineages that nobody was left of."""
+        """Journals of lineages with no survivor."""
         self._killed: set[str] = set()
         self._groups.start_missing()
 
@@ -96,12 +96,12 @@ class SupervisedGroups(Job):
             self._bury(dead)
         for absence in self.absences:
             ready = self._groups.ready.get(absence.replica_id, 0.0)
-            if ready > absence.killed and absence.in_sync is None:  # before, it is that of the killed process
+            if ready > absence.killed and absence.in_sync is None:  # else it is the killed process's time
                 absence.ready = absence.ready or ready
                 absence.in_sync = self._first_commit(absence.replica_id)
 
     def steps(self) -> list[Committed]:
-        """See ``Job``. What was committed before everybody was lost counts too, as if a checkpoint had cost nothing."""
+        """See ``Job``. Commits before a total loss count too, as if checkpoints were free."""
         journals = [*self._ended, self._groups.journal]
         return list(chain.from_iterable(committed_steps(journal.of_all()) for journal in journals))
 
@@ -130,16 +130,16 @@ class SupervisedGroups(Job):
         if self._groups.journal.attempts and not any(map(self.in_sync, self.names)):
             self.total_losses += 1
             self._ended.append(self._groups.journal)
-            self._groups.journal = Journal()  # from step 0 again: not to be compared with what was before
+            self._groups.journal = Journal()  # restarts at step 0, so earlier steps are not comparable
         self.restarts += len(self._groups.start_missing())
 
     def _first_commit(self, name: str) -> float | None:
-        """Of its present process."""
+        """For its current process."""
         commits = self._groups.journal.commits(name, self._groups.started[name], 1)
         return commits[0].time if commits else None
 
     def _refused(self, name: str) -> int:
-        """Batches that its present process has computed in vain since it trains."""
+        """Batches that its current process wasted since it began training."""
         first = self._first_commit(name)
         if first is None:
             return 0
@@ -147,7 +147,7 @@ class SupervisedGroups(Job):
 
 
 class TorchrunRanks(Job):
-    """One job of plain DDP. torchrun kills all when one ends, and starts all again; they load the last checkpoint."""
+    """A plain DDP job. When a rank exits, torchrun restarts all ranks, and they load the last checkpoint."""
 
     def __init__(self, folder: Path, workload: Workload) -> None:
         folder.mkdir(parents=True)
@@ -174,14 +174,14 @@ class TorchrunRanks(Job):
             "benchmarks.goodput.checkpoint_worker",
             json.dumps(options),
         ]
-        # With torchrun's default the store outlives a restart with the addresses of the dead ranks in it, and gloo hangs.
+        # By default, torchrun's store keeps the dead ranks' addresses across a restart, and gloo hangs.
         own_store = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
         env = environment([ROOT, ROOT / "scripts"], **own_store)
         self._torchrun = Worker("torchrun", command, env, self._folder / "torchrun.log", on_line=self._take)
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._torchrun.end()  # its ranks end with its channel, which is theirs too
+        self._torchrun.end()  # its ranks share its channel, and exit when that closes
         for rank in self._present.values():
             rank.close()
 
@@ -196,10 +196,10 @@ class TorchrunRanks(Job):
             self._present[name].kill()
 
     def tend(self) -> None:
-        """See ``Job``. torchrun itself starts again what has ended.
+        """See ``Job``. torchrun itself restarts the ranks.
 
         Raises:
-            ChildFailed: torchrun has ended.
+            ChildFailed: torchrun exited.
         """
         if not self._torchrun.alive:
             status = self._torchrun.process.returncode
@@ -211,7 +211,7 @@ class TorchrunRanks(Job):
                     absence.ready, absence.in_sync = rank.ready, rank.in_sync
 
     def steps(self) -> list[Committed]:
-        """See ``Job``: without those that were rolled back and not yet done again."""
+        """See ``Job``. Excludes steps rolled back and not yet redone."""
         with self._lock:
             return list(self._steps.values())
 
@@ -220,7 +220,7 @@ class TorchrunRanks(Job):
         return self._rolled_back
 
     def digests(self) -> tuple[int, int] | None:
-        """Nothing that could differ: all ranks load one file."""
+        """Nothing can differ: all ranks load one file."""
         return None
 
     def compared_since(self, moment: float) -> bool:
@@ -255,7 +255,7 @@ class TorchrunRanks(Job):
 
 
 class _Rank:
-    """A rank's process. It is torchrun's child: held by a file descriptor, as its number may be given to another."""
+    """A rank's process, a child of torchrun. Held by a file descriptor, because its pid may be reused."""
 
     def __init__(self, pid: int, ready: float) -> None:
         self.pid, self.ready = pid, ready
@@ -268,7 +268,7 @@ class _Rank:
             self._handle = -1
 
     def alive(self) -> bool:
-        """It has not ended."""
+        """Whether it is running."""
         return self._handle >= 0 and not select.select([self._handle], [], [], 0)[0]
 
     def kill(self) -> None:
@@ -278,6 +278,6 @@ class _Rank:
             signal.pidfd_send_signal(self._handle, signal.SIGKILL)
 
     def close(self) -> None:
-        """Let go of it."""
+        """Release it."""
         if self._handle >= 0:
             os.close(self._handle)

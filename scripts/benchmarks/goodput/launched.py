@@ -1,4 +1,4 @@
-"""The job of ``bench goodput`` that runs under our own launcher, which restarts by a zygote or a standby."""
+"""The job of ``bench goodput`` that runs under our own launcher, which restarts from a zygote or a standby."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from benchmarks.systems.workload import Workload
 
 
 class LaunchedGroups(Job):
-    """Groups that ``torchft-plus run`` looks after, with these ``overrides`` of its run file."""
+    """Groups supervised by ``torchft-plus run``, with these run file ``overrides``."""
 
     def __init__(self, stage: Stage, overrides: Sequence[str], workload: Workload) -> None:
         self.names = tuple(f"replica_{index}" for index in range(GROUPS))
@@ -31,7 +31,7 @@ class LaunchedGroups(Job):
         self.deaths: list[str] = []
         self._journal, self._lost = Journal(), 0
         self._training: dict[str, int] = {}
-        """The process of each group that has committed a step of its own."""
+        """Each group's process that has contributed to a commit."""
         self._killed: set[int] = set()
         self._ready: dict[int, float] = {}
         lines, file = stage.folder / "lines", stage.folder / "run.toml"

@@ -1,4 +1,4 @@
-"""``systems.trainer`` as the launcher starts it: the same loop, whose lines go to a file, since it has no pipe to the bench."""
+"""``systems.trainer`` under the launcher: the same loop, but it reports to a file, since it has no pipe to the bench."""
 
 from __future__ import annotations
 

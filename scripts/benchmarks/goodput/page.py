@@ -1,4 +1,4 @@
-"""What docs/benchmarks.md shows of ``bench goodput`` beside its tables."""
+"""The summary rows and plot of ``bench goodput`` for docs/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def lines(result: Result) -> list[Line]:
     rows = result.get("goodput", {}).get("rows", [])
 
     def best(prefix: str) -> Mapping[str, Any]:
-        """Of the ways to run a system, the one that commits most."""
+        """The system's variant that commits the most."""
         own = [row for row in rows if row["name"].startswith(prefix)]
         return max(own, key=lambda row: row.get("tokens_per_s", -1.0), default={})
 
@@ -74,7 +74,7 @@ def draw(result: Result) -> Any:
         counts = [count / 1e3 for _, count in sorted(row["timeline"])]
         seconds = range(len(counts) + 1)
         colour = ROW_COLOURS.get(row["name"], "C7")
-        dashes = "--" if "allreduce" in row["name"] else "-"  # the same system another way
+        dashes = "--" if "allreduce" in row["name"] else "-"  # another variant of the system
         axes.plot(seconds, list(accumulate(counts, initial=0.0)), dashes, label=row["name"], color=colour)
         if row["name"] == "torchft_plus":
             undisturbed = [row["undisturbed_tokens_per_s"] * second / 1e3 for second in seconds]

@@ -1,4 +1,5 @@
-"""``bench goodput``, scenarios: one fault in a job of three groups, and what the groups that it did not hit commit then."""
+"""``bench goodput``, scenarios: one fault in a job of three groups, and what the unaffected groups commit
+afterwards."""
 
 from __future__ import annotations
 
@@ -19,15 +20,16 @@ from benchmarks.systems.groups import GROUPS, VARIANTS, Groups
 from benchmarks.systems.workload import Workload
 
 FAULT_S = 10.0
-"""How long the Lighthouse is away, or a group is frozen."""
+"""How long the Lighthouse is down, or a group is frozen."""
 HELD_GIL_S = 3600
-"""For good: the bench ends it."""
+"""Effectively forever: the bench kills it."""
 VICTIM = "replica_1"
 SYSTEMS = {"torchft_plus": "plus", "torchft default": "torchft", "torchft tuned": "torchft-tuned"}
 SETTLED_COMMITS, AFTER_COMMITS = 10, 10
 NORMAL_S, WINDOW_S, WATCH_S = 10.0, 30.0, 75.0
-"""Undisturbed; that counts after the fault; and that is watched until the survivors go on or have ended. torchft's longest
-deadline is 60 s."""
+"""The undisturbed period, the measured window after the fault, and the longest wait for the survivors to resume or
+exit. torchft's longest timeout is 60 s.
+"""
 POLL_S = 0.05
 
 
@@ -65,7 +67,7 @@ SCENARIOS = {
 
 @dataclass(frozen=True, slots=True)
 class Aftermath:
-    """What one fault did."""
+    """The effect of a fault."""
 
     scenario: str
     system: str
@@ -74,25 +76,25 @@ class Aftermath:
     steps: int = 0
     """Committed within the window after the fault."""
     share: float = 0.0
-    """Of what would have been committed undisturbed."""
+    """Relative to the undisturbed commit rate."""
     longest_gap_s: float | None = None
-    """Of a survivor that lived; the longest one, to the end of the watch if it had not gone on."""
+    """The longest gap of any live survivor; up to the end of the watch if it never resumed."""
     steps_lost: int = 0
-    """Batches of survivors that were counted in no commit."""
+    """Survivors' batches that were never committed."""
     survivors_died: int = 0
     went_on: bool = False
-    """All survivors that lived were committing at the end."""
+    """All live survivors were committing at the end."""
     ended_s: float | None = None
-    """When the last survivor had ended."""
+    """When the last survivor exited."""
     victim_back_s: float | None = None
-    """When the group that was hit committed again; from the fault."""
+    """Time from the fault until the victim committed again."""
     digests_differ: int = 0
     error: str = ""
     """Why it could not be measured."""
 
 
 def measure(options: Namespace, workload: Workload) -> list[dict[str, Any]]:
-    """Play the chosen scenarios with each system. Returns their outcomes."""
+    """Run the chosen scenarios on each system, and return the outcomes."""
     window_s, watch_s = (10.0, 20.0) if options.quick else (WINDOW_S, WATCH_S)
     outcomes: list[dict[str, Any]] = []
     systems = [pair for pair in SYSTEMS.items() if VARIANTS[pair[1]].system in options.systems]
@@ -123,7 +125,7 @@ class _Play:
         """Train, disturb, watch.
 
         Raises:
-            ChildFailed: the groups did not train together in the first place, or the Lighthouse did not come back.
+            ChildFailed: the groups never trained together, or the Lighthouse did not come back.
         """
         self._groups.start_missing()
         self._groups.journal.wait(self._groups.workers.values(), 0.0, SETTLED_COMMITS, GROUPS)
@@ -135,7 +137,7 @@ class _Play:
         return self._outcome(normal, watched)
 
     def _watch(self) -> float:
-        """Until the window is over and all survivors go on, or have ended, or for the longest time. Returns when."""
+        """Wait until the window is over and all survivors have resumed or exited, or time out. Return the time."""
         undo = self._scenario.end
         while (now := time.monotonic()) < self._fault + self._watch_s:
             if undo is not None and now >= self._fault + FAULT_S:
@@ -151,7 +153,7 @@ class _Play:
         return time.monotonic()
 
     def _go_on(self, living: list[str], now: float) -> bool:
-        """All have made some commits of late."""
+        """Whether all have committed recently."""
         recent = now - self._window_s / 3
         return all(len(self._groups.journal.commits(one, recent, 1)) >= AFTER_COMMITS for one in living)
 
@@ -221,7 +223,7 @@ def _ending(outcome: dict[str, Any]) -> str:
 
 
 def failures(outcomes: list[dict[str, Any]]) -> list[str]:
-    """Ours goes on, and loses nobody and nothing."""
+    """torchft_plus must continue, and lose no group or step."""
     found: list[str] = []
     for one in outcomes:
         title = f"{one['system']}, {SCENARIOS[one['scenario']].title}"

@@ -1,4 +1,4 @@
-"""What a measurement was made with: machine, versions, command, and what others used of the machine meanwhile."""
+"""A measurement's context: machine, versions, command, and load from other processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from benchmarks.harness.children import ROOT
 from benchmarks.harness.machine import OtherLoad
 
 _PRIVATE = ("--out", "--torchft-python")
-"""Options that name places of this machine and change nothing of what is measured."""
+"""Options that name local paths and do not affect the measurement."""
 _VERSIONS = (
     "import importlib.metadata as m, json, platform;"
     "print(json.dumps([m.version('torchft'), m.version('torch'), platform.python_version()]))"
@@ -24,17 +24,17 @@ _VERSIONS = (
 
 
 class About:
-    """Made when a bench starts, told when it has ended.
+    """Created when a bench starts, and read when it ends.
 
     Args:
-        arguments: of ``scripts/bench``, the name of the bench first.
+        arguments: for ``scripts/bench``, bench name first.
         seed: None if the bench has none.
-        torchft_python: of the environment that torchft is measured in; None without torchft.
+        torchft_python: the interpreter for torchft; None without torchft.
     """
 
     def __init__(self, arguments: list[str], seed: int | None, torchft_python: str | None) -> None:
         self._began = time.monotonic()
-        self._load = OtherLoad([])  # its children have ended when it is asked
+        self._load = OtherLoad([])  # read after the children have exited
         self._fields: dict[str, Any] = {
             "time": time.strftime("%Y-%m-%d %H:%M:%S %Z"),
             "command": command_line(arguments),
@@ -53,13 +53,13 @@ class About:
             self._fields["seed"] = seed
 
     def finished(self) -> dict[str, Any]:
-        """All of it; called when the processes of the bench have ended."""
+        """Return all fields. Call after the bench's processes have exited."""
         lasted_s = round(time.monotonic() - self._began, 1)
         return {**self._fields, "seconds": lasted_s, "others_used_cores": round(self._load.cores(), 2)}
 
 
 def command_line(arguments: list[str]) -> str:
-    """The command as others would type it: without the options that name places of this machine."""
+    """The command line, without the options that name local paths."""
     kept: list[str] = []
     words = iter(arguments)
     for word in words:
@@ -87,7 +87,7 @@ def _torchft_versions(python: str) -> str:
 
 
 def _commit() -> str:
-    """Of the checkout, and whether tracked files differ from it."""
+    """The checkout's commit, and whether tracked files are modified."""
     try:
         name = _git("rev-parse", "--short=10", "HEAD")
         return name + (" and changes" if _git("status", "--porcelain", "--untracked-files=no") else "")

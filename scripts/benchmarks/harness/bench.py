@@ -1,4 +1,4 @@
-"""What a bench consists of."""
+"""The interface of a bench."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ Table = tuple[str, list[str], list[list[str]]]
 
 
 class Bench(Protocol):
-    """The module ``bench`` of a folder. The first line of its docstring says what it measures."""
+    """A folder's ``bench`` module. The first line of its docstring says what it measures."""
 
     NOTES: list[str]
     """How to read its tables."""
 
     def add_options(self, parser: ArgumentParser) -> None:
-        """Add its part of the command line."""
+        """Add its command-line options."""
 
     def measure(self, options: Namespace) -> Result:
         """Measure. Logs go below ``options.scratch``. Raises ChildFailed."""
@@ -27,7 +27,7 @@ class Bench(Protocol):
         """Show a result, which may have been read from JSON."""
 
     def failures(self, result: Result) -> list[str]:
-        """What must never happen and did, however busy the machine was; one sentence each."""
+        """Return a message for each violation of an invariant that must hold under any load."""
 
 
 def option(parser: ArgumentParser, flag: str, default: Any, text: str) -> None:

@@ -1,4 +1,4 @@
-"""JSON lines between the bench and a process that it measures: the process's side. Standard library only."""
+"""The worker's side of the JSON-lines channel to the bench. Standard library only."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from typing import Any
 
 
 class Channel:
-    """Takes commands from stdin and answers on what was stdout; from now on prints go to stderr.
+    """Reads commands from stdin and replies on the original stdout; redirects prints to stderr.
 
-    The end of stdin means that the bench is gone.
+    EOF on stdin means that the bench is gone.
     """
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Channel:
         return iter(self.receive, None)
 
     def end_with_bench(self) -> None:
-        """End this process when the channel closes. The only command left is to hold the GIL, as a deadlock in C does."""
+        """Exit when the channel closes. The only command still accepted is to hold the GIL, like a deadlock in C."""
 
         def listen() -> None:
             for command in self:

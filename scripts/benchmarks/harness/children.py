@@ -1,4 +1,4 @@
-"""Processes that the bench starts: they cannot outlive it, and speak JSON lines. Standard library only."""
+"""The bench's child processes, which cannot outlive it and speak JSON lines. Standard library only."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DEADLINE_S, END_DEADLINE_S = 120.0, 10.0
 
 
 class ChildFailed(RuntimeError):
-    """A process of the bench ended, or did not answer in time; the text says where its log is."""
+    """A child exited or did not answer in time. The message gives its log's path."""
 
 
 class Child:
@@ -31,7 +31,7 @@ class Child:
         self, name: str, command: Sequence[str], env: Mapping[str, str], log: Path, piped: bool = False
     ) -> None:
         self.name, self.log = name, log
-        # The wrapper asks the kernel to end the child together with the bench.
+        # The wrapper asks the kernel to kill the child when the bench exits.
         tied = [sys.executable, "-I", "-S", str(EXEC_CHILD), str(os.getpid()), *command]
         with log.open("ab") as errors:
             stdin, stdout = (subprocess.PIPE, subprocess.PIPE) if piped else (subprocess.DEVNULL, errors)
@@ -41,16 +41,16 @@ class Child:
 
     @property
     def alive(self) -> bool:
-        """It has not ended."""
+        """Whether it is running."""
         return self.process.poll() is None
 
     def end(self) -> None:
-        """Ask it to end, and kill it if it does not."""
+        """Ask it to exit, and kill it if it does not."""
         self.process.terminate()
         self.wait_or_kill()
 
     def wait_or_kill(self, timeout_s: float = END_DEADLINE_S) -> None:
-        """Wait for its end, and kill it if that does not come in time."""
+        """Wait for it to exit, and kill it on timeout."""
         try:
             self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
@@ -62,7 +62,7 @@ class Worker(Child):
     """A child that takes commands and answers; see ``channel.Channel`` for its side.
 
     Args:
-        on_line: called with each answer on a thread of its own; without it answers are kept for ``receive``.
+        on_line: called with each answer on a separate thread; if None, answers are queued for ``receive``.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class Worker(Child):
         self._reader.start()
 
     def send(self, **fields: Any) -> None:
-        """Send a command; to a dead one it is lost."""
+        """Send a command; dropped if it is dead."""
         with contextlib.suppress(BrokenPipeError):
             self.process.stdin.write(json.dumps(fields) + "\n")
             self.process.stdin.flush()
@@ -89,7 +89,7 @@ class Worker(Child):
         """The next answer.
 
         Raises:
-            ChildFailed: it ended, or was silent for ``timeout_s``.
+            ChildFailed: it exited, or was silent for ``timeout_s``.
         """
         try:
             answer = self._answers.get(timeout=timeout_s)
@@ -100,7 +100,7 @@ class Worker(Child):
         return answer
 
     def end(self) -> None:
-        """Close its channel, and kill it if it does not end by that."""
+        """Close its channel, and kill it if it does not exit."""
         with contextlib.suppress(BrokenPipeError):
             self.process.stdin.close()
         self.wait_or_kill()
@@ -109,7 +109,7 @@ class Worker(Child):
 
     def _read(self) -> None:
         for line in self.process.stdout:
-            if line.endswith("\n"):  # the last line of a killed process may be half a line
+            if line.endswith("\n"):  # a killed process may leave a partial line
                 self._on_line(json.loads(line))
         self._answers.put(None)
 
@@ -124,13 +124,13 @@ def environment(python_path: Sequence[Path], **extra: str) -> dict[str, str]:
         "OMP_NUM_THREADS": "1",
         "GLOO_SOCKET_IFNAME": "lo",
         "RES_OPTIONS": "timeout:1 attempts:1",
-        "RUST_LOG": "error",  # torchft's default log costs it 0.1 ms a step and more.
+        "RUST_LOG": "error",  # torchft's default logging costs 0.1 ms or more per step.
         **extra,
     }
 
 
 def wait_until(condition: Callable[[], object], what: str, needed: Iterable[Child] = ()) -> None:
-    """Poll ``condition``. Raises ChildFailed at the deadline, or as soon as one of ``needed`` has ended."""
+    """Poll ``condition``. Raises ChildFailed at the deadline, or as soon as one of ``needed`` exits."""
     end = time.monotonic() + DEADLINE_S
     while not condition():
         for child in needed:
@@ -162,7 +162,7 @@ def run_worker(checkout: Path, bench: str, *arguments: object, prefix: Sequence[
 
 
 def commits(options: Namespace) -> dict[str, Path]:
-    """Checkouts by name: this one, and a new one of ``options.before`` if that is given."""
+    """Checkouts by name: this one, and a fresh one of ``options.before`` if given."""
     checkouts = {"this commit": ROOT}
     if options.before:
         checkouts[options.before] = folder = Path(options.scratch) / "before"

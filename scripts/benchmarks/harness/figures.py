@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """A series by its median, what lies around it, and how well the median is known."""
+    """A series' median, its spread, and the median's confidence interval."""
 
     count: int
     median: float
@@ -63,7 +63,7 @@ def summarize(values: Sequence[float]) -> Summary:
 
 
 def alternate(turns: Sequence[T], run: Callable[[T], Any], rounds: int, seed: int) -> dict[T, list[Any]]:
-    """Run all turns in each round, shuffled, so that the machine's noise hits all alike. A first round warms up."""
+    """Run all turns in each round, shuffled, so that noise affects all equally. The first round is a warm-up."""
     order, chance = list(turns), random.Random(seed)
     series: dict[T, list[Any]] = {turn: [] for turn in turns}
     for _ in range(1 + rounds):

@@ -1,4 +1,4 @@
-"""The canvas of the bench's plots. Without matplotlib (``pip install '.[plots]'``) there are none."""
+"""Plotting helpers. Without matplotlib (``pip install '.[plots]'``) plots are skipped."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 COLOURS = {"torchft_plus": "C0", "torchft": "C1", "torchft tuned": "C2", "plain torch": "C3"}
-"""One colour for a system, in every plot."""
+"""Each system has the same colour in all plots."""
 
 
 @functools.cache
 def available() -> bool:
-    """Whether plots can be made; says so where not."""
+    """Whether plotting works; prints a note if not."""
     if importlib.util.find_spec("matplotlib") is None:
         print("no plots: matplotlib is not installed (pip install '.[plots]')", file=sys.stderr)
         return False
@@ -33,7 +33,7 @@ def figure(width: float = 8, height: float = 4) -> Any:
 
 
 def save(drawn: Any, path: Path) -> None:
-    """Write it as PNG; the same data make the same bytes."""
+    """Write it as a PNG, with reproducible bytes."""
     drawn.tight_layout()
     path.parent.mkdir(parents=True, exist_ok=True)
     drawn.savefig(path, metadata={"Software": None})

@@ -16,12 +16,12 @@ T = TypeVar("T")
 
 
 def progress(*cells: object) -> None:
-    """Show a part of the result while the rest is still measured."""
+    """Show a partial result while the measurement continues."""
     print(*cells, sep="  ", file=sys.stderr, flush=True)
 
 
 def counted(items: Iterable[T], what: str) -> Iterator[T]:
-    """The items, with a line before each that tells how far the work is, and what is left at the speed so far."""
+    """Yield the items, printing the progress and estimated time left before each."""
     todo, began_s = list(items), time.monotonic()
     for done, item in enumerate(todo):
         left = (
@@ -47,7 +47,7 @@ def write(
 ) -> list[Path]:
     """Write ``name``.json (everything) and ``name``.md (the tables and notes) into ``folder``. Returns the paths.
 
-    ``about`` is what it was measured with, as ``about.About`` tells it.
+    ``about`` is the measurement's context, from ``about.About``.
     """
     folder.mkdir(parents=True, exist_ok=True)
     data, text = folder / f"{name}.json", folder / f"{name}.md"
@@ -58,7 +58,7 @@ def write(
 
 
 def write_failure(folder: Path, name: str, command: str, reason: str) -> None:
-    """Write down that a run gave no figures; the next one that does takes it away."""
+    """Record that a run gave no figures. The next run with figures removes the record."""
     failure = {"time": time.strftime("%Y-%m-%d %H:%M:%S %Z"), "command": command, "reason": reason}
     failure_file(folder, name).write_text(json.dumps(failure, indent=1) + "\n", encoding="utf-8")
 

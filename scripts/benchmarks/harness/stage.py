@@ -16,12 +16,12 @@ from lighthouse.common.addresses import parse_address
 
 
 class Stage(ExitStack):
-    """Starts Lighthouses and workers on loopback, and ends them when it is left.
+    """Starts Lighthouses and workers on loopback, and stops them on exit.
 
     Args:
-        options: those of the bench.
-        name: of the folder for the logs.
-        system: "torchft_plus", or "torchft", which runs in an environment of its own.
+        options: the bench's options.
+        name: the log folder's name.
+        system: "torchft_plus", or "torchft", which runs in its own environment.
         checkout: where our code is taken from.
         python: the interpreter for our code.
     """
@@ -45,7 +45,7 @@ class Stage(ExitStack):
     def worker(
         self, name: str, module: str, on_line: Callable[[Any], None] | None = None, **env: str
     ) -> Worker:
-        """Start ``benchmarks.<module>``, with more variables in its environment."""
+        """Start ``benchmarks.<module>`` with extra environment variables."""
         command = [self._python, "-P", "-m", f"benchmarks.{module}"]
         worker = Worker(name, command, self._env | env, self.folder / f"{name}.log", on_line)
         self.callback(worker.end)
@@ -56,10 +56,10 @@ class Stage(ExitStack):
         """Start a Lighthouse. Returns the process and its host:port.
 
         Args:
-            least: fewest groups in a quorum.
-            expected: how many will come; torchft's is not told.
-            arguments: more of its command line.
-            address: that of the one before it, whose store it takes over.
+            least: the minimum quorum size.
+            expected: expected groups; not passed to torchft's.
+            arguments: extra command-line arguments.
+            address: its predecessor's address, whose store it takes over.
 
         Raises:
             ChildFailed: it does not listen.

@@ -1,6 +1,6 @@
 """The table at the top of the page: the main figures, computed from the results of the benchmarks.
 
-A line has four cells: here, torchft with its defaults, torchft tuned, plain torch. What was not measured says so.
+A row has four cells: torchft_plus, torchft with its defaults, torchft tuned, plain torch. Unmeasured cells are marked.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from benchmarks.harness.figures import summarize
 NOT_MEASURED = "not measured"
 FAILED = "failed, see below"
 NOTHING = "-"
-"""There is no such thing: a comparison that would make no sense."""
+"""Marks a comparison that does not apply."""
 
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """A number, and how far it may be off."""
+    """A number and its uncertainty."""
 
     value: float
     low: float
@@ -43,7 +43,7 @@ Cell = Figure | str
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One thing that is compared."""
+    """One row of the comparison."""
 
     what: str
     here: Cell
@@ -78,7 +78,7 @@ def table(of_benches: Mapping[str, list[Line]]) -> Table:
 
 
 def ratio(line: Line) -> str:
-    """How many times better ``here`` is than the better of torchft's two, with the widest range that the spreads allow."""
+    """How many times better ``here`` is than torchft's better variant, with the widest range that the spreads allow."""
     others = [cell for cell in (line.torchft, line.tuned) if isinstance(cell, Figure)]
     if not isinstance(line.here, Figure) or not others:
         return NOTHING

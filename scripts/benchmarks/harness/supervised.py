@@ -1,4 +1,4 @@
-"""Runs a command to its end or its deadline, and leaves none of its descendants behind (Linux)."""
+"""Runs a command until it exits or times out, and kills its leftover descendants (Linux)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from benchmarks.harness.children import Child, ChildFailed
 
 PR_SET_CHILD_SUBREAPER = 36
 INTERRUPT_S = 30.0
-"""How long a command that was interrupted may clean up."""
+"""How long an interrupted command may clean up."""
 SWEEP_S = 30.0
 _POLL_S = 0.02
 
@@ -33,10 +33,10 @@ class Ending:
 
 
 def run(name: str, command: Sequence[str], env: Mapping[str, str], log: Path, deadline_s: float) -> Ending:
-    """Run ``command`` with its output in ``log``. At the deadline it is interrupted, and killed if that does not help.
+    """Run ``command`` with its output in ``log``. At the deadline, interrupt it, then kill it if needed.
 
-    Descendants that it leaves behind become children of this process, whatever session they are in, and are killed: nothing may
-    disturb what is measured next. So this process must have no other children that are started meanwhile.
+    Leftover descendants, in any session, are reparented to this process and killed, so that they cannot disturb the
+    next measurement. This process must therefore start no other children meanwhile.
 
     Raises:
         ChildFailed: descendants cannot be killed.
@@ -51,7 +51,7 @@ def run(name: str, command: Sequence[str], env: Mapping[str, str], log: Path, de
             child.process.wait(deadline_s)
     finally:
         timed_out = child.alive
-        # As after Ctrl-C, it ends what it has started, and its traceback says where it was.
+        # As after Ctrl-C, it stops its children, and its traceback shows where it was.
         child.process.send_signal(signal.SIGINT)
         child.wait_or_kill(INTERRUPT_S)
         left_behind = _sweep(before)
@@ -65,30 +65,30 @@ def _adopt_orphans() -> None:
 
 
 def _sweep(spared: set[int]) -> int:
-    """Kill all children but those, and what they leave behind in turn. Returns how many that were."""
+    """Kill all but the given children, and their orphans in turn. Return the number killed."""
     killed: set[int] = set()
     end = time.monotonic() + SWEEP_S
     while children := children_of(os.getpid()) - spared:
         if time.monotonic() > end:
             raise ChildFailed(f"processes {sorted(children)} cannot be killed")
         for pid in children:
-            os.kill(pid, signal.SIGKILL)  # ours and not yet waited for: the id cannot be another's
+            os.kill(pid, signal.SIGKILL)  # our unreaped child, so the pid cannot be reused
             reaped, _ = os.waitpid(pid, os.WNOHANG)
             killed.add(pid)
             if reaped == 0:
-                time.sleep(_POLL_S)  # it is on its way out
+                time.sleep(_POLL_S)  # it is exiting
     return len(killed)
 
 
 def children_of(pid: int) -> set[int]:
-    """Ids of the processes whose parent that is, ended ones that it has not waited for included."""
+    """The pids of a process's children, including zombies."""
     found: set[int] = set()
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
             continue
         try:
             fields = (entry / "stat").read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):  # it has ended
+        except (FileNotFoundError, ProcessLookupError):  # it exited
             continue
         if int(fields[1]) == pid:
             found.add(int(entry.name))

@@ -1,6 +1,6 @@
-"""The virtual environment that torchft is measured in: its own, so that nothing of ours depends on it.
+"""A separate virtual environment for torchft, so that our code never depends on it.
 
-``python -m benchmarks.harness.torchft_environment`` makes it at need, and prints its Python.
+``python -m benchmarks.harness.torchft_environment`` creates it if needed, and prints its Python.
 """
 
 from __future__ import annotations
@@ -14,13 +14,14 @@ from benchmarks.harness.children import ROOT
 
 FOLDER = ROOT / ".venv-torchft"
 PACKAGES = ("torch==2.13.0", "opentelemetry-exporter-otlp-proto-http<1.40", "torchft==0.2.0", "numpy")
-"""In this order: torchft by itself would bring whichever torch is newest. Its PGTransport needs NumPy, which neither brings.
-It imports a class that OpenTelemetry's SDK has dropped since; the exporter decides the version of the SDK."""
+"""Order matters: torchft alone would install the newest torch. Its PGTransport needs NumPy, which neither installs. It
+imports a class that newer OpenTelemetry SDKs dropped; the exporter pins the SDK's version.
+"""
 VARIABLE = "TORCHFT_PYTHON"
 
 
 def torchft_python(given: str | None) -> str:
-    """A Python that can import torchft: the given one, ``$TORCHFT_PYTHON``, or that of ``.venv-torchft``, made at need.
+    """A Python that can import torchft: the given one, ``$TORCHFT_PYTHON``, or ``.venv-torchft``, created if needed.
 
     Raises:
         RuntimeError: the given Python lacks torchft, or the environment could not be made.
@@ -49,7 +50,7 @@ def _make(python: Path) -> None:
     )
     commands = [[sys.executable, "-m", "venv", str(FOLDER)]]
     commands += [[str(python), "-m", "pip", "install", "--quiet", package] for package in PACKAGES]
-    # Without our own path, on which pip would find this package and miss its dependencies.
+    # Drop our path, or pip would find this package there and miss its dependencies.
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     for command in commands:
         if subprocess.run(command, check=False, env=environment).returncode != 0:

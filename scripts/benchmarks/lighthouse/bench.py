@@ -1,7 +1,7 @@
 """``bench lighthouse``: the resource use and latency of a Lighthouse with up to thousands of replica groups.
 
-Members are light clients in one process (``light_members``); torchft's Lighthouse gets members that speak with torchft's own
-client (``torchft_members``). Rounds of both are the same: all ask at once, and the round ends when everybody has the answer.
+Members are light clients in one process (``light_members``); torchft's Lighthouse gets members that use torchft's own
+client (``torchft_members``). In both, all members request a quorum at once, and the round ends when all have it.
 """
 
 from __future__ import annotations
@@ -24,30 +24,30 @@ from lighthouse.common.timeouts import Timeouts
 from torchft_plus.launch.host.ports import PortPicker
 
 TORCHFT_GROUPS = (16, 128, 512)
-"""Its client needs two threads and connections a member."""
+"""Its client needs two threads and connections per member."""
 STEPS = 2000
 WATCHERS = 20
 MOST_BATCHES_PER_S = 20
-"""Twice what the two members send, each of them one batch of events every 0.2 s."""
+"""Twice the rate of two members that each send one batch of events every 0.2 s."""
 COMMAND_DEADLINE_S = 400.0
 TORCHFT_LOSSES = 3
-"""Each takes its heartbeat timeout of 5 s, whatever else happens."""
+"""Each always takes its 5 s heartbeat timeout."""
 
 
 @dataclass(slots=True)
 class Load:
-    """What was measured with one number of groups on one system. CPU in seconds of one core."""
+    """The results for one group count on one system. CPU time is in core-seconds."""
 
     system: str
     groups: int
     connect_ms: float = 0.0
     connect_cpu_s: float = 0.0
     rest_share: float = 0.0
-    """CPU of the server at rest, as a share of a core."""
+    """Idle server CPU, as a fraction of a core."""
     rest_client_share: float = 0.0
     round_ms: list[float] = field(default_factory=list[float])
     round_cpu_s: float = 0.0
-    """CPU of the server, a round."""
+    """Server CPU per round."""
     round_client_cpu_s: float = 0.0
     reported_ms: list[float] = field(default_factory=list[float])
     broken_ms: list[float] = field(default_factory=list[float])
@@ -113,12 +113,12 @@ def _measure_load(stage: Stage, groups: int, options: Namespace) -> Load:
 
 
 def _repetitions(wanted: int, groups: int) -> int:
-    """As many as wanted up to 128 groups, fewer above, where each takes longer."""
+    """The requested count up to 128 groups; fewer above that, where each takes longer."""
     return max(5, min(wanted, wanted * 128 // groups))
 
 
 def _measure_steps(options: Namespace) -> Result:
-    """Two real Managers train; what do they say to the Lighthouse meanwhile?"""
+    """Measure the Lighthouse traffic of two real Managers in training."""
     with Stage(options, "steps") as stage:
         tap = LighthouseTap(stage.lighthouse(2, 2)[1])
         stage.callback(tap.close)
@@ -180,7 +180,7 @@ def _counts(counts: dict[str, int]) -> str:
 
 
 def failures(result: Result) -> list[str]:
-    """A running quorum may send the Lighthouse heartbeats and batches of events, by the clock and not by the step (P8)."""
+    """A running quorum may send the Lighthouse heartbeats and event batches, on a timer and never per step (P8)."""
     if (steps := result["steps"]) is None:
         return []
     said = {*steps["up"], *steps["down"]} - {"heartbeat"}

@@ -1,7 +1,7 @@
 """Client process of ``bench lighthouse``: thousands of members of one job in one event loop, without training.
 
-Each has a connection and a stream of its own. Messages are serialised once for all, and of what comes down only a new
-quorum is parsed, once.
+Each has its own connection and stream. Outgoing messages are serialised once for all members. Of incoming messages,
+only new quorums are parsed, once each.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ REVOKE, QUORUM_FORMED, RETIRED, PING, HEARTBEAT = b"\x0a", b"\x12", b"\x1a", b"\
 PHASES = ("compute", "reduce", "apply")
 CONNECT_BATCH = 64
 SLOTS = 100
-"""Heartbeats are spread over so many moments of an interval."""
+"""Heartbeats are spread over this many slots per interval."""
 DEADLINE_S = 180.0
 PONG_FRAME = message_frame(wire.encode_up(wire.Pong()))
 START = Position(0, Head(0, 0, "d0"), in_sync=True)
@@ -56,7 +56,7 @@ class Member:
         self._known = asyncio.Event()
 
     async def connect(self) -> None:
-        """Begin a new life: connect, say hello and ask. Returns when the hello was answered."""
+        """Start an incarnation: connect, send hello and request a quorum. Return on the hello's reply."""
         self._life += 1
         self.process = Process(self.process.replica_id, str(self._life))
         self.quorum_id = self.fenced_id = 0
@@ -69,18 +69,18 @@ class Member:
         await self._known.wait()
 
     def ask(self) -> None:
-        """Give up the quorum and ask for the next one, unless that was done."""
+        """Leave the quorum and request the next, unless already requested."""
         if self.fenced_id < self.quorum_id:
             self.fenced_id = self.quorum_id
             self.send(self._crowd.request_frame)
 
     def send(self, frames: bytes) -> None:
-        """Write; lost while it is dead."""
+        """Write; dropped if it is dead."""
         if self._session is not None:
             self._session.send(frames)
 
     def die(self) -> None:
-        """The stream breaks."""
+        """Break the stream."""
         if self._session is not None:
             session, self._session = self._session, None
             session.abort()
@@ -103,7 +103,7 @@ class Member:
 
 
 class Crowd:
-    """All members, and what they have in common."""
+    """All members and their shared state."""
 
     def __init__(self, address: str, count: int) -> None:
         self.address = address
@@ -112,7 +112,7 @@ class Crowd:
         self.opening = opening(address, SESSION)
         self.members = [Member(self, f"group_{index}") for index in range(count)]
         self.request_frame = b""
-        """Gives up the newest quorum, with its step committed."""
+        """Leaves the newest quorum, with its step committed."""
         self._formed = b""
         self._quorum: Quorum | None = None
         self._missing: set[Process] = set()
@@ -137,16 +137,16 @@ class Crowd:
             self._done.set_result(time.perf_counter())
 
     def fail(self, text: str) -> None:
-        """Something that voids the measurement."""
+        """Report an error that voids the run."""
         self._failure = self._failure or text
         if self._done is not None and not self._done.done():
             self._done.set_exception(RuntimeError(text))
 
     async def until_all_have_a_quorum(self, of: int, begin: Callable[[], Awaitable[object]]) -> float:
-        """Milliseconds from ``begin`` until every one of ``of`` members has a new quorum of them.
+        """Milliseconds from ``begin`` until all ``of`` members are in a new quorum.
 
         Raises:
-            RuntimeError: a stream ended unasked.
+            RuntimeError: a stream ended unexpectedly.
             TimeoutError: it took longer than DEADLINE_S.
         """
         if self._failure:
@@ -159,17 +159,17 @@ class Crowd:
         return 1000 * (ended - started)
 
     async def connect(self) -> None:
-        """All, some at a time: thousands at once would each wait longer than a stream may take to open."""
+        """Connect all members in batches: with thousands at once, opening a stream would time out."""
         for first in range(0, len(self.members), CONNECT_BATCH):
             await asyncio.gather(*(m.connect() for m in self.members[first : first + CONNECT_BATCH]))
 
     async def ask(self) -> None:
-        """All give up the quorum at once."""
+        """All leave the quorum at once."""
         for member in self.members:
             member.ask()
 
     async def heartbeat_forever(self) -> None:
-        """Heartbeats of all at the default interval, evenly spread; training moves on between two of them."""
+        """Send all heartbeats at the default interval, evenly spread, with training progress between them."""
         pause_s = Timeouts().heartbeat_interval_ms / 1000 / SLOTS
         due_s, turn = time.perf_counter(), 0
         while True:
@@ -185,14 +185,14 @@ class Crowd:
 
 
 class Commands:
-    """Carries out commands. Each answers with milliseconds, and the CPU seconds that this process spent."""
+    """Runs commands. Each replies with the elapsed milliseconds and this process's CPU seconds."""
 
     def __init__(self, crowd: Crowd, seed: int) -> None:
         self._crowd = crowd
         self._random = random.Random(seed)
 
     async def connect(self) -> dict[str, float]:
-        """All connect; until everybody has the first quorum."""
+        """Connect all, and wait for the first quorum."""
         crowd = self._crowd
         return {"ms": await crowd.until_all_have_a_quorum(len(crowd.members), crowd.connect)}
 
@@ -202,12 +202,12 @@ class Commands:
         return {"ms": 1000 * seconds}
 
     async def round(self) -> dict[str, float]:
-        """All ask at once; until everybody has the next quorum."""
+        """Request the next quorum for all, and wait for it."""
         crowd = self._crowd
         return {"ms": await crowd.until_all_have_a_quorum(len(crowd.members), crowd.ask)}
 
     async def loss(self, reported: bool) -> dict[str, float]:
-        """One dies; until all others have the next quorum. Then a new one takes its place (``join_ms``)."""
+        """Kill one, and wait until the rest have the next quorum. Then replace it (``join_ms``)."""
         crowd, victim = self._crowd, self._random.choice(self._crowd.members)
 
         async def die() -> None:
@@ -221,7 +221,7 @@ class Commands:
 
 
 async def serve(channel: Channel, options: dict[str, Any]) -> None:
-    """Carry out commands until the channel closes."""
+    """Run commands until the channel closes."""
     crowd = Crowd(options["address"], options["count"])
     bench = Commands(crowd, options["seed"])
 

@@ -1,9 +1,9 @@
-"""One gRPC stream to a Lighthouse over plain sockets: as little HTTP/2 as that takes, so that a bench of thousands
+"""One gRPC stream to a Lighthouse over plain sockets: minimal HTTP/2, so that a bench of thousands
 of members measures the server and not its own client.
 
 HTTP/2: RFC 9113, HPACK: RFC 7541 (only indexed names and literals without indexing, so no table is kept), messages:
-the gRPC protocol over HTTP/2. The windows that the server may fill are opened wide once; what goes up is so little
-that the server's own windows never fill.
+the gRPC protocol over HTTP/2. The receive windows are opened wide once; the client sends too little to fill the
+server's windows.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def message_frame(message: bytes) -> bytes:
-    """A gRPC message as the DATA frame in which it goes up; below 16 KiB."""
+    """Wrap a gRPC message below 16 KiB in a DATA frame."""
     return frame(DATA, 0, STREAM_ID, struct.pack(">BI", 0, len(message)) + message)
 
 
 def opening(authority: str, path: str) -> bytes:
-    """What a client says first: preface, settings, windows, and the headers of the call."""
+    """The client's first bytes: preface, settings, windows and call headers."""
     text = [
         (b"\x04", path),
         (b"\x01", authority),
@@ -60,9 +60,9 @@ class LightSession(asyncio.Protocol):
     """A connection with one open call.
 
     Args:
-        greeting: what is written when the connection stands: ``opening`` and the first messages.
+        greeting: written once connected: ``opening`` and the first messages.
         on_message: called with each gRPC message.
-        on_end: called when the call or the connection has ended by the server's will.
+        on_end: called when the server ends the call or the connection.
     """
 
     def __init__(
@@ -81,12 +81,12 @@ class LightSession(asyncio.Protocol):
         self._transport.write(self._greeting)
 
     def send(self, message_frames: bytes) -> None:
-        """Write what ``message_frame`` made; lost without a connection."""
+        """Write a ``message_frame``; dropped if disconnected."""
         if self._transport is not None:
             self._transport.write(message_frames)
 
     def abort(self) -> None:
-        """Drop the connection, as the death of a process does."""
+        """Drop the connection, as a process crash does."""
         if self._transport is not None:
             transport, self._transport = self._transport, None
             transport.abort()

@@ -1,4 +1,4 @@
-"""What docs/benchmarks.md shows of ``bench lighthouse`` beside its tables."""
+"""The summary rows and plot of ``bench lighthouse`` for docs/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from benchmarks.harness.plots import COLOURS, figure, logarithmic
 from benchmarks.harness.summary import Cell, Line, find, series
 
 ROUNDS = (128, 512, 1024)
-"""Replica groups of the lines about the Lighthouse."""
+"""The group counts shown in the summary rows."""
 
 
 def lines(result: Result) -> list[Line]:
@@ -29,7 +29,7 @@ def lines(result: Result) -> list[Line]:
 
 
 def draw(result: Result) -> Any:
-    """A full round by the number of groups."""
+    """Plot round time by group count."""
     if not result["loads"]:
         return None
     drawn = figure(8, 3.5)

@@ -1,4 +1,4 @@
-"""Between members and a Lighthouse: passes on every stream, and counts what goes up and down by its kind."""
+"""A proxy between members and a Lighthouse that counts the messages in each direction by kind."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STOP_GRACE_S = 1.0
 
 
 class LighthouseTap:
-    """Listens on a port of its own choice.
+    """Listens on a free port.
 
     Args:
         address: "host:port" of the Lighthouse.

@@ -1,4 +1,4 @@
-"""Client process of ``bench lighthouse`` for torchft: members that speak with torchft's own ``LighthouseClient``.
+"""Client process of ``bench lighthouse`` for torchft: members that use torchft's own ``LighthouseClient``.
 
 Its calls block (without the GIL), so each member has a thread for quorums and one for heartbeats.
 """
@@ -34,7 +34,7 @@ class Member:
         self._thread.start()
 
     def quorum(self) -> float:
-        """Ask for the next quorum; when it was here."""
+        """Request the next quorum; return its arrival time."""
         self._step += 1
         self._calls.quorum(self.name, CALL_DEADLINE, address="127.0.0.1:9", step=self._step, world_size=1)
         return time.perf_counter()
@@ -50,7 +50,7 @@ class Member:
 
 
 class Commands:
-    """Carries out commands, as ``light_members.Commands`` does."""
+    """Runs commands, like ``light_members.Commands``."""
 
     def __init__(self, address: str, count: int) -> None:
         coordination = importlib.import_module("torchft.coordination")
@@ -63,7 +63,7 @@ class Commands:
         """All connect, and get a first quorum."""
         started = time.perf_counter()
         self._members = [self._make(index) for index in range(self._count)]
-        threading.Event().wait(5 * HEARTBEAT_INTERVAL_S)  # all are known by their heartbeats
+        threading.Event().wait(5 * HEARTBEAT_INTERVAL_S)  # until heartbeats have registered all
         self.round()
         return {"ms": 1000 * (time.perf_counter() - started)}
 
@@ -73,13 +73,13 @@ class Commands:
         return {"ms": 1000 * seconds}
 
     def round(self) -> dict[str, float]:
-        """All ask at once; until everybody has the next quorum."""
+        """Request the next quorum for all, and wait for it."""
         started = time.perf_counter()
         calls: list[Future[float]] = [self._pool.submit(member.quorum) for member in self._members]
         return {"ms": 1000 * (max(call.result() for call in calls) - started)}
 
     def loss(self, reported: bool) -> dict[str, float]:
-        """One dies (there is no way to report that); until all others, who ask at once, have the next quorum."""
+        """Kill one (which cannot be reported), and wait until the rest, requesting at once, have the next quorum."""
         assert not reported
         started = time.perf_counter()
         self._members.pop().die()

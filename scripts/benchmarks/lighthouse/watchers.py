@@ -1,4 +1,4 @@
-"""Watchers of the Lighthouse's page: each reads the stream that a browser reads, and throws it away."""
+"""Simulated dashboard viewers: each reads and discards the stream that a browser reads."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def watching(port: int, count: int) -> Iterator[list[int]]:
-    """Watch the page at this port of this machine. Yields the bytes that each watcher has read so far."""
+    """Watch the dashboard on this local port. Yields the bytes that each watcher has read so far."""
     read = [0] * count
 
     def drain(number: int, connection: socket.socket) -> None:

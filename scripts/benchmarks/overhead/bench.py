@@ -1,8 +1,8 @@
 """``bench overhead``: the step time without failures, relative to plain torch DDP over gloo.
 
-Two processes a system (replica groups of one rank), each system in its own environment and beside its own plain DDP. Blocks of
-all modes of both systems alternate in shuffled order, so that what the machine does meanwhile hits all alike; a ratio is made
-only of blocks of one system and one round.
+Two processes per system (replica groups of one rank), each system in its own environment and beside its own plain DDP.
+Blocks of all modes of both systems alternate in shuffled order, so that machine noise affects all equally. Each ratio
+uses blocks of one system and one round.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ WARM_MALLOC = {
     "MALLOC_MMAP_THRESHOLD_": str(1 << 32),
     "MALLOC_TOP_PAD_": str(1 << 26),
 }
-"""glibc gives freed gradients back to the kernel or does not, as chance has arranged the heap: up to 10,000 page faults and
-15 ms a step, in any mode. With these settings none does."""
+"""Depending on heap layout, glibc may return freed gradients to the kernel, which costs up to 10,000 page faults and 15
+ms per step in any mode. These settings prevent that.
+"""
 PLAIN_MODES = (BASE, "plain_again")
 PLUS, PLUS_WITHOUT = "torchft_plus", "torchft_plus, no sentinel"
 TORCHFT_MODES = ("torchft async", "torchft sync")
@@ -102,7 +103,7 @@ def measure(options: Namespace) -> Result:
 
 
 def _start_lighthouses(stage: Stage, modes: int) -> dict[str, str]:
-    """Our modes are two jobs of one Lighthouse; torchft knows no jobs."""
+    """Our modes are two jobs of one Lighthouse; torchft has no jobs."""
     if stage.is_ours:
         return dict.fromkeys((PLUS, PLUS_WITHOUT)[:modes], stage.lighthouse(2, 2)[1])
     return {mode: stage.lighthouse(2, 2)[1] for mode in TORCHFT_MODES[:modes]}
@@ -119,7 +120,7 @@ def _figures(blocks: Blocks, plain: Blocks) -> Result:
 
 
 def _sentinel_cost(blocks: Blocks, without: Blocks) -> Result:
-    """What the sentinel takes: by two modes that differ in nothing else, and as its own time in a step."""
+    """The sentinel's cost: as the difference of two otherwise equal modes, and as its own time per step."""
     return {
         "ratio": _paired(blocks, without, "wall_ms"),
         "own_ratio": asdict(summarize([1 + one["sentinel_us"] / 1_000 / one["wall_ms"] for one in blocks])),
@@ -128,7 +129,7 @@ def _sentinel_cost(blocks: Blocks, without: Blocks) -> Result:
 
 
 def digest_speed(size_mb: int = 64) -> dict[str, float]:
-    """GB/s of the digest's two forms on one thread of this machine's processor, of memory that is not in a cache."""
+    """Single-thread GB/s of the digest's two forms on this CPU, on uncached memory."""
     import torch
 
     from torchft_plus.state.model.digest import device_digest, host_digest
@@ -190,7 +191,7 @@ def _line(row: dict[str, Any]) -> dict[str, object]:
 
 
 def failures(result: Result) -> list[str]:
-    """Nothing can fail without an exception."""
+    """Every failure raises an exception."""
     return []
 
 

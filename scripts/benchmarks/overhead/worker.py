@@ -1,6 +1,6 @@
-"""One process of ``bench overhead``: runs blocks of steps of the mode that it is told, and times them.
+"""One process of ``bench overhead``: times blocks of steps in the requested mode.
 
-``plain`` and ``plain_again`` are the same thing twice: what differs between them is noise.
+``plain`` and ``plain_again`` are identical, so their difference is noise.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ WIDTHS = {"mlp": [1024, 2048, 2048, 2048, 64], "model16": [15, 1]}
 """Layer widths of the workloads that are models: 10.6 M and 16 parameters."""
 BATCH = 32
 TENSORS = {"tensors300": 300, "tensors2000": 2000}
-"""Workloads of so many parameter tensors. Their layers and batches are tiny, so that only the host's work counts."""
+"""Workloads by parameter tensor count. Their layers and batches are tiny, so that only host time counts."""
 DEADLINE = timedelta(seconds=60)
 
 
 def train_step(model: nn.Module, optimizer: Any, inputs: torch.Tensor, targets: torch.Tensor) -> Step:
-    """One step of a training loop as everybody writes it."""
+    """One step of a standard training loop."""
 
     def step() -> None:
         optimizer.zero_grad()
@@ -159,7 +159,7 @@ def run_block(step: Step, count: int) -> dict[str, float]:
 
 
 def page_faults() -> int:
-    """Pages that the kernel had to give this process so far."""
+    """This process's page faults so far."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
 
 
@@ -183,7 +183,7 @@ def main() -> None:
         block = run_block(modes.steps[mode], count)
         spent = (cost.seconds - before) * count / (count + 1) if cost is not None else 0.0
         channel.send(**block, sentinel_us=1e6 * spent / count)
-    # The peer may be gone already, and nobody needs a farewell: what is left must not hold up the bench.
+    # Skip the shutdown: the peer may be gone already, and cleanup must not delay the bench.
     os._exit(0)
 
 

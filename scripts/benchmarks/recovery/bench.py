@@ -22,11 +22,11 @@ from benchmarks.systems.workload import Workload
 
 MIN_REPLICAS = 2
 SETTLED_COMMITS = 20
-"""Commits of all together before the next kill."""
+"""Commits with all groups before the next kill."""
 AFTER_COMMITS = 10
-"""Commits of a survivor after a kill, or of the one that came back, that are watched."""
+"""Commits to observe of a survivor after a kill, or of the returning group."""
 KILL_WINDOW_S = 0.2
-"""The kill falls at a random moment of this window: some steps."""
+"""Kills occur at a random time in this window, a few steps long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,10 +39,10 @@ class Kill:
     """The survivors' longest gap between commits minus a normal step; None if none survived."""
     survivors_died: int
     steps_lost: int
-    """Attempts of survivors that were not committed before they went on."""
+    """Survivors' uncommitted attempts before they resumed."""
     restart_to_commit_s: float
     rejoin_stall_s: float | None
-    """The same gap from the restart until the group that came back has committed some steps."""
+    """The same gap, from the restart until the returning group has committed a few steps."""
 
 
 def add_options(parser: ArgumentParser) -> None:
@@ -56,7 +56,7 @@ def measure(options: Namespace) -> Result:
 
 
 def _run(name: str, options: Namespace) -> Result:
-    """Start all, and kill so often, or until the job cannot go on."""
+    """Start all groups, and run the kills while the job can continue."""
     variant, chance = VARIANTS[name], random.Random(options.seed)
     result: Result = {"variant": name, "title": variant.title, "kills": [], "ended_early": ""}
     with Stage(options, name, variant.system) as stage:
@@ -109,7 +109,7 @@ def tables(result: Result) -> list[Table]:
 
 
 def failures(result: Result) -> list[str]:
-    """Why variants could not be finished, one sentence each."""
+    """A message for each variant that could not finish."""
     return [f"{one['title']}: {one['ended_early']}" for one in result["variants"] if one["ended_early"]]
 
 

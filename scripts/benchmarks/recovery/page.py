@@ -1,4 +1,4 @@
-"""What docs/benchmarks.md shows of ``bench recovery`` beside its tables."""
+"""The summary rows and plot of ``bench recovery`` for docs/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from benchmarks.harness.summary import NOT_MEASURED, Cell, Line, exact, mean_cou
 from benchmarks.systems.groups import VARIANTS
 
 LEAST_STALL_S = 1e-3
-"""A gap shorter than that is drawn here: the axis is logarithmic."""
+"""Shorter gaps are clamped to this, because the axis is logarithmic."""
 
 
 def lines(result: Result) -> list[Line]:
@@ -44,7 +44,7 @@ def lines(result: Result) -> list[Line]:
 
 
 def draw(result: Result) -> Any:
-    """Each kill a dot, the medians as strokes."""
+    """A dot per kill, and a line per median."""
     if not result["variants"]:
         return None
     drawn = figure(8, 3.2)

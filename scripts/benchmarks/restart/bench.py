@@ -142,10 +142,10 @@ class _Run:
         }
 
     def _await_calm(self, since_s: float, standbys: int) -> None:
-        """Until so many standbys have been ready, and all groups have committed some steps together after that."""
+        """Wait until this many standbys have been ready, and all groups have then committed a few steps together."""
 
         def is_calm() -> bool:
-            time.sleep(0.3)  # Reading the logs takes CPU time from what is measured.
+            time.sleep(0.3)  # Reading the logs takes CPU from the measured job.
             ready_s = [one["time"] for one in self._events("launcher", "standby") if one["state"] == "ready"]
             after_s = max([since_s, *ready_s])
             last = self._events("replica_0.0", "commit")[-CALM_STEPS:]
@@ -162,7 +162,7 @@ class _Run:
         return sum(one["size_bytes"] for one in fetches if one["time"] > since_s)
 
     def _events(self, name: str, kind: str) -> list[Result]:
-        """Those at the end of a log."""
+        """The last events of a log."""
         path = self._folder / "events" / f"{name}.jsonl"
         if not path.exists():
             return []
@@ -206,7 +206,7 @@ def tables(result: Result) -> list[Table]:
 
 
 def failures(result: Result) -> list[str]:
-    """No step is lost, no digest differs, and nobody dies but the victims."""
+    """No step may be lost, no digest may differ, and only victims may die."""
     return [
         f"{row['program']}, {row['start']}: the run was not clean" for row in result["rows"] if row["wrong"]
     ]

@@ -57,7 +57,7 @@ def tables(result: Result) -> list[Table]:
 
 
 def failures(result: Result) -> list[str]:
-    """The worker fails by itself if a survivor is lost."""
+    """The worker itself fails if a survivor is lost."""
     return []
 
 

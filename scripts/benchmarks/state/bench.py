@@ -30,7 +30,7 @@ def tables(result: Result) -> list[Table]:
 
 
 def failures(result: Result) -> list[str]:
-    """What must never happen, whatever the machine does meanwhile."""
+    """Check the invariants that must hold under any load."""
     said = [
         f"steps: {entry['system']}: {entry['steps_that_differ']} steps differ between groups"
         for entry in result.get("steps", [])

@@ -1,4 +1,6 @@
-"""``bench state``, part *faults*: a donor that dies, a bit that flips, a reader that stops, and what copy on commit costs. Ours."""
+"""``bench state``, part *faults* (torchft_plus only): a dead donor, a bit flip, a stalled reader, and copy on commit's
+cost.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ STEPS = 100
 
 
 def measure(options: Namespace) -> dict[str, Any]:
-    """All of it."""
+    """Run every case."""
     size_bytes = options.fault_mb * MB
     result: Result = {"size_mb": options.fault_mb, "kills": [], "flips": []}
     for run in range(options.faults):
@@ -49,7 +51,7 @@ def _fetch(options: Namespace, size_bytes: int, run: int, *, kill: bool) -> dict
 
 
 def failures(result: Result) -> list[str]:
-    """What must never happen."""
+    """Check the invariants."""
     said: list[str] = []
     for what in ("kills", "flips"):
         said += [

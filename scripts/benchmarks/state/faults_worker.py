@@ -1,6 +1,6 @@
 """One process of ``bench state``, part *faults*: a joiner whose donors fail, or a donor that trains while it is read.
 
-A command names what is to be done; the answer is what was measured.
+Each command names an action, and the reply has its measurements.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ MB = 1 << 20
 
 
 def fetch(size_bytes: int, step: int, donors: list[str], kill: int = 0) -> dict[str, Any]:
-    """Fetch a state; with ``kill`` that process (a donor) is killed when half of it has come."""
+    """Fetch a state. With ``kill``, kill that process (a donor) halfway through."""
     state = make_state(size_bytes, filled=False)
     registry = plus_registry(state)
     killed = threading.Event()
@@ -50,7 +50,7 @@ def fetch(size_bytes: int, step: int, donors: list[str], kill: int = 0) -> dict[
 
 
 class FlippingProxy:
-    """Passes one donor's bytes on and flips one bit of them, at a random place of the data."""
+    """Forwards a donor's bytes, and flips one random bit of the data."""
 
     def __init__(self, target: str, size_bytes: int, seed: int) -> None:
         host, _, port = target.rpartition(":")
@@ -91,7 +91,7 @@ class FlippingProxy:
 
 
 def fetch_flipped(size_bytes: int, step: int, donors: list[str], seed: int) -> dict[str, Any]:
-    """Fetch a state of which one bit comes wrong."""
+    """Fetch a state with one bit corrupted."""
     proxy = FlippingProxy(donors[0], size_bytes, seed)
     try:
         return fetch(size_bytes, step, [proxy.address])

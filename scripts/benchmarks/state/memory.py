@@ -10,7 +10,7 @@ _RESET_PEAK = "5"
 
 
 class PeakMemory:
-    """Counts from its creation how far the resident memory rises above what it was."""
+    """Measures the peak growth of resident memory since its creation."""
 
     def __init__(self) -> None:
         _CLEAR.write_text(_RESET_PEAK)

@@ -1,4 +1,4 @@
-"""What docs/benchmarks.md shows of ``bench state`` beside its tables."""
+"""The summary rows and plot of ``bench state`` for docs/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def lines(result: Result) -> list[Line]:
 
 
 def _steps(entries: Sequence[Mapping[str, Any]]) -> list[Line]:
-    """Survivors' steps during a download, of the normal ones."""
+    """Survivors' steps during a download, relative to normal."""
 
     def cell(system: str, compute: str, throttled: bool, place: int, base: int) -> Cell:
         entry = find(entries, system=system, compute=compute, throttled=throttled)
@@ -65,7 +65,7 @@ def _steps(entries: Sequence[Mapping[str, Any]]) -> list[Line]:
 
 
 def draw(result: Result) -> Any:
-    """GB/s by size and transport; without memcpy, beside which the others would be dwarfs."""
+    """Plot GB/s by size and transport. Omits memcpy, which would dwarf the rest."""
     if not result.get("transfer"):
         return None
     drawn = figure(8, 3.5)

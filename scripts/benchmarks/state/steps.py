@@ -1,10 +1,10 @@
-"""``bench state``, part *steps*: how long the survivors' steps take while a third group fetches a state.
+"""``bench state``, part *steps*: the survivors' step time while a third group fetches a state.
 
-Once with the link as it is (on few cores the copy itself takes CPU from training), once with a link so throttled that the
-download takes as many steps as it is asked to and next to no CPU: what is left is the waiting of the system itself.
+It runs unthrottled (on few cores, the copy itself takes CPU from training), and throttled so that the download lasts a
+given number of steps and uses almost no CPU, which leaves only the system's own waiting.
 
-And once with the model's compute on the same few cores, where a third group that computes makes the steps of the others
-longer also when nobody fetches, once as though each group had a device of its own: emulated, see ``WORKLOADS``.
+It also runs with the model computing on the shared cores, where a third group slows the others even without a fetch,
+and with an emulated device per group: see ``WORKLOADS``.
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ from benchmarks.systems.workload import Workload
 
 MB = 1 << 20
 WORKLOADS = {"cpu": Workload(), "device": Workload(batch=1, device_time_s=0.1, digest_every=10)}
-"""By where the model computes. *device*: a wait of a fixed length, which holds neither a processor nor the GIL, stands for it.
-A batch of one row is computed beside it, so that gradients are as large and as real as with *cpu*. Reduction, vote, optimizer
-and state are the same, and are on the CPUs that the groups share: the wait is long, so that they are a small part of a step."""
+"""Keyed by where the model computes. *device* is emulated by a fixed sleep, which holds neither a CPU nor the GIL. A
+one-row batch is also computed, so that gradients are as large and as real as with *cpu*. Reduction, vote, optimizer and
+state are unchanged and use the shared CPUs; the sleep is long, to make them a small part of a step.
+"""
 TRANSFER_STEPS = 20
 BESIDE_DEVICE_S = 0.01
-"""About what a step takes beside the wait of its workload, while the third group fetches."""
+"""Approximate step time excluding the workload's sleep, while the third group fetches."""
 THROTTLED_MB = 64
 FREE_MB = 1024
 NORMAL_STEPS = 30
@@ -50,17 +51,17 @@ class Variant:
 
     @property
     def name(self) -> str:
-        """For its folder."""
+        """Its folder name."""
         return f"steps-{self.compute}-{'throttled' if self.throttled else 'free'}"
 
     @property
     def size_bytes(self) -> int:
-        """Of the state."""
+        """The state size."""
         return (THROTTLED_MB if self.throttled else FREE_MB) * MB
 
     @property
     def link_bytes_per_s(self) -> int:
-        """Of one connection; 0: as fast as it goes. torchft has one donor, we have all survivors."""
+        """Per connection; 0 is unlimited. torchft has one donor, while we use all survivors."""
         if not self.throttled:
             return 0
         donors = len(SURVIVORS) if self.system == "torchft_plus" else 1
@@ -73,10 +74,10 @@ def measure(options: Namespace) -> list[dict[str, Any]]:
     cases = product(WORKLOADS, (True, False), options.systems)
     variants = [Variant(system, throttled, compute) for compute, throttled, system in cases]
     runs: dict[Variant, list[dict[str, Any]]] = {variant: [] for variant in variants}
-    for run in range(options.joins):  # in turn: what others do to the machine meanwhile meets all of them
+    for run in range(options.joins):  # interleaved, so that machine noise affects all variants
         for variant in variants:
             if not variant.throttled and run >= -(-options.joins // 2):
-                continue  # what is looked for there is seconds long
+                continue  # the effect measured there lasts seconds
             with Stage(options, f"{variant.name}-{run}", variant.system) as stage:
                 runs[variant].append(_join(stage, variant))
     return [_entry(variant, runs[variant]) for variant in variants]
@@ -122,7 +123,7 @@ def _join(stage: Stage, variant: Variant) -> Result:
 
 
 def _gaps_s(journal: Journal, start: float, end: float, *, partly: bool = False) -> list[float]:
-    """The length of each survivor's steps that lie between two moments."""
+    """Each survivor's step durations between two times."""
     steps = [(a.time, b.time) for name in SURVIVORS for a, b in pairwise(journal.commits(name, 0.0))]
     return [b - a for a, b in steps if (start < b and a < end if partly else start <= a and b <= end)]
 

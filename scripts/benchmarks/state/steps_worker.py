@@ -1,7 +1,7 @@
 """One replica group of ``bench state``, part *steps*: a training loop with a large state, that may join late.
 
-It tells each attempt at a step like ``systems.trainer``. With ``link_bytes_per_s`` its servers send no faster than that on
-each connection, as over a link of which recovery may take only a share.
+It reports each step attempt like ``systems.trainer``. With ``link_bytes_per_s`` its servers send no faster than that on
+each connection, as if recovery had only a share of the link.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _SO_MAX_PACING_RATE = 47
 
 
 def pace_servers(bytes_per_s: int) -> None:
-    """Every connection that a Python server of this process accepts sends at most so fast (the kernel's own pacing)."""
+    """Limit the send rate of every connection that this process's Python servers accept, by kernel pacing."""
     listen = socket.socket.listen
 
     def paced(self: socket.socket, *backlog: int) -> None:
@@ -49,7 +49,7 @@ def main() -> None:
     ballast = make_state(options["size_bytes"], filled=not options["late"])
     workload = Workload(**options["workload"])
     module, optimizer = model_of(workload)
-    import_system(options["system"])  # the CPU that this takes belongs to no step that is measured
+    import_system(options["system"])  # keep its CPU time out of the measured steps
     channel.send(ready=True)
     if channel.receive() is None:
         return

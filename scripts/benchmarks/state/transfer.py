@@ -1,7 +1,7 @@
 """``bench state``, part *transfer*: a state from one process to another, straight into warm tensors.
 
-Ours and torchft's transports beside a raw TCP copy and memcpy, which are the limits. One pair of processes a system; the modes
-take turns in shuffled order, so that what the machine does meanwhile hits all alike.
+Compares our and torchft's transports with a raw TCP copy and memcpy, which are the limits. One pair of processes per
+system; the modes take turns in shuffled order, so that machine noise affects all equally.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ class Pair:
         self._steps = count(1)
 
     def transfer(self, mode: str) -> dict[str, float]:
-        """One transfer. Returns seconds, and what donor and receiver took in memory above what they had.
+        """One transfer. Returns seconds, and the donor's and receiver's extra memory.
 
         Raises:
-            RuntimeError: the receiver got something else than the donor has.
+            RuntimeError: the received state differs from the donor's.
         """
         step = next(self._steps)
         self.donor.send(mode=mode, step=step)

@@ -1,7 +1,7 @@
 """One process of ``bench state``, part *transfer*: a donor or a receiver of a state that is held in memory.
 
 A command names the transport ("ours", "raw", "memcpy", "http", "pg"), and the step, which is new each time. The donor
-answers when its side can be asked; the receiver answers with the seconds that it took until the state was complete.
+answers when it is ready to serve; the receiver answers with the seconds that it took until the state was complete.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def is_the_donors(state: dict[str, torch.Tensor]) -> bool:
 
 
 def give_back_freed_memory() -> None:
-    """A joiner receives once in its life: what a transport allocates is memory that the process did not have yet."""
+    """A joiner receives only once, so a transport's allocations must count as new memory."""
     ctypes.CDLL(None).malloc_trim(0)
 
 
@@ -49,7 +49,7 @@ def views(state: dict[str, torch.Tensor]) -> list[memoryview]:
 
 
 class Donor:
-    """Serves its state by the transport that is asked for; ``offer`` returns what the receiver must know."""
+    """Serves its state over the requested transport; ``offer`` returns what the receiver needs."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         self._state = make_state(options["size_bytes"], filled=True)
@@ -69,7 +69,7 @@ class Donor:
         return self._offers[mode](step)
 
     def give(self, mode: str, step: int) -> None:
-        """The donor's part while the receiver receives, for transports that take its thread."""
+        """The donor's side of a transfer, for transports that block its thread."""
         if mode == "pg":
             self._pg.send_checkpoint([1], step, self._state, DEADLINE)
         elif mode == "raw":
@@ -121,7 +121,7 @@ class Receiver:
         }
 
     def receive(self, mode: str, step: int, offer: str) -> dict[str, Any]:
-        """One transfer. Returns its seconds, the memory it took at most, and whether the content is right."""
+        """Run one transfer. Return its seconds, its peak memory, and whether the content is right."""
         for tensor in self._state.values():
             tensor.zero_()
         give_back_freed_memory()
@@ -198,7 +198,7 @@ def main() -> None:
 
 
 def donate(channel: Channel, options: dict[str, Any]) -> None:
-    """The donor's loop; it opens the store that torchft's process group meets at."""
+    """The donor's loop. It opens the rendezvous store for torchft's process group."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=DEADLINE)
     channel.send(store=f"127.0.0.1:{store.port}/state")
     donor = Donor({**options, "store": f"127.0.0.1:{store.port}/state"})

@@ -1,4 +1,4 @@
-"""Three replica groups of one variant under one Lighthouse: started, killed and started again by the bench."""
+"""Three replica groups of one variant under one Lighthouse: started, killed and restarted by the bench."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
 
 GROUPS = 3
 EXIT_POLL_S = 0.005
-"""As the launcher looks after its children."""
+"""The launcher's child polling interval."""
 EXIT_DEADLINE_S = 10.0
 
 
@@ -71,9 +71,9 @@ class Groups:
     """The processes of a variant: a Lighthouse, which runs at once, and groups, which ``start_missing`` starts.
 
     Args:
-        stage: ends the processes.
+        stage: stops the processes.
         variant: what is run.
-        min_replicas: fewest groups that may train.
+        min_replicas: the minimum quorum size.
         workload: what they train.
 
     Raises:
@@ -88,9 +88,9 @@ class Groups:
         self.names = tuple(f"replica_{index}" for index in range(GROUPS))
         self.workers: dict[str, Worker] = {}
         self.journal = Journal()
-        """What the groups say goes here; may be replaced."""
+        """Receives the groups' reports; replaceable."""
         self.started: dict[str, float] = {}
-        """When the present process of each group was started."""
+        """The start time of each group's current process."""
         self.ready: dict[str, float] = {}
         """When it was about to ask for a quorum: imports are done and the model is built."""
         self._workload = workload
@@ -101,18 +101,18 @@ class Groups:
             stage.callback(self._reporter.close)
 
     def alive(self, replica_id: str) -> bool:
-        """It has a process that has not ended."""
+        """Whether it has a running process."""
         return replica_id in self.workers and self.workers[replica_id].alive
 
     def start_missing(self) -> list[str]:
-        """Start all that have no process. Returns which."""
+        """Start and return the groups with no process."""
         missing = [name for name in self.names if not self.alive(name)]
         for name in missing:
             self._start(name)
         return missing
 
     def kill(self, replica_id: str) -> None:
-        """SIGKILL; with ``report_exit`` the exit is reported once it can be seen, as a launcher does.
+        """SIGKILL; with ``report_exit`` the exit is reported once it is observed, as a launcher does.
 
         Raises:
             ChildFailed: it does not die.
@@ -129,7 +129,7 @@ class Groups:
         self._reporter.report(Process(replica_id, self._incarnations[replica_id]))
 
     def restart_lighthouse(self) -> None:
-        """Start it again where it was, after its death.
+        """Restart the dead Lighthouse at its address.
 
         Raises:
             ChildFailed: it does not listen.

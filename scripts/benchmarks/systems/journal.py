@@ -1,4 +1,4 @@
-"""What the replica groups said of their steps, and the figures of a kill that follow from it."""
+"""The replica groups' step reports, and the figures of a kill derived from them."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Journal:
             return [attempt for attempt in self.attempts.get(replica_id, []) if attempt.time > start]
 
     def commits(self, replica_id: str, start: float, participants: int = 0) -> list[Attempt]:
-        """Commits after ``start`` in which at least so many took part."""
+        """Commits after ``start`` with at least this many participants."""
         since = self.since(replica_id, start)
         return [attempt for attempt in since if attempt.committed and attempt.participants >= participants]
 
@@ -75,14 +75,14 @@ class Journal:
         return max((late - early for early, late in pairwise(span)), default=0.0)
 
     def compared_since(self, replica_ids: Iterable[str], start: float) -> bool:
-        """These groups are several, and have all told the digest of one step after ``start``."""
+        """Whether these groups (two or more) all reported a digest for one step after ``start``."""
         told = [
             {one.step for one in self.commits(name, start, 1) if one.crc is not None} for name in replica_ids
         ]
         return len(told) > 1 and bool(set.intersection(*told))
 
     def disagreements(self) -> tuple[int, int]:
-        """(steps after which two groups held different parameters, steps that could be compared)."""
+        """(steps with mismatched parameters, steps compared)."""
         by_step: dict[int, list[int]] = {}
         for attempt in self.of_all():
             if attempt.committed and attempt.crc is not None:

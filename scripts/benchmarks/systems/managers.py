@@ -1,6 +1,6 @@
-"""The systems side by side: plain torch, torchft and torchft_plus, behind the calls that they share.
+"""The systems side by side: plain torch, torchft and torchft_plus, behind a common interface.
 
-torchft and torchft_plus are imported when asked for: each worker runs in an environment that has one of them.
+torchft and torchft_plus are imported lazily: each worker runs in an environment that has one of them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LEARNING_RATE = 1e-3
 
 
 def import_system(name: str) -> None:
-    """Import what a system's manager needs; both packages import most of themselves only when it is asked for."""
+    """Import what a system's manager needs, since both packages load most modules lazily."""
     package = importlib.import_module(name)
     for part in ("Manager", "ProcessGroupGloo", "DistributedDataParallel", "Optimizer"):
         getattr(package, part)
@@ -68,7 +68,7 @@ def torchft_plus_manager(member: Membership) -> Any:
 
 
 def torchft_plus_system(member: Membership, module: nn.Module) -> System:
-    """This repository, at its defaults; ``module`` is what a replica that joins is healed with, and its optimizer."""
+    """The default torchft_plus system. A joining replica is healed with ``module`` and its optimizer."""
     plus = importlib.import_module("torchft_plus")
     manager = torchft_plus_manager(member)
     manager.state.register_module("model", module)
@@ -87,7 +87,7 @@ class TorchftTuning:
 
 
 def torchft_system(member: Membership, tuning: TorchftTuning, **parts: Any) -> System:
-    """torchft; a replica that joins is healed with the ``state_dict`` of each of ``parts``."""
+    """torchft; a joining replica is healed with the ``state_dict`` of each of ``parts``."""
     torchft = importlib.import_module("torchft")
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     manager = torchft.Manager(
@@ -125,5 +125,5 @@ def mlp(widths: list[int], seed: int = 0) -> nn.Sequential:
 
 
 def sgd(module: nn.Module) -> torch.optim.SGD:
-    """Plain SGD: an optimizer that costs as little as can be hides nothing."""
+    """Plain SGD, so that the optimizer's cost hides no overhead."""
     return torch.optim.SGD(module.parameters(), lr=LEARNING_RATE)

@@ -1,8 +1,8 @@
-"""One replica group of either system: an ordinary training loop that tells each attempt at a step.
+"""One replica group of either system: an ordinary training loop that reports each step attempt.
 
-First a line with ``ready``, the time before it asks for a quorum. Then a line an attempt: ``time`` (monotonic seconds, the
-same clock in all processes), ``step``, ``committed``, ``participants``, and ``crc`` of the parameters after a commit (null
-while they are not yet those of the others, and where none is due).
+The first line has ``ready``, the time just before its quorum request. Each attempt then emits ``time`` (monotonic
+seconds, shared by all processes), ``step``, ``committed``, ``participants``, and the parameters' ``crc`` after a commit
+(null until they are in sync, and when none is due).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from benchmarks.systems.workload import Workload
 
 
 def main() -> None:
-    """Train until the channel closes; then end at once, as the bench is not about leaving."""
+    """Train until the channel closes, then exit at once: shutdown is not measured."""
     channel = Channel()
     options = channel.receive()
     channel.end_with_bench()

@@ -136,7 +136,7 @@ def _line(row: Result) -> dict[str, object]:
 
 
 def failures(result: Result) -> list[str]:
-    """Nothing can fail without an exception."""
+    """Every failure raises an exception."""
     return []
 
 

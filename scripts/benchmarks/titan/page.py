@@ -1,4 +1,4 @@
-"""What docs/benchmarks.md shows of ``bench titan`` beside its table."""
+"""The summary rows of ``bench titan`` for docs/benchmarks.md."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ def tables(result: Result) -> list[Table]:
 
 
 def failures(result: Result) -> list[str]:
-    """The worker fails by itself if a sum is wrong."""
+    """The worker itself fails if a sum is wrong."""
     return []
 
 

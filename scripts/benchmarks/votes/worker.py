@@ -29,7 +29,7 @@ WARM_STEPS = 10
 
 
 class Rank:
-    """Stands where the agent delivers its commands, and has every step's data at once."""
+    """A stub rank that receives the agent's commands, and has every step's data at once."""
 
     def __init__(self, lighthouse: str, name: str, groups: int, results: Any, evict_mb: int = 0) -> None:
         self._name, self._results = name, results
@@ -101,7 +101,7 @@ def main(lighthouse: str, groups: int, evict_mb: int = 0) -> None:
             target=Rank, args=(lighthouse, f"replica_{number}", groups, results, evict_mb), daemon=True
         ).start()
     _, pids, cpu_s, wall_s, _ = zip(*sorted(results.get(timeout=400) for _ in range(groups)), strict=True)
-    time.sleep(0.5)  # The victim must have let go of the queue's lock.
+    time.sleep(0.5)  # The victim must have released the queue's lock.
     killed_s = time.monotonic()
     os.kill(pids[1], signal.SIGKILL)
     back_s = max(results.get(timeout=400)[-1] for _ in range(groups - 1))

@@ -156,7 +156,7 @@ def tables(result: Result) -> list[Table]:
 
 
 def failures(result: Result) -> list[str]:
-    """Versions that were not whole."""
+    """Every version must be intact."""
     return [f"readers held a mixture of versions {result['mixed']} times"] if result["mixed"] else []
 
 

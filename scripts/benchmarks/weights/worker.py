@@ -15,7 +15,7 @@ from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGro
 
 TENSORS = 64
 MARK_EVERY = 1 << 14
-"""Every value at this distance holds the step, so that a mixture of versions shows."""
+"""Values at this stride hold the step, to detect a mix of versions."""
 
 
 class Side:

@@ -16,15 +16,15 @@ from benchmarks.harness.stage import Stage
 SYNC_EVERY = 20
 STEP_S = 0.02
 DIE_AT, AFTER = 3, 3
-"""Sync that the victim dies in, and syncs of the survivor after that."""
+"""The sync in which the victim dies, and the survivor's syncs after it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """What became of the survivor."""
+    """The survivor's outcome."""
 
     lost: int
-    """Inner steps that it took for its syncs, beyond those that they are made of."""
+    """Inner steps that it ran beyond those that its syncs need."""
     stall_s: float
     """Its longest time from one inner step to the next, minus a normal one."""
     died: bool
@@ -81,7 +81,7 @@ def _row(result: Result) -> list[str]:
 
 
 def failures(result: Result) -> list[str]:
-    """Ours loses nothing."""
+    """torchft_plus must lose nothing."""
     return [
         f"torchft_plus lost {kill['lost']} inner steps"
         for one in result["systems"]

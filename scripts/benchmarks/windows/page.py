@@ -1,4 +1,4 @@
-"""What docs/benchmarks.md shows of ``bench windows`` beside its tables."""
+"""The summary rows of ``bench windows`` for docs/benchmarks.md."""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ def main() -> None:
 
 
 def die_before(manager: Any, call: str, sync: int) -> None:
-    """SIGKILL when the pseudo-gradient of that sync (or the first later one of both groups) is to be sent."""
+    """SIGKILL just before sending the pseudo-gradient of that sync (or of the next one with both groups)."""
     stock: Callable[..., Any] = getattr(manager, call)
 
     def deadly(*arguments: Any, **named: Any) -> Any:
