@@ -40,7 +40,7 @@ MIN_SILENCE_MS = 1_000
 
 
 class _Stream:
-    """One gRPC stream, read by a thread of its own and handed to the event loop that made it.
+    """One gRPC stream, read by its own thread and passed to the event loop that created it.
 
     Not ``grpc.aio``: that shares one poller among all event loops of a process and loses events of the others when
     one of them is closed, and a process may hold several clients and a Lighthouse.

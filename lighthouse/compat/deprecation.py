@@ -172,7 +172,7 @@ class MovedModules(MetaPathFinder, Loader):
         return cast(Any, home.loader).get_code(home.name)
 
     def install(self) -> None:
-        """Add the hook, unless it is there already."""
+        """Add the hook, unless it is already installed."""
         if self not in sys.meta_path:
             sys.meta_path.insert(0, self)
 

@@ -16,7 +16,7 @@ class WorkerRecord:
     """One worker. A launcher that adopts the run continues from this."""
 
     state: str = "unknown"
-    """That of its last ``worker`` event, or "frozen"."""
+    """The state in its last ``worker`` event, or "frozen"."""
     last: Event | None = None
     last_failure: Event | None = None
     counted: deque[float] = field(default_factory=lambda: deque[float](maxlen=_KEPT_FAILURES))
@@ -24,7 +24,7 @@ class WorkerRecord:
 
     @property
     def restarts(self) -> int:
-        """How often it was started again."""
+        """How often it was restarted."""
         return 0 if self.last is None else max(0, self.last.integer("life") - 1)
 
 

@@ -146,7 +146,7 @@ class Launch(OldLaunch):
 
     @property
     def is_scalable(self) -> bool:
-        """True if the run file announces that the number of groups may change for good."""
+        """True if the run file announces that the number of groups may change permanently."""
         return bool(self.max_replicas) or self.restarts.on_slow == "evict"
 
     @property

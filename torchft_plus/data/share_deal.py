@@ -38,7 +38,7 @@ def share_of(group: int, shares: Sequence[ShareState], claims: Mapping[int, Clai
     kept = {one: share for one, share in active.items() if shares[share].is_within_epoch}
     if group in kept:
         return kept[group]
-    # If nobody reads, the remaining data is dealt to groups that are down. Rotate it until it reaches one that runs.
+    # If no group reads, the remaining data is dealt to groups that are down. Rotate it until it reaches one that runs.
     turn = (step - max((claim.step for claim in claims.values()), default=step)) // _PATIENCE_STEPS
     choosers = sorted(
         (one for one in range(len(shares)) if one not in kept),

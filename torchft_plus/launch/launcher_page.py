@@ -22,7 +22,7 @@ class LauncherPage:
     """A dashboard ``Source``. Its own thread serves the reports that the supervisor's thread builds.
 
     Raises:
-        ConfigError: ``bind`` cannot be listened on, or would be open to everybody.
+        ConfigError: ``bind`` cannot be listened on, or would be publicly accessible.
     """
 
     def __init__(self, bind: str, job_id: str, security: Security) -> None:

@@ -336,7 +336,7 @@ class GradientReducer:
         return self._order.is_complete() and self._buffer_operations is not None
 
     def may_post(self) -> bool:
-        """True once this step's inputs are there: it has had a backward, or there will be none (weight 0)."""
+        """True once this step's inputs are ready: it has had a backward, or there will be none (weight 0)."""
         return self._weight == 0 or self._readiness.any_fired()
 
     # --- for the owner -----------------------------------------------------------------------------------------------

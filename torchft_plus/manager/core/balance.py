@@ -1,9 +1,9 @@
 """Assigns the shards of a constant batch by speed (rule M13). A pure function of one round's blocks.
 
-Members whose speed cannot be told from the median's are *typical*. They count as exactly equal, and get even shares.
-Shards start to move only if that shortens the step even at the unfavourable ends of the estimates' margins, so noise
-moves nothing. A shard is first announced to its receiver, and moves once the receiver has opened its reader, if the
-move is still worthwhile then.
+Members whose speed is indistinguishable from the median's are *typical*. They count as exactly equal, and get even
+shares. Shards start to move only if that shortens the step even at the unfavourable ends of the estimates' margins, so
+noise moves nothing. A shard is first announced to its receiver, and moves once the receiver has opened its reader, if
+the move is still worthwhile then.
 
 All members must get the same result, so the arithmetic uses only operations that IEEE 754 rounds exactly. A change of
 these rules needs a new flag beside ``ControlBlock.balances``.

@@ -183,8 +183,9 @@ class QuorumOracle:
                 or lighthouse.released(group.process)
                 or group.declared_dead
             ):
-                # The Lighthouse cannot tell such a holder from a dead one and never admits it again, so a wait for it would
-                # not end. ``_lost`` checks that nobody is replaced who answers, and the loss still has to be announced.
+                # The Lighthouse cannot tell such a holder from a dead one and never admits it again, so a wait for it
+                # would not end. ``_lost`` checks that no responsive holder is replaced, and the loss still has to be
+                # announced.
                 continue
             if self._rewound and core.adopted is None:
                 continue  # It holds only a checkpoint from before the store loss, announced as lost (rule R2).
