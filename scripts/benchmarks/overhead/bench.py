@@ -71,7 +71,7 @@ class Pair:
 
 
 def add_options(parser: ArgumentParser) -> None:
-    option(parser, "--rounds", 16, "blocks of steps per mode")
+    option(parser, "--rounds", 12, "blocks of steps per mode")
     option(parser, "--workloads", list(WORKLOADS), "workloads to train")
     parser.add_argument("--before", metavar="COMMIT", help="measure this commit too")
 
