@@ -52,7 +52,7 @@ class Forked(subprocess.Popen[bytes]):
 
     Args:
         arguments: a script or ``-m MODULE``, and its arguments.
-        environment: all of it.
+        environment: the whole environment.
         log: the file that its output is appended to.
         preload: what has been imported before it begins.
         network: the file of a network namespace to run in.

@@ -13,7 +13,7 @@ from pathlib import Path
 
 
 class Screen:
-    """Of a tmux server of its own."""
+    """The screen of a private tmux server."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._server = uuid.uuid4().hex
@@ -30,7 +30,7 @@ class Screen:
         self.tmux("send-keys", *keys)
 
     def await_text(self, text: str) -> str:
-        """Returns all that is on the screen then."""
+        """Returns the whole screen at that point."""
         end_s = time.monotonic() + 60
         while text not in (shown := self.tmux("capture-pane", "-p")):
             assert time.monotonic() < end_s, f"waited in vain for {text!r}:\n{shown}"

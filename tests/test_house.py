@@ -1,4 +1,4 @@
-"""The shape of the repository: imports go one way, and what code and pages point to exists."""
+"""The repository's structure: imports go one way, and references in code and docs resolve."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The guides tell the truth where a program can look: the sentences that they quote are the code's."""
+"""The messages that the guides quote match the code."""
 
 from __future__ import annotations
 

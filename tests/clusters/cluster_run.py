@@ -130,7 +130,7 @@ class ClusterRun:
         return summary
 
     def left(self) -> list[int]:
-        """Processes that have this run's mark in their environment."""
+        """Processes with this run's marker in their environment."""
         found = []
         for entry in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""A Lighthouse and its standby over a real etcd, and one that comes back elsewhere."""
+"""A Lighthouse and its standby over a real etcd, and one that restarts at another address."""
 
 from __future__ import annotations
 

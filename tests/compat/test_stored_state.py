@@ -1,4 +1,4 @@
-"""Checkpoints that the releases wrote open whole: training continues from them as it did in that release."""
+"""Checkpoints that the releases wrote load completely: training continues from them as it did in that release."""
 
 import importlib.metadata
 import json

@@ -1,4 +1,4 @@
-"""What a stranger tries who reaches the ports of a run and has read its source, but has no token."""
+"""Probes a run's ports as an outsider who knows the source but has no token."""
 
 from __future__ import annotations
 

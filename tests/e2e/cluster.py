@@ -32,7 +32,7 @@ def clusters(folder: Path, make_one: Callable[..., Cluster]) -> Iterator[MakeClu
     """Make clusters whose processes are gone when the test ends; their logs are shown if it fails.
 
     Args:
-        folder: theirs lie in it.
+        folder: the parent of their folders.
         make_one: takes a folder and the options.
     """
     made: list[Cluster] = []
@@ -46,7 +46,7 @@ def clusters(folder: Path, make_one: Callable[..., Cluster]) -> Iterator[MakeClu
     yield make
     for cluster in made:
         cluster.close()
-        print(cluster.logs())  # pytest shows it with a failure only
+        print(cluster.logs())  # pytest shows it only on failure
 
 
 class Timeout(AssertionError):
@@ -135,7 +135,8 @@ class Cluster:
     def start(
         self, replica: str, ranks: int = 1, security: Security | None = None, **trainer: object
     ) -> None:
-        """(Re)start a replica group of ``ranks`` processes; ``trainer``, ``security``: settings for this life of it only."""
+        """(Re)start a replica group of ``ranks`` processes; ``trainer``, ``security``: settings for this incarnation
+        only."""
         host = self.network.address("lighthouse") if self.network else "127.0.0.1"
         master_port = str(free_port())
         incarnation = self.incarnations[replica] = uuid.uuid4().hex
@@ -164,7 +165,7 @@ class Cluster:
             )
 
     def kill(self, replica: str, rank: int | None = None) -> float:
-        """SIGKILL a group (or one rank of it); returns when."""
+        """SIGKILL a group (or one rank of it); returns the time."""
         for process in self._of(replica, rank):
             process.kill()
         when = time.time()
@@ -178,7 +179,7 @@ class Cluster:
         return time.time()
 
     def wait(self, replica: str, timeout_s: float = 60) -> int:
-        """Wait for all ranks of a group to end; the worst status."""
+        """Wait for all ranks of a group to exit. Return the worst status."""
         end = time.monotonic() + timeout_s
         return max(
             (process.wait(max(0.1, end - time.monotonic())) for process in self.processes[replica]), key=abs
@@ -249,8 +250,9 @@ class Cluster:
         return compared
 
     def assert_no_step_lost(self, replica: str, since: float = 0.0) -> None:
-        """In each life of a group, steps follow one another without a gap, and from the moment that it is in sync each
-        counts its own gradient; no computed step was refused. What a group lost before ``since`` is forgiven."""
+        """Each incarnation of a group commits consecutive steps, contributes to each once it is in sync, and has no
+        computed step refused. Losses before ``since`` are ignored.
+        """
         in_sync, last = False, 0
         for event in self.events(replica):
             kind = event["kind"]
@@ -284,7 +286,7 @@ class Cluster:
 
 
 def free_port() -> int:
-    """One below the ports that the kernel hands out, so that no connection takes it before its server listens."""
+    """A port below the ephemeral range, so that no connection takes it before its server listens."""
     for port in random.SystemRandom().sample(range(10_000, 29_000), 100):
         with socket.socket() as probe, suppress(OSError):
             probe.bind(("", port))
@@ -297,7 +299,7 @@ def trainer_settings(settings: dict[str, object]) -> dict[str, str]:
 
 
 def until(condition: Callable[[], bool], timeout_s: float, what: str, cluster: Cluster | None = None) -> None:
-    """Wait for a fact that shows in files of other processes."""
+    """Wait for a condition on other processes' files."""
     end = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > end:

@@ -111,7 +111,7 @@ def main() -> None:
     for draw in data:
         batches = draw if isinstance(draw, list) else [draw]
         optimizer.zero_grad()
-        time.sleep(int((RESULTS / "pace").read_text()) / 1000)  # stands for computing
+        time.sleep(int((RESULTS / "pace").read_text()) / 1000)  # emulates compute
         for number, samples in enumerate(batches):
             last = number == len(batches) - 1
             with nullcontext() if last else wrapped.no_sync():

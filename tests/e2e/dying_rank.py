@@ -1,4 +1,5 @@
-"""TorchTitan's trainer, of which one rank of replica_1 dies at chosen places: DEATHS = "RANK:PLACE ...", one for each life."""
+"""TorchTitan's trainer, of which one rank of replica_1 dies at chosen points: DEATHS = "RANK:PLACE ...", one per
+incarnation."""
 
 import gc
 import os

@@ -1,8 +1,8 @@
-"""Training loops as people write them, for tests that kill them. TRAINER_HABIT names what the loop does besides plain training.
+"""Typical training loops, for tests that kill them. TRAINER_HABIT names what the loop does besides plain training.
 
-Environment: what Manager reads, TRAINER_STEPS and TRAINER_STEP_MS as in ``trainer.py``, and TRAINER_ENDING (how this process ends
-after TRAINER_ENDING_AFTER steps of its own, on rank TRAINER_ENDING_RANK; empty: not at all), TRAINER_HABIT_RANK (only this
-rank does what comes after a step; empty: all).
+Environment: what Manager reads, TRAINER_STEPS and TRAINER_STEP_MS as in ``trainer.py``, and TRAINER_ENDING (how this
+process ends after TRAINER_ENDING_AFTER steps of its own, on rank TRAINER_ENDING_RANK; empty: not at all),
+TRAINER_HABIT_RANK (only this rank does what comes after a step; empty: all).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ HABIT = os.environ["TRAINER_HABIT"]
 
 
 class Container(torch.optim.Optimizer):
-    """Several optimizers that step together; each has a schedule of its own."""
+    """Several optimizers that step together; each has its own schedule."""
 
     def __init__(self, optimizers: list[torch.optim.Optimizer]) -> None:
         self.optimizers = optimizers
@@ -85,7 +85,7 @@ class Ending:
         self._manager = manager
 
     def due(self) -> str:
-        """Once per step: how it ends in this one, or nothing."""
+        """Called once per step: how to exit in this step, if at all."""
         if not self._how or not self._manager.is_participating():
             return ""
         self._left -= 1
@@ -111,7 +111,7 @@ class Ending:
         elif how == "lingering thread":
             threading.Thread(target=time.sleep, args=(1_000,)).start()
             boom()
-        elif how == "wait":  # in a wait of ours: nobody comes to this step
+        elif how == "wait":  # blocks in our code: no peer joins this step
             signal.signal(signal.SIGALRM, boom)
             signal.setitimer(signal.ITIMER_REAL, 0.2)
             self._manager.finish_step = self._wait_for_ever  # type: ignore[method-assign]

@@ -1,4 +1,4 @@
-"""One rank of a loop whose steps begin in another place than at ``zero_grad`` in its first line: see ``test_loops``."""
+"""One rank of a loop whose steps begin elsewhere than at a leading ``zero_grad``: see ``test_loops``."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Hosts for tests: network namespaces around one bridge, whose links can be cut, reset, made lossy or slow.
 
-Needs root and Debian's iproute2, util-linux and iptables. Everything, the bridge too, lives in namespaces of its own, so that
-the network of the machine is not touched; traffic goes to addresses of these namespaces only (there is no other route).
+Needs root and Debian's iproute2, util-linux and iptables. Everything, the bridge too, lives in separate namespaces, so
+the machine's network is untouched; traffic goes to addresses of these namespaces only (there is no other route).
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Network:
 
     @staticmethod
     def enter(host: str) -> list[str]:
-        """What to put before a command that is to run on ``host``; the process keeps its id."""
+        """The command prefix that runs a command on ``host``; the process keeps its pid."""
         return ["nsenter", f"--net={Network.namespace(host)}"]
 
     @staticmethod
@@ -70,7 +70,7 @@ class Network:
     # --- faults: each lasts until ``heal`` ----------------------------------------------------------------------
 
     def unplug(self, host: str) -> None:
-        """Cut ``host`` from everybody: its link goes down."""
+        """Disconnect ``host``: its link goes down."""
         self._ip(HUB, "link", "set", self._ports[host], "down")
 
     def cut(self, host: str, others: Sequence[str]) -> None:
@@ -95,7 +95,7 @@ class Network:
                 self._filter(other, "INPUT", "-s", self._addresses[host], *loss)
 
     def limit(self, host: str, bytes_per_s: int) -> None:
-        """The link of ``host`` carries so much in each direction; at most 50 ms of it wait in the queue."""
+        """Limit the bandwidth of ``host`` in each direction, with at most 50 ms of queueing."""
         for place, device in ((host, "eth0"), (HUB, self._ports[host])):
             _run(
                 "tc", "-n", _name(place), "qdisc", "add", "dev", device, "root",
@@ -103,7 +103,7 @@ class Network:
             )  # fmt: skip
 
     def heal(self) -> None:
-        """All links are good again."""
+        """Restore all links."""
         for host, port in self._ports.items():
             self._ip(HUB, "link", "set", port, "up")
             self._filter(host, None)

@@ -1,10 +1,10 @@
 """A plain training loop whose memory can be damaged, for tests of the sentinel. One rank of one replica group.
 
-Environment: what Manager reads, and TRAINER_STEP_MS, TRAINER_TIMEOUT_MS, TRAINER_STATE_MB, TRAINER_WIDTH as in ``trainer.py``;
-TRAINER_DIGEST_EVERY (empty: by cost), TRAINER_ON_DIVERGENCE, TRAINER_FSDP; TRAINER_LR_ONCE, TRAINER_LR:
+Environment: what Manager reads, and TRAINER_STEP_MS, TRAINER_TIMEOUT_MS, TRAINER_STATE_MB, TRAINER_WIDTH as in
+``trainer.py``; TRAINER_DIGEST_EVERY (empty: by cost), TRAINER_ON_DIVERGENCE, TRAINER_FSDP; TRAINER_LR_ONCE, TRAINER_LR:
 the script sets the learning rate at step 5, or at each from there on; TRAINER_FLIP: SIGUSR1 flips one bit of
-"parameter", "moment" or "buffer" at whatever the training thread just does; TRAINER_OWN_TENSOR (1: each group begins with a
-table of its own that nobody averages), TRAINER_BREAK_AT (in this step the optimizer raises when it is half done),
+"parameter", "moment" or "buffer" at any point of the training thread; TRAINER_OWN_TENSOR (1: each group begins with its
+own table, which is never averaged), TRAINER_BREAK_AT (in this step the optimizer raises when it is half done),
 TRAINER_STEPS.
 """
 
@@ -28,7 +28,7 @@ from torchft_plus.manager.agent.system import SYSTEM
 
 
 def flip(tensor: torch.Tensor) -> None:
-    """One bit of one element, as cosmic rays do it: no counter of versions tells."""
+    """Flip one bit of one element, like a cosmic ray: no version counter changes."""
     local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
     words = local.detach().view(-1).view(torch.uint8).numpy()
     words[len(words) // 2] ^= 1 << 3

@@ -62,7 +62,7 @@ def copy_of(future: Any) -> torch.Tensor:
 
 
 def early(manager: Manager, flat: torch.Tensor) -> torch.Tensor:
-    """Gives up after 2 ms, and goes on with whatever the tensor holds."""
+    """Gives up after 2 ms, and continues with whatever the tensor holds."""
     copies: list[torch.Tensor] = []
     for part in flat.chunk(4):
         manager.allreduce(part).wait(timedelta(milliseconds=2))
@@ -71,7 +71,7 @@ def early(manager: Manager, flat: torch.Tensor) -> torch.Tensor:
 
 
 def poll(manager: Manager, flat: torch.Tensor) -> torch.Tensor:
-    """As torch allows: what is done is in the tensor."""
+    """As torch allows: once a work is done, its result is in the tensor."""
     works = [(manager.allreduce(part), part) for part in flat.chunk(4)]
     copies: list[torch.Tensor] = []
     for work, part in works:
@@ -97,7 +97,7 @@ def wrap(manager: Manager, model: nn.Module) -> nn.Module:
         process_group=ProcessGroupDummy(0, 1),
         init_sync=False,
         bucket_cap_mb=0.01,
-        find_unused_parameters=True,  # it never rebuilds its buckets: those of a group that comes back would differ
+        find_unused_parameters=True,  # it never rebuilds its buckets, which would differ in a restarted group
     )
 
     def average(state, bucket):  # torch looks at annotations, which are strings here, and refuses them

@@ -1,4 +1,4 @@
-"""The shipped CPU run files, as a user starts them: a group is killed in mid-run, and the verdict is good."""
+"""The shipped CPU run files, as a user starts them: a group is killed in mid-run, and the run passes."""
 
 from __future__ import annotations
 

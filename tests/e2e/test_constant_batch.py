@@ -1,4 +1,4 @@
-"""A constant batch in real processes that are killed, beside the same training by torch in one process."""
+"""A constant batch in real processes that are killed, compared with plain torch in one process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real processes read data with workers, are killed and start anew: each sample is committed once."""
+"""Real processes read data with workers, are killed and restart: each sample is committed once."""
 
 from __future__ import annotations
 

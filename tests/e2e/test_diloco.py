@@ -1,4 +1,4 @@
-"""DiLoCo with real processes: a death costs no inner step of a survivor, and what is shared stays bit-identical."""
+"""DiLoCo with real processes: a death costs no inner step of a survivor, and shared state stays bit-identical."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Loops as people write them, a group that is killed and comes back: it is bit-identical in every later step."""
+"""Typical training loops: a killed and restarted group is bit-identical in every later step."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real processes, real signals: whoever is killed, the others lose no step, and whoever returns is bit-identical."""
+"""Real processes and signals: survivors lose no step, and a returning group is bit-identical."""
 
 from __future__ import annotations
 

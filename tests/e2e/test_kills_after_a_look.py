@@ -1,6 +1,7 @@
-"""Scripts that copy averages out before the vote, and kills at random moments: every committed step is the same on all groups.
+"""Scripts that copy averages out before the vote, and kills at random moments: every committed step is the same on all
+groups.
 
-What a script does with its copies is in its parameters, so digests tell.
+The copies affect the parameters, so digests reveal any difference.
 """
 
 from __future__ import annotations

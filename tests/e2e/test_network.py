@@ -1,4 +1,4 @@
-"""Real processes on hosts of their own: what a cut, broken, lossy or slow network may cost, and whom."""
+"""Real processes on separate hosts: what a cut, broken, lossy or slow network may cost each group."""
 
 from __future__ import annotations
 

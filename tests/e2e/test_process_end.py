@@ -1,4 +1,4 @@
-"""However a script ends, the others go on at once, and its process has Python's own status: never SIGABRT."""
+"""However a script ends, the others continue at once, and its process has Python's own status: never SIGABRT."""
 
 from __future__ import annotations
 

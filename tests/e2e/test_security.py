@@ -1,4 +1,4 @@
-"""Real runs with a token and TLS: what they survive, and how a process ends that does not belong to them."""
+"""Real runs with a token and TLS: what they survive, and how an unauthorized process exits."""
 
 from __future__ import annotations
 

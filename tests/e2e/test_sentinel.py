@@ -1,4 +1,4 @@
-"""One flipped bit, or a script that is not the same on all groups: the run finds out by itself, heals or ends (P11)."""
+"""A flipped bit, or a script that differs between groups: the run detects it, and heals or stops (P11)."""
 
 from __future__ import annotations
 

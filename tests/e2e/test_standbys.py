@@ -1,4 +1,4 @@
-"""The launcher with standbys and a real script: take-overs, kills of everything warm, and the loss of all groups."""
+"""The launcher with standbys and a real script: takeovers, kills of all warm processes, and the loss of all groups."""
 
 from __future__ import annotations
 

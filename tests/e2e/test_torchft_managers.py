@@ -1,4 +1,5 @@
-"""Real training processes of torchft 0.2.0, from its wheel, on our Lighthouse: one is killed, the others go on, it heals.
+"""Real training processes of torchft 0.2.0, from its wheel, on our Lighthouse: one is killed, the others continue, it
+heals.
 
 Needs a Python with torchft, named by TORCHFT_PYTHON or made by ``scripts/bench`` (``.venv-torchft``).
 """

@@ -1,4 +1,4 @@
-"""Eleven real groups, whose leaders form a tree: a relay and the root die and come back."""
+"""Eleven real groups, whose leaders form a tree: a relay and the root die and restart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a long run meets outside the protocol, with real processes and torchdata's loader."""
+"""Problems of long runs outside the protocol, with real processes and torchdata's loader."""
 
 from __future__ import annotations
 

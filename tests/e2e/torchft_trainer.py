@@ -1,4 +1,4 @@
-"""One replica group of torchft (its wheel, not ours) on CPU: a line an attempt at a step, as JSON on standard output.
+"""One replica group of torchft (its wheel, not ours) on CPU: one line per step attempt, as JSON on standard output.
 
     torchft_trainer.py NAME STEPS LIGHTHOUSE
 

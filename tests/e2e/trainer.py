@@ -1,11 +1,10 @@
 """A plain PyTorch training loop on torchft_plus, for tests that kill it. One rank of one replica group.
 
-Environment: what Manager reads, and TRAINER_STEPS, TRAINER_STEP_MS (sleep in each step, a stand-in for computing), TRAINER_WIDTH
-(of the model), TRAINER_STATE_MB (ballast in the state), TRAINER_SKIPS_BALLAST (1: a joiner that has it does not fetch it),
-TRAINER_TIMEOUT_MS, TRAINER_FSDP (1: FSDP2 inside the group),
-TRAINER_CHECKPOINT_EVERY (so many steps a checkpoint is written to the folder TRAINER_CHECKPOINTS, and loaded at the start;
-0: never), TRAINER_GIL_DEADLOCK_AFTER (so many steps of this process it holds the GIL for ever;
-0: never).
+Environment: what Manager reads, and TRAINER_STEPS, TRAINER_STEP_MS (sleep in each step, a stand-in for computing),
+TRAINER_WIDTH (of the model), TRAINER_STATE_MB (ballast in the state), TRAINER_SKIPS_BALLAST (1: a joiner that has it
+does not fetch it), TRAINER_TIMEOUT_MS, TRAINER_FSDP (1: FSDP2 inside the group), TRAINER_CHECKPOINT_EVERY (every N
+steps a checkpoint is written to the folder TRAINER_CHECKPOINTS, and loaded at the start; 0: never),
+TRAINER_GIL_DEADLOCK_AFTER (after N steps this process holds the GIL forever; 0: never).
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ def shard(model: nn.Module) -> None:
 
 
 class Checkpoints:
-    """One file on this group's own disk, replaced as a whole; it names the head that it is of."""
+    """One file on this group's own disk, replaced atomically; it records its head."""
 
     def __init__(self, manager: Manager, path: Path, parts: dict[str, Any]) -> None:
         self._manager, self._path, self._parts = manager, path, parts

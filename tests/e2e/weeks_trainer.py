@@ -1,8 +1,8 @@
-"""A loop that meets what long runs meet. TRAINER_* as in ``trainer.py``, and:
+"""A loop with the problems of long runs. TRAINER_* as in ``trainer.py``, and:
 
-NAN="5-7" (its loss is NaN in these steps), NAN_EVERY, SAVE_AT or SAVE_EVERY and SAVE_MS, VALIDATE_EVERY, HANG_AT, READ_MS (of one
-batch), STATE_EVERY, FILES (its limit of descriptors), STOP (a file that holds the last step). Each batch is its own number; the
-event ``trained`` tells those that counted.
+NAN="5-7" (its loss is NaN in these steps), NAN_EVERY, SAVE_AT or SAVE_EVERY and SAVE_MS, VALIDATE_EVERY, HANG_AT,
+READ_MS (of one batch), STATE_EVERY, FILES (its limit of descriptors), STOP (a file that holds the last step). Each
+batch is its own number; the event ``trained`` lists the committed ones.
 """
 
 from __future__ import annotations

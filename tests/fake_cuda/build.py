@@ -38,7 +38,7 @@ _CUDART = "libcudart.so.13"
 
 
 class Unavailable(RuntimeError):
-    """The rig cannot be had on this machine. A fake that does not compile is an error, and not this."""
+    """The rig is unavailable on this machine. Not raised for a fake that fails to compile."""
 
 
 def real_libraries() -> Path:
@@ -65,7 +65,7 @@ def environment(folder: Path, rocm: bool = False) -> dict[str, str]:
         rocm: the devices act as AMD's, and torch claims to be a ROCm build.
 
     Raises:
-        Unavailable: one sentence.
+        Unavailable: with the reason.
     """
     fakes, site = fake_libraries(), _torch().parent
     stubs = _cached("stubs", [site.name, fakes.name, inspect.getsource(_compile_stubs)], _compile_stubs)

@@ -43,7 +43,7 @@ def act_as_rocm() -> None:
 
 
 def eventually(condition: Callable[[], object], timeout_s: float = 20) -> None:
-    """Wait for what the fake cannot announce."""
+    """Poll for a condition that the fake cannot signal."""
     end_s = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < end_s, f"not within {timeout_s} s"

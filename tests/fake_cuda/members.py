@@ -72,7 +72,7 @@ def begin_build(members: Sequence[Member | None], **options: Any) -> list[Future
 
 
 def build(members: Sequence[Member], **options: Any) -> str:
-    """Build their next communicator, prove it by a sum, and say in which way it was made."""
+    """Build their next communicator, check it with a sum, and return how it was built."""
     for future in begin_build(members, **options):
         future.result(60)
     tensors = [torch.full((4,), 2.0**rank) for rank in range(len(members))]

@@ -1,4 +1,4 @@
-"""The production communicator over the fake NCCL. After each test no rule of the library was broken and nothing is left."""
+"""The production communicator over the fake NCCL. No test may break a library rule or leak."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plays many loops, some at a time, and says what came out."""
+"""Runs many loops, a few at a time, and reports the outcomes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from lighthouse.server.threaded import LighthouseServer
 
 @dataclass
 class Report:
-    """What came out, in the order of the loops."""
+    """The outcomes, in loop order."""
 
     outcomes: list[tuple[Loop, LoopOutcome]] = field(default_factory=list[tuple[Loop, LoopOutcome]])
 
@@ -48,9 +48,9 @@ class Campaign:
     """Owns the zygote.
 
     Args:
-        folder: a folder in it for each loop that deviates; those of the others are removed.
-        jobs: loops at the same time.
-        minimise_s: so long features of each deviation are dropped, one by one.
+        folder: keeps a subfolder for each deviating loop only.
+        jobs: concurrent loops.
+        minimise_s: time spent dropping each deviation's features, one by one.
         environment: for all processes.
     """
 
@@ -62,7 +62,7 @@ class Campaign:
         self._jobs = jobs
         self._minimise_s = minimise_s
         self._zygote = ZygoteClient(folder / "zygote.txt", environment)
-        # One for each number of groups; every loop is a job of its own there.
+        # One per group count; each loop is a separate job on it.
         self._lighthouses: dict[int, LighthouseServer] = {}
         self._lock = threading.Lock()
 
@@ -75,7 +75,7 @@ class Campaign:
             lighthouse.shutdown()
 
     def play(self, loops: Sequence[Loop], tell: Callable[[str], None] = lambda line: None) -> Report:
-        """Play all; ``tell`` gets one line for each as it ends."""
+        """Run all; ``tell`` gets a line as each finishes."""
 
         def one(loop: Loop) -> tuple[Loop, LoopOutcome]:
             outcome = self._play(loop, f"seed_{loop.seed}")

@@ -1,4 +1,4 @@
-"""The data of all loops: a pure function of (group, step, micro-batch), so that any process can make it again."""
+"""The data of all loops: a pure function of (group, step, micro-batch), so that any process can reproduce it."""
 
 from __future__ import annotations
 
@@ -34,5 +34,5 @@ def batch(group: int, step: int, micro: int) -> tuple[torch.Tensor, torch.Tensor
 
 
 def held_out() -> tuple[torch.Tensor, torch.Tensor]:
-    """What is evaluated on, the same for all."""
+    """The evaluation data, the same for all."""
     return batch(97, 0, 0)

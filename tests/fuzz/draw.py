@@ -1,4 +1,4 @@
-"""Draws loops: a seed gives the same loop always. Each has a few features, and only such as go together in torch."""
+"""Generates loops, deterministically by seed. Each has a few features that are compatible in torch."""
 
 from __future__ import annotations
 
@@ -188,7 +188,7 @@ def _has(loop: Loop, *features: str) -> bool:
 
 
 def _apart(these: str, those: str, why: str) -> tuple[Callable[[Loop], bool], str]:
-    """None of ``these`` features goes with one of ``those``."""
+    """``these`` features conflict with ``those``."""
     return lambda it: _has(it, *these.split()) and _has(it, *those.split()), why
 
 

@@ -1,4 +1,4 @@
-"""Reading what processes write while they run: JSON lines, followed."""
+"""Follows the JSON lines that running processes write."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Line = dict[str, Any]
 
 
 class Follower:
-    """The lines of one file, as far as they are whole."""
+    """The complete lines of one file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -18,7 +18,7 @@ class Follower:
         self.lines: list[Line] = []
 
     def more(self) -> list[Line]:
-        """Those that have come since the last call."""
+        """The new lines since the last call."""
         if not self._path.exists():
             return []
         with self._path.open("rb") as file:

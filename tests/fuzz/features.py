@@ -14,10 +14,10 @@ class Fault:
 
     Args:
         kind: "kill" (SIGKILL), "stop" (SIGSTOP, SIGCONT after ``delay_ms``) or "raise" (an exception in the script).
-        group: whom it hits, in its first life.
+        group: the target, in its first incarnation.
         step: at this committed step of the group, or at the first one after it.
         point: where in the loop: see ``POINTS``.
-        delay_ms: a kill comes so long after the point, from another thread; a stop lasts so long.
+        delay_ms: a kill comes this long after the point, from another thread; a stop lasts this long.
         rank: the rank that is killed or raises. A stop freezes all ranks.
     """
 
@@ -30,7 +30,7 @@ class Fault:
 
 
 POINTS = ("begin", "forward", "backward", "reduced", "stepped", "end")
-"""Of an iteration: before its first line, before the forward, within the backward, before the optimizer's step,
+"""Points in an iteration: before its first line, before the forward, within the backward, before the optimizer's step,
 right after that, and after its last line."""
 
 
@@ -70,7 +70,7 @@ class LossFeatures:
     scaler: str = ""
     """"", "registered" or "unregistered" (as tutorials have it)."""
     infinite_every: int = 0
-    """So many steps apart the loss of group 0 is infinite."""
+    """Group 0's loss is infinite every N steps."""
     huge: bool = False
     """A half-precision parameter whose gradients fit and whose sums do not."""
     grad_call: bool = False
@@ -133,7 +133,7 @@ class Loop:
     scheduler_on: str = "wrapper"
     """"wrapper" or "inner": the optimizer that the scheduler is given."""
     frozen: str = ""
-    """"", "start" (for good), "thaw" or "freeze" (in the middle)."""
+    """"", "start" (permanently), "thaw" or "freeze" (in the middle)."""
     replaced_at: int = 0
     """At this step the head is replaced by a new module."""
     zero: str = "first"
@@ -145,7 +145,7 @@ class Loop:
     projection: str = ""
     """"", "hand" or "hook": weights are clamped after the step."""
     evaluate: str = ""
-    """"", "inner", "wrapper" or "grad" (a forward of the wrapper that nobody uses)."""
+    """"", "inner", "wrapper" or "grad" (a forward of the wrapper whose result is unused)."""
     state: str = "registered"
     """"registered" module by module, or "callables": torchft's pair."""
 
@@ -180,7 +180,7 @@ class Loop:
         ]
 
     def describe(self) -> str:
-        """One line for people."""
+        """A one-line description."""
         faults = ", ".join(
             f"{f.kind} g{f.group}.{f.rank}@{f.step}/{f.point}" + (f"+{f.delay_ms:g}ms" if f.delay_ms else "")
             for f in self.faults
@@ -209,10 +209,10 @@ def _short(value: object) -> str:
 
 @dataclass
 class LoopOutcome:
-    """What became of one loop."""
+    """The outcome of one loop."""
 
     kind: str
-    """"right", "refused" (a known sentence) or "deviation"."""
+    """"right", "refused" (a known error) or "deviation"."""
     detail: str = ""
     steps: int = 0
     compared: int = 0

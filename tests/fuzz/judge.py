@@ -54,7 +54,7 @@ def judge(folder: Path, expelled: Collection[int] = ()) -> dict[str, Any]:
 
 
 def _held(records: dict[int, list[Line]]) -> dict[Head, dict[int, Picture]]:
-    """What each member held at each head: the last it wrote down in its life."""
+    """Each member's state at each head: the last record of its incarnation."""
     held: dict[Head, dict[int, Picture]] = {}
     for group, lines in records.items():
         for line in lines:
@@ -160,7 +160,7 @@ def committed_steps(
             break
         who = {group for group, line in lines if line["contributed"]}
         count = max(line["contributors"] for _, line in lines)
-        if len(who) < count:  # one died before it could write it down
+        if len(who) < count:  # one died before logging it
             silent = set(range(loop.groups)) - {group for group, _ in lines}
             before = set(steps[number - 1].contributors) if number > 1 else silent
             likely = sorted(silent & before) or sorted(silent)
@@ -182,7 +182,7 @@ def committed_steps(
 
 
 def _unexpected_skips(loop: Loop, steps: dict[int, Step]) -> list[str]:
-    """Where losses are infinite and looked at, that group is left out; a step is skipped only if nobody is left.
+    """Where losses are infinite and checked, that group is left out; a step is skipped only if no group is left.
 
     Manager.allreduce shows results before the vote: a step is skipped as well if a retry would have changed them.
     """
@@ -245,4 +245,4 @@ def beside(expected: list[float], found: list[float], relative: float, absolute:
 if __name__ == "__main__":
     where = Path(os.environ["FUZZ_FOLDER"])
     (where / "verdict.json").write_text(json.dumps(judge(where, json.loads(os.environ["FUZZ_EXPELLED"]))))
-    os._exit(0)  # the end of an interpreter takes longer than the judgement
+    os._exit(0)  # interpreter shutdown takes longer than judging

@@ -1,6 +1,6 @@
-"""Sentences with which a run may end, instead of a result: each with the reason why it is right.
+"""The error messages with which a run may acceptably end, each with its justification.
 
-A sentence excuses only loops that deserve it: the same words about a loop that torch computes are a deviation.
+A message excuses only the loops that it applies to: for a loop that torch computes, it is a deviation.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from fuzz.features import Loop
 
 @dataclass(frozen=True)
 class Known:
-    """One sentence.
+    """One known error.
 
     Args:
         name: short, for counts.
         pattern: regular expression that is found in the end of the output.
-        why: why nothing better is possible than to say so.
-        line: what in the script it makes its reader change.
-        deserved: which loops may end so.
-        differs: groups may differ at the last steps: that is what the sentence says.
-        alone: only the group that says it differs. The others must go on and be right.
+        why: why an error is the best possible outcome.
+        line: what it tells the user to change in the script.
+        deserved: which loops may end with it.
+        differs: groups may differ at the last steps: the message says so.
+        alone: only the group that reports it differs. The others must continue correctly.
     """
 
     name: str
@@ -103,6 +103,6 @@ TABLE: tuple[Known, ...] = (
 
 
 def explanation(log: str, loop: Loop) -> Known | None:
-    """The known sentence with which this output ends, if it ends with one that the loop deserves."""
+    """The known error that ends this output, if it applies to the loop."""
     end = log[-6000:]
     return next((known for known in TABLE if re.search(known.pattern, end) and known.deserved(loop)), None)

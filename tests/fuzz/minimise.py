@@ -10,7 +10,8 @@ from fuzz.features import Loop, LoopOutcome
 
 
 def minimised(loop: Loop, play: Callable[[Loop], LoopOutcome], limit_s: float) -> Loop:
-    """Greedy: each feature in turn is dropped for good if the loop deviates without it (tried twice: kills are timed)."""
+    """Greedy: each feature in turn is dropped permanently if the loop deviates without it (tried twice: kills are
+    timed)."""
     end = time.monotonic() + limit_s
     for name in ["faults", *(text.partition("=")[0] for text in loop.names())]:
         candidate = loop.having(faults=loop.faults[:1]) if name == "faults" else loop.without(name)

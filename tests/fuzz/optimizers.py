@@ -22,7 +22,7 @@ OPTIMIZERS = {
     "asgd": "torch.optim.ASGD({p}, lr=0.05, t0=20)",
     "adafactor": "torch.optim.Adafactor({p}, lr=0.01, eps=(1e-3, 1e-3))",
 }
-"""With an eps that is no noise amplifier: a gradient that is zero but for rounding must not become a whole step."""
+"""eps is large enough not to amplify noise: a gradient of pure rounding error must not become a full step."""
 
 UNUSUAL = {
     name: f"unusual.{name}({{p}}, lr=0.05)"

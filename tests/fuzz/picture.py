@@ -1,4 +1,4 @@
-"""All that a loop must keep right, as plain numbers: what a script writes down after each iteration."""
+"""A loop's checked state as plain numbers, which a script records after each iteration."""
 
 from __future__ import annotations
 

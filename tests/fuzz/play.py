@@ -1,4 +1,4 @@
-"""Plays one loop: real processes over gloo, a real Lighthouse, the planned faults."""
+"""Runs one loop: real processes over gloo, a real Lighthouse, the planned faults."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from fuzz.processes import Ranks, ZygoteClient
 
 POLL_S = 0.02
 TOGETHER = 5
-"""So many steps all train together after the last fault, and before the end."""
+"""Steps that all groups train together after the last fault."""
 CALM_STEPS = 25
-"""A run without faults ends after so many steps."""
+"""The length of a run without faults."""
 PATIENCE_S = float(os.environ.get("FUZZ_PATIENCE_S", "90"))
-"""Where nothing is heard of anybody for so long, a loop stands still."""
+"""A loop counts as stalled after this much silence."""
 
 
 @dataclass
@@ -36,9 +36,9 @@ class _PlayedGroup:
     life: int = 0
     step: int = 0
     contributed: int = 0
-    """Commits of this life, since the last fault of anybody, that count its gradient."""
+    """Commits with this incarnation's gradient since any group's last fault."""
     status: int | None = None
-    """How it ended, if it is not to be started again."""
+    """Its exit status, unless it will be restarted."""
     stopped_until: float | None = None
     pending: list[Fault] = field(default_factory=list[Fault])
 
@@ -78,7 +78,7 @@ class Play:
         self._returned = 0
 
     def run(self) -> LoopOutcome:
-        """Play it to its end and judge it."""
+        """Run it to the end and judge it."""
         began = time.monotonic()
         try:
             for group in self._groups:
@@ -159,7 +159,7 @@ class Play:
             self._returned += 1
 
     def _arm(self) -> None:
-        """A fault of two groups waits until the other one is back: the loss of all is another story (docs/protocol.md)."""
+        """A fault of two groups waits until the other one is back: total loss is a separate case (docs/protocol.md)."""
         if self._armed or len(self._loop.faults) < 2:
             return
         first, second = self._loop.faults
@@ -230,7 +230,7 @@ class Play:
         (self._folder / "stop.new").rename(self._folder / "stop")
 
     def _only_waits(self) -> bool:
-        """Others ended with a sentence a while ago, and whoever is left has nobody to get the state from."""
+        """Others exited with an error a while ago, and the remaining groups have no donor."""
         since = self._ended_badly_at
         left = [group for group in self._groups if group.status is None]
         alone = all(group.life > 0 and group.contributed == 0 for group in left)
@@ -247,7 +247,7 @@ class Play:
         for group in alive:
             assert group.child is not None
             group.child.signal(signal.SIGCONT)
-            group.child.signal(signal.SIGUSR1)  # faulthandler: where each thread stands
+            group.child.signal(signal.SIGUSR1)  # faulthandler dumps the stacks
             group.child.wait(1)
 
     def _kill_all(self) -> None:

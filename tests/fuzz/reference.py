@@ -53,7 +53,7 @@ class _Turns:
             raise PlainLoopFailed(f"{type(self.failure).__name__}: {self.failure}") from self.failure
 
     def hand_over(self, index: int) -> None:
-        """Let all others come as far; returns when it is this one's turn again."""
+        """Let all others catch up; returns on this rank's next turn."""
         if self.failure is None:
             self._pass_on(index)
             self._turn[index].acquire()
@@ -170,7 +170,7 @@ class _Seat:
         with torch.random.fork_rng(devices=[]):  # Each process has a global generator of its own.
             self._reference.turns.hand_over(self._member)
             gathered = dict(board)
-            self._reference.turns.hand_over(self._member)  # nobody writes again before all have read
+            self._reference.turns.hand_over(self._member)  # no rank writes until all have read
         return gathered
 
 
@@ -219,7 +219,7 @@ def _buffers(nets: nn.ModuleList) -> dict[str, torch.Tensor]:
 
 
 def _mean(parts: list[tuple[float, torch.Tensor | None]], parameter: torch.Tensor) -> torch.Tensor | None:
-    """None if nobody has one; who has none counts as zero."""
+    """None if no rank has one; a missing one counts as zero."""
     if all(gradient is None for _, gradient in parts):
         return None
     total = sum(weight for weight, _ in parts)

@@ -1,4 +1,4 @@
-"""What a generated script is given: its data, its pace, its faults, and a place to write down what it holds."""
+"""What a generated script is given: its data, its pace, its faults, and a recorder for its state."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from fuzz.picture import picture
 
 MOST_STEPS = 2_000
 PACE_S = 0.015
-"""A step takes at least so long, as if it read its data: a group that comes back must find the others still training."""
+"""Minimum step time, as if reading data: a returning group must find the others still training."""
 LONGEST_DELAY_S = 1.0
-"""Of a slowed fetch, for the recoveries in which no step passes because the others wait."""
+"""The longest delay of a slowed fetch, for recoveries in which the others wait and no step passes."""
 
 
 class Seat:
-    """Of one process of a run.
+    """The context of one process.
 
-    Environment: FUZZ_FOLDER (of the loop), FUZZ_GROUP, FUZZ_LIFE (0 for the first one), FUZZ_STEPS (of a run with torch's DDP).
-    With several ranks also RANK, MASTER_ADDR and MASTER_PORT.
+    Environment: FUZZ_FOLDER (of the loop), FUZZ_GROUP, FUZZ_LIFE (0 for the first one), FUZZ_STEPS (of a run with
+    torch's DDP). With several ranks also RANK, MASTER_ADDR and MASTER_PORT.
     """
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Seat:
     # --- the course of the run ---------------------------------------------------------------------------------------
 
     def go_on(self, step: int) -> bool:
-        """Whether to train on after ``step`` committed steps; keeps the pace."""
+        """Whether to continue after ``step`` committed steps; keeps the pace."""
         now = time.monotonic()
         if self._next > now:
             time.sleep(self._next - now)
@@ -94,7 +94,7 @@ class Seat:
         return rows_of(self.group, step, part_of(self.loop, self.rank, micro))
 
     def held_out(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """What is evaluated on."""
+        """The evaluation data."""
         return held_out()
 
     def seed(self, step: int, micro: int) -> None:
@@ -149,7 +149,7 @@ class Seat:
     def record(
         self, head: Any, *, nets: Any, optimizers: list[Any], average: Any = None, scaler: Any = None
     ) -> None:
-        """Write down what this process holds after an iteration.
+        """Record this process's state after an iteration.
 
         Args:
             head: the Manager (nothing is written while it is behind), or the number of steps.

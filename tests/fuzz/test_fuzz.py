@@ -1,4 +1,4 @@
-"""Training loops out of features, under kills: as plain torch computes them, or one known sentence."""
+"""Generated training loops under kills must match plain torch, or end with a known error."""
 
 from __future__ import annotations
 

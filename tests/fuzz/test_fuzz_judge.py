@@ -1,4 +1,4 @@
-"""The judge: what it calls a difference, on runs that are made up."""
+"""What the judge counts as a difference, on synthetic runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the fuzzer takes for right is what torch's own DistributedDataParallel computes."""
+"""The fuzzer's reference matches torch's own DistributedDataParallel."""
 
 from __future__ import annotations
 

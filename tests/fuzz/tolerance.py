@@ -1,4 +1,4 @@
-"""How far a run may be from plain torch: sums in another order, rounded in the run's own types."""
+"""The tolerance against plain torch, for sums in another order and rounding in the run's own types."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The oracle's own oracle: our plain loops beside torch's DistributedDataParallel over gloo, without faults."""
+"""Checks the oracle: our plain loops against torch's DistributedDataParallel over gloo, without faults."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def beyond(loop: Loop) -> str | None:
 
 
 def play_with_ddp(loop: Loop, folder: Path, zygote: ZygoteClient, timeout_s: float = 90) -> list[str]:
-    """Run the loop on torch's DDP, and on ours in one process; sentences that say where they differ."""
+    """Run the loop on torch's DDP, and on ours in one process; return their differences."""
     loop = loop.having(faults=())
     folder.mkdir(parents=True)
     (folder / "loop.json").write_text(loop.to_json())
@@ -57,7 +57,7 @@ def play_with_ddp(loop: Loop, folder: Path, zygote: ZygoteClient, timeout_s: flo
         children.append((zygote.run(environment=environment, log=log, script=script), log))
     for child, log in children:
         if not child.wait(timeout_s) or child.status != 0:
-            child.signal(signal.SIGUSR1)  # It writes where its threads stand.
+            child.signal(signal.SIGUSR1)  # Dumps its threads' stacks.
             child.wait(1)
             return [f"torch's DDP ended with {child.status}: {log.read_text(errors='replace')[-2_000:]}"]
     judge = zygote.run(
@@ -69,7 +69,7 @@ def play_with_ddp(loop: Loop, folder: Path, zygote: ZygoteClient, timeout_s: flo
 
 
 def compare(folder: Path) -> list[str]:
-    """In a child: what was recorded beside the plain loop, to which all groups contribute in each step."""
+    """In a child: compare the records with the plain loop, in which all groups contribute to each step."""
     loop = Loop.from_json((folder / "loop.json").read_text())
     steps = {step: Step({group: step - 1 for group in range(loop.groups)}) for step in range(1, STEPS + 1)}
     reference = Reference(loop, steps)
@@ -92,4 +92,4 @@ def compare(folder: Path) -> list[str]:
 if __name__ == "__main__":
     where = Path(os.environ["FUZZ_FOLDER"])
     (where / "verdict.json").write_text(json.dumps(compare(where)))
-    os._exit(0)  # the end of an interpreter takes longer than the comparison
+    os._exit(0)  # interpreter shutdown takes longer than comparing

@@ -7,7 +7,7 @@ Started as ``python -m fuzz.zygote FD``; orders come over the socket FD, one JSO
     {"signal": id, "number": ...}
                                                                                 ->   {"ended": id, "status": ...}
 
-It has one thread only when it forks. A child ends as any Python process ends, with all that belongs to that.
+It has one thread only when it forks. A child exits through Python's normal shutdown.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Drives a quorum core by hand: members by name, time by milliseconds, messages as they were sent."""
+"""Drives a quorum core directly, with named members, a millisecond clock and recorded messages."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Driver:
     def connect(
         self, name: str, quorum: Quorum | None = None, position: Position | None = None, session: int = 0
     ) -> None:
-        """It opens a stream and hears the answer."""
+        """Open a stream and receive the reply."""
         self.try_to_connect(name, quorum, position, session)
         self.heartbeat(name, counter=0)
 
@@ -120,7 +120,7 @@ class Driver:
         self.event(Resumed())
 
     def wait(self, ms: int, beats: str = "") -> None:
-        """Let time pass; the members named in ``beats`` are heard all the while."""
+        """Let time pass; the members named in ``beats`` keep sending heartbeats."""
         end_ms = self.now_ms + ms
         while self.now_ms < end_ms:
             due_ms = self.core.deadline_ms()
@@ -139,7 +139,7 @@ class Driver:
     # --- short forms ----------------------------------------------------------------------------------------
 
     def form(self, names: str) -> Quorum:
-        """The first quorum, of these."""
+        """Form the first quorum."""
         for name in names.split():
             self.connect(name)
         for name in names.split():
@@ -147,7 +147,7 @@ class Driver:
         return self.quorum
 
     def ask_fenced(self, names: str, head: Head | None = None, voted: Vote | None = None) -> None:
-        """These gave up the last quorum; they stand at its base if not told otherwise."""
+        """These left the last quorum; by default they are at its base."""
         for name in names.split():
             self.ask(name, Position(self.quorum.id, head or self.quorum.base, voted, in_sync=True))
 
@@ -163,7 +163,7 @@ class Driver:
         return " ".join(name if in_sync else f"({name})" for name, in_sync in names)
 
     def messages(self, name: str) -> list[Down]:
-        """What was sent to this process since last looked at."""
+        """Messages sent to this process since the last call."""
         return self.inbox.pop(process(name), [])
 
     def revocations(self, name: str) -> list[tuple[int, bool]]:

@@ -1,4 +1,4 @@
-"""A member without training: connects, asks when it should, remembers what it was told. In a thread or a process."""
+"""A member without training: connects, requests quorums, and records what it receives. In a thread or a process."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ def start(members: list[FakeMember], address: str, names: str, job_id: str = "jo
 def until_status(
     address: str, name: str, what: Callable[[pb.PeerStatus], bool], timeout_s: float = 20.0
 ) -> None:
-    """Until the Lighthouse says ``what`` of replica ``name``."""
+    """Wait until the Lighthouse reports ``what`` for replica ``name``."""
     end = time.monotonic() + timeout_s
     while time.monotonic() < end:
         if any(

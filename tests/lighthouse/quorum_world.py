@@ -1,6 +1,6 @@
 """A small world around the quorum core: members that follow rules M1-M7, streams that break, crashes, a store.
 
-Every promise is checked when something happens; a broken one raises AssertionError.
+Promises are checked on every event; a broken one raises AssertionError.
 """
 
 from __future__ import annotations
@@ -274,7 +274,7 @@ class World:
         self.break_stream(node, keep=True)
 
     def report_exit(self, node: Node, by_name: bool) -> None:
-        """A launcher reports late; an operator vouches for a replica of which nothing lives."""
+        """A launcher reports late; an operator vouches for a replica with no live process."""
         replica_id = node.who.replica_id
         if by_name and not any(n.alive for n in self.nodes if n.who.replica_id == replica_id):
             self.handle(ExitSeen(Process(replica_id, "")))
@@ -282,7 +282,7 @@ class World:
             self.handle(ExitSeen(node.who))
 
     def stand_still(self, still: Node) -> None:
-        """The training of one does nothing for a minute while its control thread beats and the others wait."""
+        """One member's training stalls for a minute, while it sends heartbeats and the others wait."""
         for _ in range(13):
             for node in self.nodes:
                 phase = "compute" if node is still else "reduce"
@@ -292,7 +292,7 @@ class World:
             self.tick(4_900)
 
     def pause_lighthouse(self) -> None:
-        """It was frozen: its running clock stood still, streams broke meanwhile, and it is told so first (F22)."""
+        """Freeze it: its running clock stops, streams break, and it is notified of the pause first (F22)."""
         self.handle(Resumed())
 
     def leave(self, node: Node) -> None:
@@ -371,7 +371,7 @@ class World:
         assert node.quorum is not None
         generation, key = self.generation_of[node.quorum.id], (node.voted.step, node.voted.quorum_id)
         if generation != self.generation:
-            # Cut off, replaced by its launcher and not told yet: what it does is lost, as was announced.
+            # Cut off and replaced by its launcher, but not yet notified: its work is lost, as announced.
             known = self.committed.get((generation, node.voted.step)) == Head(*key)
             assert known or all(self._gone(m.process) for m in node.quorum.members), "the loss was not total"
             return
@@ -381,7 +381,7 @@ class World:
             self._fence(node, node.quorum.id)
 
     def heal(self, node: Node) -> None:
-        """A joiner gets the state of its head from somebody who has it."""
+        """A joiner gets the state of its head from a holder."""
         if node.alive and any(n.alive and n.in_sync and n.head == node.head for n in self.nodes):
             node.in_sync = True
 
@@ -416,7 +416,7 @@ class World:
     # --- the calm at the end --------------------------------------------------------------------------------------
 
     def calm_down(self) -> None:
-        """Faults stop: whoever lives must be in one quorum soon, be in sync and commit a step together."""
+        """Faults stop: all live members must soon form one quorum, be in sync and commit a step together."""
         self.effects_until_crash = None
         for _ in range(2_000):
             for node in self.nodes:

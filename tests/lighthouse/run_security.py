@@ -13,7 +13,7 @@ OTHER_TOKEN = "another-token-for-tests-0123"
 
 
 def make_tls(folder: Path, name: str = DEFAULT_NAME) -> Tls:
-    """A new authority and one certificate of it."""
+    """A new authority and one certificate signed by it."""
     folder.mkdir(parents=True, exist_ok=True)
     authority = trustme.CA()
     certificate = authority.issue_cert(name)

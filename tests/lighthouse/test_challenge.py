@@ -1,4 +1,4 @@
-"""The handshake by itself, and between real gRPC ends of which one is false."""
+"""The handshake alone, and between real gRPC peers of which one is an impostor."""
 
 from __future__ import annotations
 

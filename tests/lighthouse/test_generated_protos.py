@@ -1,4 +1,4 @@
-"""The committed protobuf code is what protos/ says."""
+"""The committed protobuf code matches protos/."""
 
 import runpy
 import subprocess

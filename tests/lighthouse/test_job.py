@@ -1,4 +1,4 @@
-"""A job carries out what its core decides, and nothing of it once its store belongs to another Lighthouse."""
+"""A job applies its core's decisions, and stops doing so once another Lighthouse owns its store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Token and TLS at the real gRPC server: who gets in, and what the others are told, on both sides."""
+"""Token and TLS at the real gRPC server: who is admitted, and the errors on both sides."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Lighthouse after a month, late in the century, without a home."""
+"""A Lighthouse with a month of uptime, a far-future clock, or no home directory."""
 
 from __future__ import annotations
 

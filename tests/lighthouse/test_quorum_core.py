@@ -1,4 +1,4 @@
-"""The first quorum, ids, bases, joiners and leavers, settings: the quorum core by hand."""
+"""The quorum core, driven directly: first quorum, ids, bases, joiners, leavers and settings."""
 
 from __future__ import annotations
 

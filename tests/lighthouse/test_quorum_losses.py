@@ -1,4 +1,4 @@
-"""Who is lost, and what goes on without them (rules L2, L4 to L6): the quorum core by hand."""
+"""The quorum core, driven directly: losing members and continuing without them (rules L2, L4 to L6)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The small parts of the quorum core by themselves: clock, ids, settings and blame."""
+"""The small parts of the quorum core in isolation: clock, ids, settings and blame."""
 
 from __future__ import annotations
 

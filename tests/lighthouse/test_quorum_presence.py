@@ -1,4 +1,4 @@
-"""Who is there, stands still, is silent, is who he says he is, or cannot work with another (L6 to L8): the quorum core by hand."""
+"""The quorum core, driven directly: present, stalled, silent, misidentified and incompatible members (L6 to L8)."""
 
 from __future__ import annotations
 

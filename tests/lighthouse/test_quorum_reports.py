@@ -1,4 +1,4 @@
-"""What the quorum core tells people and its shell: events, status, reasons, and when there is something to decide."""
+"""What the quorum core reports to users and its shell: events, status, reasons, and when a decision is due."""
 
 from __future__ import annotations
 

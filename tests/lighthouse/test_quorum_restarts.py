@@ -1,4 +1,4 @@
-"""Restarts of the Lighthouse, with its store and without (R1, R2): the quorum core by hand."""
+"""Restarts of the Lighthouse, with its store and without (R1, R2): the quorum core, driven directly."""
 
 from __future__ import annotations
 

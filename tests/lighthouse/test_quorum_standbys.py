@@ -1,4 +1,4 @@
-"""Standbys at the Lighthouse (rule L9): the quorum core by hand."""
+"""Standbys at the Lighthouse (rule L9): the quorum core, driven directly."""
 
 from __future__ import annotations
 

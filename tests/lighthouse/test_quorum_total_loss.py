@@ -1,4 +1,4 @@
-"""When nobody at hand holds the state (rule L5), and when a run ends or begins."""
+"""When no reachable member holds the state (rule L5), and when a run ends or begins."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""torchft's questions, answered from the quorum core: the pure adapter, scene by scene."""
+"""The pure adapter that answers torchft's requests from the quorum core, case by case."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""torchft's LighthouseService over real gRPC, spoken by a plain client of our own: runs without torchft."""
+"""torchft's LighthouseService over real gRPC, with our own plain client: runs without torchft."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The wire: every word survives it, and a bad message gets one sentence."""
+"""Every message survives the wire format, and a bad one gets a one-line error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process that speaks to the Lighthouse as a torchft replica, prints its first quorum, and then only beats: to be killed."""
+"""A process to be killed: it connects as a torchft replica, prints its first quorum, and then only sends heartbeats."""
 
 from __future__ import annotations
 

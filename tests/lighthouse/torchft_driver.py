@@ -1,4 +1,4 @@
-"""Drives the adapter for torchft's managers by hand: replicas by name, time by milliseconds, what each question came to."""
+"""Drives the adapter for torchft's managers directly, with named replicas, a millisecond clock and recorded replies."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class TorchftDriver:
         self.start()
 
     def start(self, *, lost_store: bool = False) -> None:
-        """The Lighthouse starts, or starts again: open calls have failed."""
+        """Start or restart the Lighthouse; open calls fail."""
         if lost_store:
             self.record = None
         for question in self.questions.values():
@@ -124,7 +124,7 @@ class TorchftDriver:
         self._carry_out(self.core.handle(event, self.now_ms))
 
     def wait(self, ms: int, beats: str = "") -> None:
-        """Let time pass; those named in ``beats`` are heard all the while."""
+        """Let time pass; those named in ``beats`` keep sending heartbeats."""
         end_ms = self.now_ms + ms
         for name in beats.split():
             self.heartbeat(name)
@@ -142,7 +142,7 @@ class TorchftDriver:
     # --- short forms --------------------------------------------------------------------------------------------
 
     def form(self, names: str, step: int = 0) -> Quorum:
-        """The first quorum, of these."""
+        """Form the first quorum."""
         for name in names.split():
             self.heartbeat(name)
         questions = self.ask_all(names, step)

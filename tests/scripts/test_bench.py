@@ -1,4 +1,4 @@
-"""What the bench makes of its measurements, and its hold on the processes that it starts."""
+"""How the bench processes its measurements and controls its child processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``scripts/bench convergence`` and ``windows``: what they make of runs, and short runs."""
+"""``scripts/bench convergence`` and ``windows``: their analysis of runs, and short runs."""
 
 from __future__ import annotations
 

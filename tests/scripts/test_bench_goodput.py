@@ -1,4 +1,4 @@
-"""``scripts/bench goodput``: its account of commits and absences, its tables, and a short run."""
+"""``scripts/bench goodput``: its accounting of commits and absences, its tables, and a short run."""
 
 from __future__ import annotations
 

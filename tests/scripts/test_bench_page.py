@@ -1,4 +1,4 @@
-"""``scripts/bench report``: the page that is made of recorded figures."""
+"""``scripts/bench report``: the page generated from recorded figures."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Plays a scenario on the real quorum core: members do what the lines say, and adopt what they are told.
+"""Runs a scenario on the real quorum core: members follow its lines, and adopt the quorums they receive.
 
-A member is a small book-keeper of its position. It answers pings, sends heartbeats while time passes, and adopts
-quorums as rule M5 wants; when it votes, commits, gives up a quorum and asks is written in the scenario. What a
-real member could not have done is refused with a sentence.
+A member only tracks its position. It answers pings, sends heartbeats while time passes, and adopts quorums by rule M5;
+the scenario says when it votes, commits, leaves a quorum and requests one. Anything that a real member could not have
+done raises an error.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from lighthouse.common.messages import (
 from lighthouse.core.base_choice import holds
 
 STRIDE_MS = 500
-"""Words are read at least so often while time passes."""
+"""Messages are read at least this often."""
 
 
 class ExpectationError(AssertionError):
-    """What was expected did not happen: the line, what happened instead, and the story of the core."""
+    """An expectation failed. Gives the line, what happened instead, and the core's decision log."""
 
 
 @dataclass
 class Member:
-    """One process of the cast."""
+    """One process of the scenario."""
 
     name: str
     head: Head = START
@@ -78,12 +78,12 @@ class Play:
         self._lighthouses = 0
 
     def perform(self, line: Line) -> None:
-        """Do what one line says, then let everybody read what was sent."""
+        """Run one line, then deliver all messages."""
         GRAMMAR.action(line.text)(self)
         self._settle()
 
     def end(self) -> None:
-        """Nothing that matters may have gone unmentioned."""
+        """The scenario must have mentioned every relevant effect."""
         self._check(not self.news, f"a quorum was not mentioned: {self._shown(self.news)}")
         losses = [text for text in self.announcements if "total loss" in text]
         self._check(not losses, f"a total loss was not mentioned: {losses}")
@@ -123,7 +123,7 @@ class Play:
         self.join([new])
 
     def reconnect(self, names: list[str]) -> None:
-        """A new stream, opened with all that the member knows."""
+        """Open a new stream with the member's full state."""
         for name in names:
             member = self._alive(name)
             member.reachable = member.connected = True
@@ -133,18 +133,18 @@ class Play:
                 self.driver.ask(name, member.position(), member.leaving)
 
     def cut(self, names: list[str]) -> None:
-        """Nothing passes any more, and no stream breaks: a network cut, a frozen process, a host without power."""
+        """Drop all traffic without breaking a stream: a network cut, a frozen process, a host without power."""
         for name in names:
             self._alive(name).reachable = False
 
     def break_stream(self, names: list[str]) -> None:
-        """The stream breaks; the process goes on."""
+        """The stream breaks; the process continues."""
         for name in names:
             self._alive(name).connected = False
             self.driver.disconnect(name)
 
     def crash(self, names: list[str]) -> None:
-        """The process dies and its sockets close; nobody says why."""
+        """The process dies and its sockets close; no exit is reported."""
         self.break_stream(names)
         for name in names:
             self.cast[name].alive = False
@@ -171,7 +171,7 @@ class Play:
         self.lighthouse_restarts(keep_store=False)
 
     def tick(self, ms: int) -> None:
-        """Time passes; whoever can be heard is heard."""
+        """Advance time; reachable members send heartbeats."""
         end_ms = self.driver.now_ms + ms
         self.driver.steps.update((process(m.name), m.head.step) for m in self.cast.values())
         while self.driver.now_ms < end_ms:
@@ -182,7 +182,7 @@ class Play:
     # --- members ------------------------------------------------------------------------------------------------
 
     def ask(self, names: list[str]) -> None:
-        """Give up the quorum for good, and ask for the next one."""
+        """Leave the quorum permanently, and request the next."""
         for name in names:
             member = self._alive(name)
             adopted_id = member.quorum.id if member.quorum is not None else 0
@@ -243,7 +243,7 @@ class Play:
     # --- expectations -------------------------------------------------------------------------------------------
 
     def expect_quorum(self, members: str) -> None:
-        """One new quorum since the last look: these, in order of rank, joiners in brackets; all were told."""
+        """One new quorum since the last check: these, in order of rank, joiners in brackets; all were notified."""
         self._check(len(self.news) == 1, f"new quorums: {self._shown(self.news)}")
         quorum = self.news.pop()
         self._check(members_of(quorum) == members, f"the quorum is {{{members_of(quorum)}}}")
@@ -252,11 +252,11 @@ class Play:
         self._check(not missing, f"not told: {missing}")
 
     def expect_no_quorum(self) -> None:
-        """No new quorum since the last look."""
+        """No new quorum since the last check."""
         self._check(not self.news, f"new quorums: {self._shown(self.news)}")
 
     def expect_still(self, members: str) -> None:
-        """The last quorum goes on: no other one, no round, no revocation since the last look."""
+        """The last quorum continues: no new quorum, round or revocation since the last check."""
         self.expect_no_quorum()
         self.expect_no_revoke()
         self._check(self.driver.core.q_last is not None, "no quorum is known")
@@ -282,7 +282,7 @@ class Play:
         self.expect_reason("continuing from step")
 
     def expect_revoke(self, how: str, names: list[str] | None = None) -> None:
-        """These (somebody, if nobody is named) were told since the last look to give up their quorum."""
+        """These (any member, if none is named) had their quorum revoked since the last check."""
         seen, self.revocations = self.revocations, {}
         self._check(bool(seen), "nothing was revoked")
         self._check(set(seen.values()) == {how == "now"}, f"revoked (now?): {seen}")
@@ -317,7 +317,7 @@ class Play:
     # --- words from the Lighthouse --------------------------------------------------------------------------------
 
     def _settle(self) -> None:
-        """Everybody reads what was sent to it, until nothing is under way."""
+        """Deliver messages until none is in flight."""
         moved = self._driver is not None
         while moved:
             moved = False

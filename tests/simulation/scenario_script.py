@@ -1,6 +1,6 @@
-"""Reads a scenario: one event or expectation a line, matched against sentences with blanks.
+"""Parses a scenario: one event or expectation per line, matched against templates.
 
-Blanks of a sentence are NAME, NAMES, MEMBERS, TIME, NUMBER, WORD, HOW and TEXT; a sentence may be known in several forms.
+The placeholders are NAME, NAMES, MEMBERS, TIME, NUMBER, WORD, HOW and TEXT; a template may have several forms.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ _UNITS_MS = {"ms": 1, "s": 1_000, "min": 60_000, "h": 3_600_000}
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A line that says something, and where it stands."""
+    """A non-empty line and its location."""
 
     number: int
     text: str
 
 
 class ScenarioError(Exception):
-    """The scenario itself makes no sense: what to mend, in one sentence."""
+    """The scenario is invalid. The message says what to fix."""
 
 
 def read_lines(path: Path) -> list[Line]:
@@ -55,17 +55,17 @@ def heading(path: Path) -> str:
 
 
 class Grammar:
-    """Sentences and what they mean."""
+    """Templates and their actions."""
 
     def __init__(self, sentences: Mapping[str, Callable[..., None]]) -> None:
         self._forms = [(*_compile(sentence), action) for sentence, action in sentences.items()]
         self._sentences = list(sentences)
 
     def action(self, text: str) -> Callable[[object], None]:
-        """What ``text`` asks for, to be called with the one who does it.
+        """The action for ``text``, to be called with its performer.
 
         Raises:
-            ScenarioError: no sentence has this form.
+            ScenarioError: no template matches.
         """
         for pattern, blanks, action in self._forms:
             match = pattern.fullmatch(text)

@@ -1,4 +1,4 @@
-"""Schedules of failures against the real cores: no promise breaks, and the run comes to rest when the faults end."""
+"""Schedules of failures against the real cores: no promise breaks, and the run settles when the faults end."""
 
 from __future__ import annotations
 

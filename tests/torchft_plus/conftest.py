@@ -1,4 +1,4 @@
-"""Puts this folder on ``sys.path``, so that test files of all rooms can import ``rank_processes``; what several rooms need."""
+"""Shared fixtures. Also puts this folder on ``sys.path``, so that all test packages can import ``rank_processes``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torchft_plus import Manager, ProcessGroupGloo
 
 @pytest.fixture
 def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Manager]:
-    """A Manager with a real Lighthouse and nobody else; its events are in ``tmp_path``."""
+    """A lone Manager with a real Lighthouse; its events are in ``tmp_path``."""
     monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         alone = Manager(

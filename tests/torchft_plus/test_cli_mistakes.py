@@ -1,4 +1,4 @@
-"""Every command answers a wrong input with one sentence and its exit status, and starts nothing.
+"""Every command answers a wrong input with a one-line error and its exit status, and starts nothing.
 
 What needs torchtitan's part of a run file is in titan/test_titan_check.py.
 """

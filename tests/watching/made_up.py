@@ -1,4 +1,4 @@
-"""The events of runs that never were, for what no test can start: a thousand groups, or a week."""
+"""Synthetic events of runs too large for a test: a thousand groups, or a week."""
 
 from __future__ import annotations
 

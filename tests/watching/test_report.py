@@ -1,4 +1,4 @@
-"""The report's arithmetic on made-up runs, its schema, and the metrics that are made of it."""
+"""The report's arithmetic on synthetic runs, its schema, and the metrics derived from it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verdict on made-up runs in which the obvious reading of the events is wrong."""
+"""The verdict on synthetic runs in which the obvious reading of the events is wrong."""
 
 import random
 from dataclasses import replace

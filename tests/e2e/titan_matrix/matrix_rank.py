@@ -1,7 +1,9 @@
-"""``torchft_plus.titan`` with small models, and with the plot of every row, which is driven by events and not by time.
+"""``torchft_plus.titan`` with small models, and with the scenario of every row, which is driven by events and not by
+time.
 
-replica_1 dies after a backward when both groups have contributed to three steps. Its next incarnation gets the state only after
-it has recorded some steps, and its ranks get it at different steps. The run ends a few steps after it contributes again.
+replica_1 dies after a backward when both groups have contributed to three steps. Its next incarnation gets the state
+only after it has recorded some steps, and its ranks get it at different steps. The run ends a few steps after it
+contributes again.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ def buffers(session: Any, prefix: str) -> list[torch.Tensor]:
 
 
 class Plot:
-    """The plot of one incarnation of one rank."""
+    """The scenario for one incarnation of one rank."""
 
     def __init__(self) -> None:
         self.folder = Path(os.environ["MATRIX_FOLDER"])
@@ -195,4 +197,4 @@ def train(arguments: list[str]) -> int:
     try:
         return main(arguments)
     finally:
-        plot.end_at(1)  # If the end is not set, the row has failed, and the other group need not go on.
+        plot.end_at(1)  # If the end is not set, the row has failed, and the other group need not continue.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 REPLAYED_STEPS = 4
-"""At least so many steps pass while the group that comes back waits for its state."""
+"""The minimum number of steps that pass while the returning group waits for its state."""
 V02, V03, V04 = COLUMNS = ("0.2, torch 2.13", "0.3, torch 2.14", "0.4, torch 2.16")
 
 
@@ -22,7 +22,7 @@ class Row:
     model: str = "llama3"
     layers: int = 2
     shows: str = ""
-    """A pattern in the log of replica_0, by which one sees that the features were on."""
+    """A pattern in replica_0's log that shows the features were enabled."""
     function: str = ""
     again: str = ""
     """More arguments for a second run after the first; ``shows`` is then about the second."""

@@ -1,4 +1,4 @@
-"""What the launcher takes for a rank: it has ``matrix_forks`` fork the real one, and both end together and alike."""
+"""The launcher's stand-in for a rank: ``matrix_forks`` forks the real one, and both exit together with the same status."""
 
 import json
 import os

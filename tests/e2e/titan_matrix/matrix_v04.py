@@ -75,7 +75,7 @@ def hashes(engine):
 
 
 def watch(plot, wrap):
-    """Install the plot's backward, and write the hashes and the computed batches of each committed step."""
+    """Install the scenario's backward, and write the hashes and the computed batches of each committed step."""
     computed = []
 
     def write(**line):

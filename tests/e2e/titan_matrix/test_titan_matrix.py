@@ -1,4 +1,4 @@
-"""TorchTitan's features, each with a kill and a return, under the real launcher. ``matrix_rank`` has the plot.
+"""TorchTitan's features, each with a kill and a return, under the real launcher. ``matrix_rank`` has the scenario.
 
 With ``WRITE_TITAN_MATRIX=1`` each row that runs writes its result into docs/torchtitan.md.
 """

@@ -1,6 +1,6 @@
 """A training script as people write them for torchft 0.2.0: it knows nothing of torchft_plus.
 
-``SCRIPT_STOP``: a file with the number of the last step, which appears some time.
+``SCRIPT_STOP``: a file with the number of the last step, which appears later.
 """
 
 import hashlib
@@ -52,7 +52,7 @@ def main():
         timeout=timedelta(seconds=20),
         checkpoint_transport=HTTPTransport(timeout=timedelta(seconds=10), num_chunks=0),
     )
-    torch.manual_seed(os.getpid())  # every life starts elsewhere: what is equal at the end was sent
+    torch.manual_seed(os.getpid())  # each incarnation starts differently, so equal results prove a transfer
     model = nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 1))
     model = DistributedDataParallel(manager, model)
     optimizer = Optimizer(manager, optim.AdamW(model.parameters()))

@@ -17,9 +17,9 @@ def install() -> None:
     ctypes.CDLL("libfake_kernels.so").fake_install_kernels()
     if ctypes.CDLL("libtorch_hip.so").fake_get(b"rocm"):
         torch.version.hip = "7.2"
-    # The fake devices cannot run what triton compiles, so nobody finds it, also where it is installed.
+    # The fake devices cannot run what triton compiles, so it is hidden even if installed.
     sys.modules["triton"] = None
-    # These choose fused kernels that have no twin on the CPU, so they are taken apart before autograd sees them.
+    # These choose fused kernels that have no CPU version, so they are decomposed before autograd sees them.
     for key in ("AutogradCUDA", "CUDA"):
         _library.impl("scaled_dot_product_attention", _attention, key)
         _library.impl("rms_norm", _rms_norm, key)

@@ -33,7 +33,8 @@ class GpuCluster(Cluster):
         return super().environment(**more) | self._variables
 
     def order(self, groups: str, settings: dict[str, int]) -> None:
-        """Return when the last rank of each group, which are named by one letter, has taken them at the start of a step.
+        """Return once each group's last rank has taken the orders at the start of a step. Groups are named by one
+        letter.
 
         Several groups take them in the same step.
         """
@@ -54,7 +55,7 @@ class GpuCluster(Cluster):
         return self.events(group, "fake", rank)[-1]
 
     def assert_clean(self, groups: list[str]) -> None:
-        """They live, on their own GPU only, and nobody has broken a rule of the libraries or seen a wrong average."""
+        """They are alive, use only their own GPU, broke no library rule and saw no wrong average."""
         for log in self.folder.glob("*.log"):
             assert not any(
                 sign in log.read_text() for sign in ("VIOLATION", "WRONG", "Terminating the process")

@@ -1,4 +1,4 @@
-"""Training loops of several habits (``TRAINER_LOOP``), on a stream of their own, on a small GPU whose kernels run late."""
+"""Several kinds of training loop (``TRAINER_LOOP``), on their own stream, on a small GPU whose kernels run late."""
 
 from __future__ import annotations
 

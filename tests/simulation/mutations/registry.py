@@ -1,4 +1,4 @@
-"""The list of planted bugs, and how one gets into it."""
+"""The registry of planted bugs."""
 
 from __future__ import annotations
 

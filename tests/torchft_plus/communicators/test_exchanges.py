@@ -1,4 +1,4 @@
-"""all_to_all and all_gather of real gloo communicators: as patient, and as easily ended, as allreduce."""
+"""all_to_all and all_gather of real gloo communicators: they time out and abort like allreduce."""
 
 from __future__ import annotations
 

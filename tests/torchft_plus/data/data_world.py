@@ -1,4 +1,4 @@
-"""A run without processes: groups that read data, commit, are refused, are behind and start anew."""
+"""A run without processes: groups that read data, commit, are refused, fall behind and restart."""
 
 from __future__ import annotations
 
@@ -74,12 +74,12 @@ class World:
             self.start(group, knows=True)
 
     def start(self, group: int, knows: bool = False) -> None:
-        """A new life of a group; without ``knows`` the state comes later."""
+        """Restart a group; without ``knows`` its state arrives later."""
         self.managers[group] = FakeManager(group, self.committed, knows)
         self.data[group] = self.make(self.managers[group], group)
 
     def step(self, refused: set[int] = frozenset(), late: set[int] = frozenset()) -> None:  # type: ignore[assignment]
-        """Everybody draws; all but ``refused`` contribute. To ``late`` the state comes between draw and step."""
+        """All groups draw; all but ``refused`` contribute. ``late`` gets its state between draw and step."""
         drawn: dict[int, Any] = {}
         for group, data in self.data.items():
             if group in self.ended:

@@ -1,4 +1,4 @@
-"""Iterable data: each batch is committed exactly once, with places that were noted and without."""
+"""Iterable data: each batch is committed exactly once, with and without saved positions."""
 
 from __future__ import annotations
 

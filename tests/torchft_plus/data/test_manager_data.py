@@ -1,4 +1,4 @@
-"""Data beside a real Manager that is alone: what the steps carry, what is given again, what is refused."""
+"""Data loading with a single real Manager: what steps carry, what is yielded again, and what is refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which GPUs a rank sees, what its libraries are told, and where it serves its state."""
+"""Which GPUs a rank sees, how its libraries are configured, and where it serves its state."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A trainer without torch: writes the event log that a real one writes, and misbehaves on request.
 
 FAKE_PLAN is a JSON object: keys "replica_1", "replica_1.0" or "*", values a word of the match statement below; a word
-followed by "@N" holds only in life N of the group (counted by files in the run folder).
+followed by "@N" holds only in incarnation N of the group (counted by files in the run folder).
 """
 
 import json
@@ -36,7 +36,7 @@ def words(now: int) -> set[str]:
 
 
 def wait_for_the_others() -> None:
-    """In the first life every group waits for all others, so that a busy machine lets none finish before another began."""
+    """In its first incarnation each group waits for all others, so that none finishes before another starts."""
     deadline = time.monotonic() + 60
     for index in range(int(os.environ.get("FAKE_TOGETHER", "0"))):
         while not (EVENTS / f"replica_{index}.0.jsonl").exists() and time.monotonic() < deadline:
@@ -70,10 +70,10 @@ def main() -> None:
     worker = subprocess.Popen(["sleep", "600"]) if "grandchild" in plan else None
     log = EventLog(EVENTS / f"{REPLICA}.{RANK}.jsonl", f"{REPLICA}.{RANK}")
     log.emit("start", pid=os.getpid(), incarnation=os.environ["TORCHFT_PLUS_INCARNATION"], group_rank=RANK)
-    if life() == 2:  # the line "start" of this life is written already
+    if life() == 2:  # this incarnation's "start" line is already written
         wait_for_the_others()
     time.sleep(float(os.environ.get("FAKE_START_S", "0")) if life() > 2 else 0)
-    # A process that is slow to start in its first life must not miss the step at which it is to misbehave.
+    # A process that is slow to start in its first incarnation must not miss the step at which it is to misbehave.
     awaits_5 = life() == 2 and plan & {"die_at_5", "exit_0_at_5", "refused_step"}
     step = 0 if "from_0" in plan or awaits_5 else furthest()
     first = step

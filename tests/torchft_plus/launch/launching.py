@@ -1,4 +1,4 @@
-"""Runs the launcher as people do: as a process of its own, with fake trainers."""
+"""Runs the launcher as users do, in its own process, with fake trainers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DEADLINE_S = 60.0
 
 @dataclass
 class Launched:
-    """A launcher that runs."""
+    """A running launcher."""
 
     process: subprocess.Popen[str]
     folder: Path
@@ -52,7 +52,7 @@ class Launched:
         return [state for state in subprocess.check_output(command, text=True).split() if "Z" in state]
 
     def left_behind(self) -> list[int]:
-        """Processes that carry this run's mark in their environment."""
+        """Processes with this run's marker in their environment."""
         found: list[int] = []
         for entry in Path("/proc").iterdir():
             try:

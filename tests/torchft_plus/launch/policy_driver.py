@@ -1,4 +1,4 @@
-"""Drives a restart policy by hand."""
+"""Drives a restart policy directly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The restart policy against an honest little world: processes that take time to die, and many schedules."""
+"""The restart policy against a small realistic model: processes that take time to die, and many schedules."""
 
 from __future__ import annotations
 

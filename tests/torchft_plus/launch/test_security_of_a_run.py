@@ -1,4 +1,4 @@
-"""The token and certificates of a run: made, handed on, refused."""
+"""The token and certificates of a run: creation, distribution and rejection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verdict, on event lists made by hand."""
+"""The verdict, on event lists written out in the tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A rank that the zygote forks, beside the same program started cold; and zygotes that fail."""
+"""A rank that the zygote forks, compared with the same program started cold; and zygotes that fail."""
 
 from __future__ import annotations
 

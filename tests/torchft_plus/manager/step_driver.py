@@ -1,4 +1,4 @@
-"""One step core, driven by hand. The group is "a"; in a list of members a capital letter is a joiner."""
+"""One step core, driven directly. The group is "a"; in a list of members a capital letter is a joiner."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ class Driver:
         return self.hear(peer, vote=self.at)
 
     def reduce(self, *theirs: dict[str, Any], **ours: Any) -> Effects:
-        """All data of a round comes; gives what its last piece causes. ``theirs`` go into the blocks of the first peers."""
+        """Deliver a round's data; return the last piece's effects. ``theirs`` go into the blocks of the first peers."""
         for place, peer in enumerate(self.peers):
             self.block(peer, **(theirs[place] if place < len(theirs) else {}))
         for rank in self.ranks:
@@ -151,5 +151,5 @@ class Driver:
         return [self.done(rank) for rank in self.ranks][-1]
 
     def step(self, *theirs: dict[str, Any], **ours: Any) -> Effects:
-        """As ``reduce``, and then all say yes."""
+        """As ``reduce``, and then all vote yes."""
         return [self.reduce(*theirs, **ours), *map(self.yes, self.peers)][-1]

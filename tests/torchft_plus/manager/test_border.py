@@ -1,4 +1,5 @@
-"""No frame of a peer or a rank makes a relay or a core raise: it is refused with one sentence, or it is harmless."""
+"""No frame of a peer or a rank makes a relay or a core raise: it is refused with a one-line error, or it is
+harmless."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Manager with a real Lighthouse and nobody else: what it refuses, and that one replica is plain training."""
+"""A lone Manager with a real Lighthouse: what it refuses, and that one replica equals plain training."""
 
 from __future__ import annotations
 

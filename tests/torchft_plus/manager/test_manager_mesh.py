@@ -1,4 +1,4 @@
-"""The leaders' mesh over real sockets: who connects, who is missing, what a broken connection says."""
+"""The leaders' mesh over real sockets: who connects, who is missing, what a broken connection reports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a step has to spare."""
+"""A step's slack time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ranks find their leader in torch's store, whatever an earlier life or a stranger has left there."""
+"""Ranks find their leader in torch's store, whatever an earlier incarnation or another program has left there."""
 
 from __future__ import annotations
 

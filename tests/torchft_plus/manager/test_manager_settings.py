@@ -1,4 +1,4 @@
-"""Settings: arguments before environment, and one sentence for each mistake."""
+"""Settings: arguments override the environment, and each mistake gets a one-line error."""
 
 from __future__ import annotations
 

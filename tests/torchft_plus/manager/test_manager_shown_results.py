@@ -1,4 +1,4 @@
-"""Managers in threads, with a real Lighthouse and real gloo: what a script is shown of a step that breaks in the middle."""
+"""Managers in threads, with a real Lighthouse and real gloo: what a script sees when a step fails midway."""
 
 from __future__ import annotations
 

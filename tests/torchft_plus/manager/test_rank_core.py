@@ -1,4 +1,4 @@
-"""The rank core by itself: what it reports, and with which weight it posts."""
+"""The rank core in isolation: what it reports, and with which weight it posts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Busy, hung and leaving groups, and joiners at many bases: the step core by hand."""
+"""Busy, hung and leaving groups, and joiners at many bases: the step core, driven directly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""For how long a group may be busy, stand still, or linger when it is told to leave (rules M9, M10)."""
+"""How long a group may be busy, stall, or linger when asked to leave (rules M9, M10)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a leader decides when scripts look at results before the vote: pure core, no clock."""
+"""What a leader decides when scripts read results before the vote: pure core, no clock."""
 
 from __future__ import annotations
 

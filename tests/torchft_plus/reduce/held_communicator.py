@@ -37,7 +37,7 @@ class HeldCommunicator:
         return operation
 
     def end(self, error: CommunicatorError | None = None, first: int = 0, last: int | None = None) -> None:
-        """End the operations ``first`` to ``last``, well or not."""
+        """Finish the operations ``first`` to ``last``, successfully or not."""
         self.error = error
 
         def run() -> None:
@@ -51,7 +51,7 @@ class HeldCommunicator:
         thread.join(10)
 
     def forget(self) -> None:
-        """Start counting anew."""
+        """Reset the count."""
         self.started.clear()
         self._ops.clear()
 

@@ -99,7 +99,7 @@ def _chunked_loss(model: nn.Module, rank: int, step: int) -> None:
 
 
 def _sometimes_twice(model: nn.Module, rank: int, step: int) -> None:
-    """A second backward that nobody announced, in step 2, on rank 1 only."""
+    """An unannounced second backward, in step 2, on rank 1 only."""
     _plain(model, rank, step)
     if step == 2 and rank == 1:
         model(data(rank, step, 1)).square().sum().backward()

@@ -1,5 +1,6 @@
-"""What a script was shown of a recorded reduction: final, or said to be replaced. With communicators that end when the
-test says."""
+"""A recorded reduction's result that a script has seen is final, or reported as replaced. The test controls when
+operations finish.
+"""
 
 from __future__ import annotations
 

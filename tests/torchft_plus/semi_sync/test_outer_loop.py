@@ -1,4 +1,4 @@
-"""What the outer loop does around the syncs of others, with a Manager that plays a script."""
+"""What the outer loop does around the syncs of others, with a Manager that is scripted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Options of optimizers: what is compared in every step, and seldom written out."""
+"""Options of optimizers: compared in every step, but rarely serialised."""
 
 from __future__ import annotations
 

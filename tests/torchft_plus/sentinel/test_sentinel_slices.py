@@ -1,4 +1,4 @@
-"""Cutting and cadence: everything is covered within N commits, by a function of the head alone."""
+"""Slicing and cadence: everything is covered within N commits, by a function of the head alone."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verdict: a pure function of the blocks, the same for all who have them."""
+"""The verdict: a pure function of the blocks, identical on every member."""
 
 from __future__ import annotations
 

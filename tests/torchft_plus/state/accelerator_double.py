@@ -1,4 +1,4 @@
-"""Host tensors that pass for an accelerator's: copies begin when they are told to and end late, on another thread."""
+"""Host tensors that pose as an accelerator's: copies start on request and finish late, on another thread."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ LATE_S = 0.002
 
 
 class Accelerator:
-    """Which memory is the accelerator's, and what its streams were told.
+    """Which memory is the accelerator's, and the calls on its streams.
 
     Args:
-        patch: of the test.
+        patch: the test's monkeypatch.
     """
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self._spans: list[tuple[int, int]] = []
         self.followed: list[object] = []
-        """Events that streams were told to follow."""
+        """Events that streams waited for."""
         self.copied_bytes = {"from": 0, "to": 0}
         """What streams have copied from and to the accelerator."""
         self._streams: list[_LateStream] = []

@@ -74,7 +74,7 @@ def _donate(size_mb: int, head: Head, transport: str, addresses: Queue[tuple[int
 
 
 class Proxy:
-    """Passes connections on to ``target``; ``transform`` gets what the target sends and where in the
+    """Forwards connections to ``target``; ``transform`` gets what the target sends and where in the
     connection it is.
 
     It may block to delay, change bytes, or raise ``ConnectionError`` to break the connection off.

@@ -28,8 +28,7 @@ def adamw(groups: list[dict[str, object]]) -> Optimizer:
 
 
 class Net(nn.Module):
-    """Matrices only where an optimizer wants it, else also vectors and a parameter that is not used in every
-    step."""
+    """Only matrices if the optimizer requires that; otherwise also vectors and a parameter that some steps skip."""
 
     def __init__(self, bias: bool) -> None:
         super().__init__()
@@ -131,7 +130,7 @@ def bytes_of_piece(piece: Piece) -> bytes:
 
 
 def until(condition: Callable[[], object]) -> None:
-    """Wait for something that another thread brings about."""
+    """Wait for a condition that another thread makes true."""
     end_s = time.monotonic() + 30
     while not condition():
         assert time.monotonic() < end_s, "it never came about"

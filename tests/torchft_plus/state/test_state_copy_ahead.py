@@ -1,4 +1,4 @@
-"""Copies that another thread makes before the training thread must: whoever comes first, a version reads as it was."""
+"""Copies made ahead by another thread: whichever thread copies first, a version stays unchanged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A version is what the state was at its boundary, or it is not served: scripts move weights within a step (SAM)."""
+"""A version equals the state at its boundary or is not served, even if scripts move weights within a step (SAM)."""
 
 from __future__ import annotations
 

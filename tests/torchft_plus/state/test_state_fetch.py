@@ -1,4 +1,4 @@
-"""Fetching over real sockets: straight into place, checked, from donors that die, stall, lie or train on."""
+"""Fetching over real sockets: in place, verified, from donors that die, stall, lie or keep training."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fetching over HTTP connections that break, damage or trickle. test_state_nixl.py has the twins for NIXL."""
+"""Fetching over HTTP connections that break, damage or trickle. test_state_nixl.py has the same tests for NIXL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a fetch waits, tries again and ends. Donors and connections are real; hooks put their threads into one order."""
+"""How a fetch waits, retries and ends. Donors and connections are real; hooks fix the order of their threads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A joiner that has fetched unusual state trains on exactly like a process that was never interrupted."""
+"""A joiner that has fetched unusual state continues exactly like a process that was never interrupted."""
 
 import collections
 import dataclasses

@@ -1,4 +1,4 @@
-"""A manifest that comes from outside is understood completely or refused with a sentence."""
+"""An incoming manifest is either fully understood or refused with a clear error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tensors that move elsewhere than in a wrapped optimizer's step are found, whatever a script does; SAM is left alone."""
+"""Tensors that change outside a wrapped optimizer's step are always detected, and SAM is unaffected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which failures of a donor are forgiven, and for how long."""
+"""Which donor failures are retried, and for how long."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Token and TLS at the state server: who may read, what the others are told, and that TLS changes no byte."""
+"""Token and TLS at the state server: who may read, the errors that others get, and that TLS changes no byte."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Streams over real sockets: how they wait for much, and what they do with little."""
+"""Streams over real sockets: waiting for large data, and handling small data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plain values survive the wire exactly; what is not plain is refused with a sentence."""
+"""Plain values survive the wire exactly; other values are refused with a clear error."""
 
 from __future__ import annotations
 

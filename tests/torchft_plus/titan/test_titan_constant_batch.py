@@ -1,4 +1,4 @@
-"""torchtitan with a constant batch, or a budget of tokens, beside a run in which nothing happens."""
+"""torchtitan with a constant batch, or a budget of tokens, compared with a run without faults."""
 
 from __future__ import annotations
 

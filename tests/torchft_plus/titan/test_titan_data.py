@@ -1,4 +1,4 @@
-"""Batches are committed once, whatever is refused, restarted or found out late."""
+"""Batches are committed once, whatever is refused, restarted or detected late."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole runs of torchtitan whose groups train by themselves and synchronise every so many steps."""
+"""Whole runs of torchtitan whose groups train independently and synchronise periodically."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole runs of the installed torchtitan, each in processes of its own."""
+"""Whole runs of the installed torchtitan, each in its own processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""torchtitan's own loaders, savers and validator, meeting what a long run meets."""
+"""torchtitan's own loaders, savers and validator, under the conditions of a long run."""
 
 from __future__ import annotations
 

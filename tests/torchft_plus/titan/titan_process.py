@@ -1,10 +1,10 @@
-"""Runs ``torchft_plus.titan`` in a process of its own and writes what became of the trainer to ``TITAN_RESULT``.
+"""Runs ``torchft_plus.titan`` in a process of its own and writes the trainer's outcome to ``TITAN_RESULT``.
 
 ``TITAN_SAVE=1`` saves its parameters beside it, as ``.pt``.
-``TITAN_INFINITE=3`` spoils the gradients of the 3rd micro-batch. ``TITAN_DIE_IN_SYNC=3`` and ``TITAN_DIE_IN_STEP=25`` kill the
-process when it has posted for the 3rd sync, or when it begins the 25th step. ``TITAN_REFUSE=3,5``
-puts a double in the place of the Manager that refuses its 3rd and 5th attempt. ``TITAN_READ_S=0.5``: so long each batch
-takes; ``TITAN_BATCHES=7``: the data ends after so many. ``TITAN_WATCH=file``: see ``step_watcher``. With torchtitan 0.4,
+``TITAN_INFINITE=3`` spoils the gradients of the 3rd micro-batch. ``TITAN_DIE_IN_SYNC=3`` and ``TITAN_DIE_IN_STEP=25``
+kill the process when it has posted for the 3rd sync, or when it begins the 25th step. ``TITAN_REFUSE=3,5`` replaces the
+Manager with a double that refuses its 3rd and 5th attempt. ``TITAN_READ_S=0.5``: each batch takes that long;
+``TITAN_BATCHES=7``: the data ends after that many. ``TITAN_WATCH=file``: see ``step_watcher``. With torchtitan 0.4,
 ``TITAN_EMA=1`` adds an EMA and ``TITAN_SDC=1`` the SDC replayer.
 """
 

@@ -1,4 +1,4 @@
-"""Groups of torchtitan's debug model in processes of their own, for tests."""
+"""Groups of torchtitan's debug model in separate processes, for tests."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ class Runs:
         return [event for event in events if event["kind"] == kind]
 
     def metrics(self) -> dict[str, dict[int, float]]:
-        """What TensorBoard shows of the one run that there must be, by tag and step."""
+        """What TensorBoard shows for the single expected run, by tag and step."""
         (run,) = {file.parent for file in self.folder.glob("dump/**/events.out*")}
         assert run.parent == self.folder / "dump" / "tb"
         return shown(run)

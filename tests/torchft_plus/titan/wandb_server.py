@@ -1,4 +1,4 @@
-"""As much of the service of Weights & Biases as its real client needs to begin, resume and finish a run, on loopback."""
+"""A minimal Weights & Biases server on loopback: enough for the real client to begin, resume and finish a run."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class WandbServer(ThreadingHTTPServer):
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
     def points(self, name: str) -> list[tuple[int, float]]:
-        """Steps and values in the one run that there must be."""
+        """Steps and values of the single expected run."""
         (lines,) = self.lines.values()
         rows = [json.loads(line) for _, line in sorted(lines.items())]
         return [(row["_step"], row[name]) for row in rows]

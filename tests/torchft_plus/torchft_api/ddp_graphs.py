@@ -45,7 +45,7 @@ class Returning(nn.Module):
 
 
 class Streaming(nn.Module):
-    """Computes only while somebody asks for its outputs."""
+    """Computes its outputs lazily."""
 
     def __init__(self) -> None:
         super().__init__()

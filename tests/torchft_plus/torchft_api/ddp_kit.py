@@ -21,7 +21,7 @@ class Kit:
         self._models: list[nn.Module] = []
 
     def wrap(self, module: nn.Module, **options: Any) -> Any:
-        """Wrap it; torch's looks for unused parameters, which ours need not be told."""
+        """Wrap it. torch's wrapper is set to find unused parameters; ours needs no setting."""
         self._models.append(module)
         if not self.ours:
             options = {"find_unused_parameters": True, **options}

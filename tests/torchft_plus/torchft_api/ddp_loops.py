@@ -1,4 +1,4 @@
-"""Training loops as people write them, for torch's DDP and for ours: the same lines, the same numbers."""
+"""Typical training loops, for torch's DDP and for ours: the same lines, the same numbers."""
 
 from __future__ import annotations
 
@@ -233,7 +233,7 @@ def unfreeze(again: bool) -> Callable[[Kit], list[float]]:
         model = mlp()
         if kit.ours:
             model[0].requires_grad_(False)
-        wrapped = kit.wrap(model)  # torch's takes what is trainable now, for ever
+        wrapped = kit.wrap(model)  # torch's wrapper fixes the trainable set now
         model[0].requires_grad_(False)
         optimizer = kit.step_by(torch.optim.AdamW(model.parameters(), lr=0.1))
         seen: list[float] = []

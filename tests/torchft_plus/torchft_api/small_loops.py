@@ -29,7 +29,7 @@ def a_manager(lighthouse: LighthouseServer, rank: int = 0, least: int = 1) -> Ma
 
 
 def both(run: Callable[[Manager, int], Any]) -> list[Any]:
-    """Let two groups ``run``; what they return, or the sentence of what they raise."""
+    """Call ``run`` in two groups. Return their results or error messages."""
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=2) as lighthouse:
 
         def one(rank: int) -> Any:
@@ -46,7 +46,7 @@ def both(run: Callable[[Manager, int], Any]) -> list[Any]:
 
 
 _seeding = threading.Lock()
-"""The generator is one for all threads."""
+"""All threads share the generator."""
 
 
 def net() -> nn.Sequential:

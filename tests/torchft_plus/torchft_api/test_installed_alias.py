@@ -1,4 +1,4 @@
-"""`python -m torchft_plus.compat --install`, in an environment of its own that borrows this one's packages."""
+"""`python -m torchft_plus.compat --install`, in a separate environment that borrows this one's packages."""
 
 import os
 import subprocess

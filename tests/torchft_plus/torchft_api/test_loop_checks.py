@@ -1,4 +1,4 @@
-"""Weights, reductions outside a step, and code that runs in gradient hooks: right as plain torch has it, or refused."""
+"""Weights, reductions outside a step, and code that runs in gradient hooks: they match plain torch or are refused."""
 
 from __future__ import annotations
 

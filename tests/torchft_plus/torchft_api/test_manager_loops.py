@@ -1,4 +1,4 @@
-"""Training loops around a Manager: what is refused, and with which sentence."""
+"""Training loops around a Manager: what is refused, and with which message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a wrapped optimizer and a wrapped model are to whoever holds them."""
+"""How a wrapped optimizer and a wrapped model behave for their callers."""
 
 from __future__ import annotations
 
