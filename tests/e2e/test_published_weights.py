@@ -108,10 +108,14 @@ def test_readers_follow_through_failures_and_a_total_loss(make_cluster: MakeClus
         return quorum_id > before[0] and step == 4 < before[1]
 
     until(lambda: all(map(followed, healthy)), 60, "the readers did not follow the new quorum", cluster)
-    known = {
-        one["hash"] for name in "ab" for one in notes(cluster, name, "state") if one["order"][0] > before[0]
-    }
-    assert all(notes(cluster, name, "took")[-1]["hash"] in known for name in healthy)
+    held = {notes(cluster, name, "took")[-1]["hash"] for name in healthy}
+
+    def known() -> set[str]:
+        """A learner notes its state only after it has published."""
+        states = [one for name in "ab" for one in notes(cluster, name, "state")]
+        return {one["hash"] for one in states if one["order"][0] > before[0]}
+
+    until(lambda: held <= known(), 60, "a reader's weights are no learner's", cluster)
 
 
 def test_whole_tensors_from_fsdp2_with_only_the_read_only_token(make_cluster: MakeCluster) -> None:

@@ -41,8 +41,9 @@ def fail_in(owner: type, method: str) -> None:
 
     def failing(*arguments: object) -> object:
         if order.exists() and next(calls) == 3:
+            number = int(order.read_text())  # The test deletes the order once it sees the note.
             note("failing")
-            os.kill(os.getpid(), int(order.read_text()))
+            os.kill(os.getpid(), number)
         return original(*arguments)
 
     setattr(owner, method, failing)
