@@ -106,6 +106,24 @@ def test_four_replicas() -> None:
     run_ranks(_case, 4, "mixture")
 
 
+def _half_precision(rank: Rank) -> None:
+    """Rank 2 is a joiner. The sums are exact, but neither dtype can hold the factor that turns them into averages."""
+    communicator, votes = rank.communicator(1), rank.communicator(2)
+    values = torch.arange(1.0, 41.0)
+    parameters = [nn.Parameter(torch.zeros(40, dtype=dtype)) for dtype in (torch.bfloat16, torch.float16)]
+    reducer = GradientReducer([(str(one.dtype), one) for one in parameters])
+    reducer.begin(communicator, (1.0, 0.5, 0.0)[rank.rank])
+    for parameter in parameters if rank.rank < 2 else ():
+        parameter.grad = (values * (2 + 4 * rank.rank)).to(parameter.dtype)
+    _finish(reducer, communicator, votes, 1.5)
+    for parameter in parameters:
+        assert torch.equal(parameter.grad, (values.double() * 5 / 1.5).to(parameter.dtype))
+
+
+def test_a_half_precision_average_is_rounded_once_with_or_without_a_local_gradient() -> None:
+    run_ranks(_half_precision, 3)
+
+
 def _weighted(rank: Rank) -> None:
     """Rank 2 is a joiner: zeros, no hooks, nothing counted."""
     communicator, votes = rank.communicator(1), rank.communicator(2)
