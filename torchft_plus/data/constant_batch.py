@@ -161,9 +161,9 @@ class ConstantBatch(Generic[B]):
             if starts:
                 with self._step.computing():
                     self._accumulate([self._load(shard, start) for shard, start in starts.items()])
+            positions |= {str(shard): start + self._stride for shard, start in starts.items()}
             coming = [shard for shard in self._step.coming if str(shard) not in positions]
             self._step.opened(self._opener.advance(coming, committed))
-            positions |= {str(shard): start + self._stride for shard, start in starts.items()}
             own = {"loss": self._loss_sum / (self._tokens or 1), "loss_sum": self._loss_sum}
             outcome = self._manager.finish_step({**scalars(positions), **own}, positions)
             if not (shards := outcome.top_up):

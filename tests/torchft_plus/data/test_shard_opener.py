@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import queue
+import threading
 import time
+from unittest.mock import MagicMock
 
 import pytest
+import torch
 
+from lighthouse.common.messages import Head
+from torchft_plus.data.constant_batch import ConstantBatch
 from torchft_plus.data.shard_opener import ShardOpener
+from torchft_plus.manager.training.outcome import StepOutcome
 
 
 def until_ready(opener: ShardOpener, coming: list[int], positions: dict[str, int]) -> None:
@@ -40,3 +46,25 @@ def test_a_shard_that_is_announced_again_is_opened_again() -> None:
 def test_an_error_reaches_the_training_thread() -> None:
     with pytest.raises(ZeroDivisionError):
         until_ready(ShardOpener(lambda shard, position: shard / position, stride=1), [3], {})
+
+
+def test_a_shard_that_a_top_up_has_read_is_not_opened_again() -> None:
+    """The slow group dies while its shard is being opened here. Opening it again would rewind a reader that is in use."""
+    manager, died, calls = MagicMock(positions={}), threading.Event(), []
+    manager.use_shards.return_value.coming = (1,)
+    outcomes = iter([StepOutcome(Head(0, 0), top_up=(1,)), StepOutcome(Head(1, 1))])
+    manager.finish_step = lambda *_: died.set() or next(outcomes)
+    batch = ConstantBatch(
+        manager,
+        torch.nn.Identity(),
+        2,
+        load=lambda shard, _: calls.append(("load", shard)),
+        count=len,
+        backward=lambda *_: torch.zeros(()),
+        open_shard=lambda shard, _: died.wait(60) and calls.append(("open", shard)),
+        attach=False,
+        per_rank=False,
+    )
+    batch.run(MagicMock(shards=(0,)))
+    batch._opener.wait()
+    assert calls == [("load", 0), ("open", 1), ("load", 1)]
