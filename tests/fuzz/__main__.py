@@ -1,4 +1,4 @@
-"""``python -m fuzz --seeds 0-59``: run loops, and print each outcome and the totals."""
+"""``python -m fuzz --seeds 0-59``: play loops, print what became of each, and count."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What docs/benchmarks.md shows of ``bench straggler`` beside its tables."""
+"""The summary rows of ``bench straggler`` for docs/benchmarks.md."""
 
 from __future__ import annotations
 
