@@ -101,7 +101,7 @@ def tell_events(
 def exchange_events(
     address: str, job_id: str, lines: Sequence[bytes], *, timeout_s: float, security: Security | None = None
 ) -> list[pb.ScaleOrder]:
-    """Like ``tell_events``, and return the orders for the launcher, which the Lighthouse then forgets."""
+    """Like ``tell_events``, and return the orders that the launcher has not answered yet."""
     left = deque((0, line) for line in lines if len(line) <= wire.MAX_EVENT_BYTES)
     while True:
         batch = wire.take_batch(left)

@@ -96,6 +96,16 @@ class RunProgress:
         """Groups that are in sync and commit steps."""
         return [r.replica_id for r in self.replicas.values() if r.committed and r.state is Activity.TRAINING]
 
+    @property
+    def out_of_sync(self) -> frozenset[str]:
+        """Groups that are known to take no steps or to lack the newest state."""
+        in_touch = (
+            Activity.JOINING,
+            Activity.TRAINING,
+            Activity.BUSY,
+        )  # A group is joining after a save, too.
+        return frozenset(name for name, one in self.replicas.items() if one.state not in in_touch)
+
     def apply(self, event: Event) -> None:
         """Process one event."""
         if event.replica_id == "launcher":

@@ -31,6 +31,8 @@ class RunHistory:
         """Why the data cannot follow another number of groups, if a loader has said so."""
         self.min_replica_size = 0
         """The largest that a trainer has reported. A script may set its own."""
+        self._was_alone = False
+        """Whether the run has been scaled to one group, which has no other to compare its digests with."""
         self._hosts: dict[str, None] = {}
         self._plan: Event | None = None
         """The newest ``plan`` event of a trainer, which is used if there is no launcher."""
@@ -96,11 +98,12 @@ class RunHistory:
 
     def summary(self, end: End | None = None, signal: int = 0) -> Summary:
         """Return the summary and verdict. ``end`` defaults to the end that the events show."""
+        has_digests = bool(self.description and self.description.fields.get("digests_expected"))
         summary = summarise(
             self.record,
             end or self.end() or End(False, NO_END if self.record.has_launcher else NO_END_WITHOUT_LAUNCHER),
             steps_wanted=self.steps_wanted,
-            digests_expected=bool(self.description and self.description.fields.get("digests_expected")),
+            digests_expected=has_digests and not self._was_alone,
             signal=signal,
             stragglers=self.charts.stragglers,
         )
@@ -118,6 +121,7 @@ class RunHistory:
                 self._add_group(name)
         elif event.kind == "scale":
             self.scale = event
+            self._was_alone |= len(event.texts("groups")) == 1
             for name in event.texts("groups"):
                 self._add_group(name)
         elif event.kind == "host" and event.text("state") == "added":

@@ -19,7 +19,8 @@ class ScaleOrders:
     """The open orders of one job. Use it in the event loop only."""
 
     def __init__(self) -> None:
-        self._unsent: dict[str, int] = {}
+        self._orders: dict[str, int] = {}
+        self._sent: set[str] = set()
         self._answers: dict[str, asyncio.Future[Event]] = {}
         self._has_launcher = False
 
@@ -34,14 +35,14 @@ class ScaleOrders:
         if len(self._answers) >= _MOST_OPEN:
             raise ValueError("too many scale orders are waiting for the launcher: try again later")
         name, answer = uuid.uuid4().hex, asyncio.get_running_loop().create_future()
-        self._unsent[name], self._answers[name] = replicas, answer
+        self._orders[name], self._answers[name] = replicas, answer
         try:
             await asyncio.wait([answer], timeout=FIRST_CONTACT_S)
             if self._has_launcher:
                 await asyncio.wait([answer], timeout=ANSWER_S - FIRST_CONTACT_S)
         finally:
-            was_taken = self._unsent.pop(name, None) is None
-            del self._answers[name]
+            was_taken = name in self._sent
+            del self._orders[name], self._answers[name]
         if not answer.done():
             raise ValueError(
                 "the launcher has not confirmed the order: see its output, or repeat the command"
@@ -55,9 +56,10 @@ class ScaleOrders:
         return event.text("text")
 
     def take(self) -> list[pb.ScaleOrder]:
-        """Return the orders that the launcher does not have yet, oldest first."""
-        unsent, self._unsent, self._has_launcher = self._unsent, {}, True
-        return [pb.ScaleOrder(id=name, replicas=replicas) for name, replicas in unsent.items()]
+        """Return the unanswered orders, oldest first. They are repeated, because a reply may miss the launcher's deadline."""
+        unanswered = {name: count for name, count in self._orders.items() if not self._answers[name].done()}
+        self._sent, self._has_launcher = set(unanswered), True
+        return [pb.ScaleOrder(id=name, replicas=count) for name, count in unanswered.items()]
 
     def answered(self, event: Event) -> None:
         """Receive a launcher's ``answer`` event."""

@@ -72,7 +72,7 @@ def test_a_slow_group_moves_to_a_spare_that_has_passed_its_check(make_run: MakeR
     assert {host for name in run.names for host in run.life(name)["hosts"]} == {"host_2", "host_3"}
     summary = run.finish()
     assert summary["failures"] == [] and not [text for text in summary["reservations"] if "without" in text]
-    texts = {one["kind"]: one["text"] for one in summary["incidents"]}
+    texts = {one["kind"]: one["text"] for one in reversed(summary["incidents"])}  # The first of each kind.
     assert texts["slow"].startswith("replica_1 is slow") and texts["host_check"].endswith("status 1: no GPU")
     assert len(run.events("launcher", "host_check", host="host_1", passed=True)) == 2
 

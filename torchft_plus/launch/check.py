@@ -129,11 +129,8 @@ def _check_program(run: RunFile) -> None:
     folders = _import_folders(launch.env)
     for name in launch.preload or ():
         _check_module("launch.preload has", name, folders + beside_scripts)
-    for program in launch.restarts.host_check[:1] if launch.is_local else ():
-        if program != "python" and shutil.which(program, path=launch.env.get("PATH")) is None:
-            raise ConfigError(
-                f"launch.host_check: {program} cannot be run: there is no such program, or it is not executable."
-            )
+    if launch.restarts.host_check and launch.is_local:
+        _check_command("launch.host_check", launch.restarts.host_check, launch.env, is_local=True)
     if launch.command:
         _check_command("launch.command", launch.command, launch.env, launch.is_local)
     else:

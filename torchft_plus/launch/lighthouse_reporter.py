@@ -43,6 +43,8 @@ class LighthouseReporter:
         self._lasting: dict[str, Event] = {}
         """The events that describe the run. They are resent with every batch, since the Lighthouse may have restarted."""
         self._orders: deque[pb.ScaleOrder] = deque()
+        self._known_orders: set[str] = set()
+        """The ids in the last reply. The Lighthouse repeats an order until it has the answer."""
         self._pending, self._closing = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._deliver_all, name="lighthouse-reporter", daemon=True)
         self._thread.start()
@@ -103,7 +105,7 @@ class LighthouseReporter:
             )
             lines = [line_of(event) for event in (*lasting, *(one for one in events if one.kind != "run"))]
             try:
-                self._orders += exchange_events(
+                orders = exchange_events(
                     address, self._job_id, lines, timeout_s=_ATTEMPT_S, security=self._security
                 )
             except LighthouseUnreachable:
@@ -111,3 +113,6 @@ class LighthouseReporter:
                 raise
             except (ValueError, LighthouseRefused) as error:
                 logger.debug("The Lighthouse refused the launcher's events: %s", error)
+            else:
+                self._orders += [order for order in orders if order.id not in self._known_orders]
+                self._known_orders = {order.id for order in orders}

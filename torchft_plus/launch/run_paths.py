@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -17,7 +17,7 @@ _Table = TypeVar("_Table", Launch, WorkerPool)
 
 
 def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
-    """Expand what a host needs to start its ranks and workers: their ``env`` and ``command``. Raises ConfigError."""
+    """Expand what a host needs to run its check, ranks and workers: their ``env`` and commands. Raises ConfigError."""
     # These variables differ between ranks, so this process's values would be wrong.
     environment = {name: value for name, value in environment.items() if name not in SET_BY_LAUNCHER}
     paths = Expander(environment)
@@ -25,7 +25,11 @@ def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
     workers = tuple(
         _expand(pool, replace(paths), f"launch.workers[{index}]") for index, pool in enumerate(launch.workers)
     )
-    return replace(run, launch=replace(launch, workers=workers), warnings=(*run.warnings, *paths.warnings))
+    restarts = replace(
+        launch.restarts, host_check=_expand_command(launch.restarts.host_check, paths, "launch.host_check")
+    )
+    launch = replace(launch, workers=workers, restarts=restarts)
+    return replace(run, launch=launch, warnings=(*run.warnings, *paths.warnings))
 
 
 def _expand(table: _Table, paths: Expander, where: str) -> _Table:
@@ -35,7 +39,11 @@ def _expand(table: _Table, paths: Expander, where: str) -> _Table:
         for name, value in table.env.items()
     }
     paths.environment = {**paths.environment, **env}
-    command, key = list(table.command), f"{where}.command"
+    return replace(table, env=env, command=_expand_command(table.command, paths, f"{where}.command"))
+
+
+def _expand_command(words: Sequence[str], paths: Expander, key: str) -> tuple[str, ...]:
+    command = list(words)
     if command:
         command[0] = paths.path(command[0], key)
         kind, script_place = entry_point(command)
@@ -45,7 +53,7 @@ def _expand(table: _Table, paths: Expander, where: str) -> _Table:
             elif kind != "unknown" or not takes_code(command[place - 1]):
                 # A -c after a script is an argument of that script.
                 command[place] = paths.if_path(word, key)
-    return replace(table, env=env, command=tuple(command))
+    return tuple(command)
 
 
 def for_launcher(run: RunFile, environment: Mapping[str, str]) -> RunFile:

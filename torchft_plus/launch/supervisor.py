@@ -206,8 +206,13 @@ class Supervisor:
             self._start_lighthouse()
             self._publish_address()
             self._loop()
-            self._end_workers()
-            return RunResult(self._judge(), self._last_lines | self._workers.last_lines)
+            signals = list(
+                self._signals
+            )  # A later one only hurries the workers, and does not change the result.
+            self._end_workers(min(len(signals), 1))
+            return RunResult(
+                self._judge(signals[0] if signals else 0), self._last_lines | self._workers.last_lines
+            )
         finally:
             self._reporter.close()
             self._end_all()
@@ -237,9 +242,10 @@ class Supervisor:
         if self._policy.is_scaled:
             self._log.emit("scale", groups=self._policy.wanted, reason="by an earlier launcher")
 
-    def _judge(self) -> Summary:
+    def _judge(self, number: int) -> Summary:
+        """Log the end of the run and return its summary. ``number`` is the signal that ended it, or 0."""
         assert self._end is not None
-        end, number = self._end, self._signals[0] if self._signals else 0
+        end = self._end
         if end.finished and not self._history.progress.step:
             end = End(False, "the program ended without a committed step: does it create a Manager?")
         if self._leaves_ranks:
@@ -432,11 +438,16 @@ class Supervisor:
 
     def _scale(self, now_s: float) -> None:
         """Pass scale orders and slow groups to the policy, and its need for hosts to the backend."""
-        least = self._history.min_replica_size
+        least, progress = self._history.min_replica_size, self._history.progress
         for order in self._reporter.take_orders():
-            self._decide(Scale(order.id, order.replicas, self._obstacle_to_scaling(), least), now_s)
-        if slow := self._slow_watch.poll(self._history, self._policy.is_calm(), now_s):
-            self._decide(replace(slow, obstacle=self._obstacle_to_scaling(), least=least), now_s)
+            obstacle = self._obstacle_to_scaling()
+            self._decide(Scale(order.id, order.replicas, obstacle, least, progress.out_of_sync), now_s)
+        slow = self._slow_watch.poll(self._history, self._policy.is_calm(), now_s)
+        if slow and slow.replica_id in self._policy.groups:  # A script may create Managers with other names.
+            obstacle = self._obstacle_to_scaling()
+            self._decide(
+                replace(slow, obstacle=obstacle, least=least, out_of_sync=progress.out_of_sync), now_s
+            )
         if not self._fleet.can_grow:
             return
         demand = self._policy.host_demand(int(1000 * now_s))
@@ -622,13 +633,13 @@ class Supervisor:
             self._log.emit("exit", replica_id="lighthouse", status=max(status, 0), signal=signal_name(status))
             self._observer.say("The Lighthouse died and is being restarted; training continues without it.")
 
-    def _end_workers(self) -> None:
-        """Give the workers the grace period to exit, unless a second signal cuts it short."""
+    def _end_workers(self, most_signals: int) -> None:
+        """Give the workers the grace period to exit, unless the launcher gets more than ``most_signals`` in all."""
         if self._leaves_ranks:
             return
         self._workers.terminate()
         deadline_s = time.monotonic() + self._run.launch.stop_grace_s
-        while (now_s := time.monotonic()) < deadline_s and len(self._signals) < 2:
+        while (now_s := time.monotonic()) < deadline_s and len(self._signals) <= most_signals:
             if self._workers.are_gone(now_s):
                 break
             self._wait()

@@ -86,7 +86,8 @@ class Workers:
             worker: None for worker in self._all.values() if worker.state in ("waiting", "restarting")
         }
         """The workers that need a new process, or a host."""
-        self._is_up: dict[str, bool] = {}
+        known = {_LOCAL, *fleet.hosts}  # An earlier launcher may have released a waiting worker's host.
+        self._is_up = {worker.host: False for worker in self._all.values() if worker.host not in known}
         self._has_news = self._is_ending = False
 
     @property
@@ -221,9 +222,8 @@ class Workers:
         }
         places = ((host, slot) for slot in range(self._layout.slots(pool)) for host in hosts)
         for worker, place in zip(stranded, (one for one in places if one not in taken), strict=False):
-            self._discard(
-                worker
-            )  # If this order is lost, the process is discarded when its host reports it again.
+            # If this order is lost, the process is discarded when its host reports it again.
+            self._discard(worker)
             worker.host, worker.slot = place
 
     def inject(self, name: str, action: str) -> None:

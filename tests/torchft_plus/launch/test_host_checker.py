@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 from launching import eventually
 
-from torchft_plus.config import RunFile
+from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.launch.check import check
 from torchft_plus.launch.host.checker import Checker
+from torchft_plus.launch.run_paths import for_host
 from torchft_plus.pb import host_pb2 as pb
 
 
@@ -36,3 +38,11 @@ def test_the_result_of_a_check(tmp_path: Path, script: str, later_s: float, fail
     eventually(lambda: results.extend(checker.poll(time.monotonic() + later_s)) or results)
     assert results == [("h", pb.CheckResult(check="id", failure=failure))]
     eventually(checker.close)
+
+
+def test_its_paths_are_expanded_and_a_missing_script_is_refused(tmp_path: Path) -> None:
+    launch = {"command": ["true"], "host_check": ["python", "$TOOLS/check.py", "-c", "$HOSTNAME"]}
+    run = for_host(RunFile.from_document(tmp_path, {"launch": launch}), {"TOOLS": str(tmp_path)})
+    assert run.launch.restarts.host_check == ("python", f"{tmp_path}/check.py", "-c", "$HOSTNAME")
+    with pytest.raises(ConfigError, match=r"launch\.host_check: there is no .*check\.py"):
+        check(run, thorough=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import socket
 import threading
@@ -15,8 +16,10 @@ import pytest
 from launching import eventually, launch
 
 from lighthouse.common.messages import Process
+from lighthouse.history.event import Event
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE
+from lighthouse.server.scale_orders import ScaleOrders
 from torchft_plus.launch.host.ports import PortPicker, ephemeral_start
 from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
 
@@ -87,6 +90,30 @@ def test_reports_outlive_a_lighthouse_that_is_down() -> None:
         ("job", "refused", "abc"),  # a refusal is not tried again
         ("job", "replica_2", "abc"),
     ]
+
+
+def test_a_scale_order_arrives_once_although_a_reply_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    orders = ScaleOrders()
+
+    async def replies() -> list[list[pb.ScaleOrder]]:
+        giving = asyncio.ensure_future(orders.give(3))
+        await asyncio.sleep(0)
+        (lost,), *taken = (orders.take() for _ in range(3))
+        orders.answered(Event("launcher", 0, 0.0, "answer", fields={"id": lost.id, "text": "done"}))
+        assert not orders.take() and await giving == "done"
+        return taken
+
+    left = asyncio.run(replies())
+    module = "torchft_plus.launch.lighthouse_reporter"
+    monkeypatch.setattr(f"{module}._POLL_S", 0.01)
+    monkeypatch.setattr(f"{module}.exchange_events", lambda *_, **__: left.pop() if left else [])
+    reporter = LighthouseReporter(lambda: "unused", "job")
+    reporter.forward(Event("launcher", 0, 0.0, "run"))
+    eventually(lambda: not left)
+    reporter.close()
+    got = []
+    eventually(lambda: got.extend(reporter.take_orders()) or got)
+    assert [order.replicas for order in got] == [3]
 
 
 def test_closing_does_not_wait_for_a_lighthouse_that_never_comes() -> None:

@@ -9,6 +9,8 @@ from dataclasses import replace
 import pytest
 from policy_driver import GRACE_MS, LIMITS, STOP, exited, gone, terminated
 
+from lighthouse.history.event import Event
+from lighthouse.history.run import RunHistory
 from torchft_plus.config.restarts import RestartOptions
 from torchft_plus.launch.policy.budgets import HostState
 from torchft_plus.launch.policy.core import RestartPolicy
@@ -86,6 +88,50 @@ def test_groups_that_hold_no_state_go_first_and_a_leaving_group_can_be_called_ba
     assert only(Terminate, run.do(Scale("", 1))) == [Terminate("c"), Terminate("a")]
     assert not only(Start, run.do(Scale("", 3)))
     assert only(Start, run.leave("c")) == [Start("c", ("3",))]
+
+
+def history_of(*events):
+    """The history of the groups a and b, which train together, after these further events."""
+    history = RunHistory()
+    first = [("launcher", "run", {"groups": ["a", "b"], "digests_expected": True})]
+    first += [(name, "commit", {"step": 1, "quorum_id": 1, "contributed": True}) for name in "ab"]
+    for time, (source, kind, fields) in enumerate([*first, *events]):
+        history.add(Event(source, 0, float(time), kind, fields=fields))
+    return history
+
+
+@pytest.mark.parametrize(
+    ("event", "removed"),
+    [
+        (("launcher", "chaos", {"action": "stop", "target": "a"}), "a"),
+        (("b", "quorum", {"quorum_id": 2, "members": ["b"], "in_sync": True}), "a"),
+        (("a", "catching_up", {}), "a"),
+        (("a", "busy", {"activity": "saving"}), "b"),
+    ],
+)
+def test_the_only_group_with_the_newest_state_is_not_removed(event, removed):
+    order = Scale("", 1, out_of_sync=history_of(event).progress.out_of_sync)
+    assert only(Terminate, Run().do(order)) == [Terminate(removed)]
+
+
+def test_a_group_that_is_being_drained_is_removed_first():
+    assert only(Terminate, Run().do(Drained("a"), Scale("", 1))) == [Terminate("a")]
+
+
+def test_a_frozen_group_does_not_count_as_left_after_an_eviction():
+    run = Run("123", running=3, least=2, on_slow="evict")
+    assert not only(Terminate, run.do(Slow("b", 3, True, out_of_sync=frozenset("a"))))
+    assert only(Terminate, run.do(Slow("b", 3, True))) == [Terminate("b")]
+
+
+def test_replicas_do_not_differ_because_the_run_was_scaled_to_one_before_its_first_digest():
+    digests = [("a", "digest", {"step": 1, "quorum_id": 1, "digest": "x"})]
+    scaled, end = ("launcher", "scale", {"groups": ["a"]}), End(True, "")
+    summary = history_of(scaled, *digests).summary(end)
+    assert (summary.exit_code, summary.reservations) == (0, ["the replicas were not compared"])
+    assert history_of(*digests).summary(end).exit_code
+    digests.append(("b", "digest", {"step": 1, "quorum_id": 1, "digest": "y"}))
+    assert history_of(*digests, scaled).summary(end).exit_code
 
 
 @pytest.mark.parametrize(

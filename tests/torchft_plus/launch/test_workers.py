@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import sys
 import time
 from pathlib import Path
@@ -229,6 +230,13 @@ def test_a_successor_keeps_the_processes_hosts_and_budgets(tmp_path: Path) -> No
             check_adoptable(load(tmp_path, f'backend = "agents"\n{other}'), history, tmp_path)
 
 
+def test_a_successor_moves_a_worker_that_waits_for_a_released_host(tmp_path: Path) -> None:
+    first = Hosts(tmp_path, f"{POOL}count = 2", "gh")
+    first.workers.lose("h")
+    running = {name: one for name, one in first.running.items() if one[0] == "g"}
+    assert Hosts(tmp_path, f"{POOL}count = 2", "gn", running).places() == {0: "g0:1", 1: "n0:2"}
+
+
 WORKER = """
 import json, os, signal, sys, time
 name = os.environ["TORCHFT_PLUS_WORKER"]
@@ -292,3 +300,19 @@ def test_workers_are_restarted_alone_and_ended_with_the_run(tmp_path: Path, is_b
         }
         assert violations("launcher", event["kind"], fields) == []
     assert not run.left_behind()
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+def test_a_signal_after_the_last_step_ends_the_wait_for_workers_and_keeps_the_result(tmp_path: Path) -> None:
+    script = "trap 'touch asked' TERM; touch go; while :; do sleep 0.05; done"
+    (gate := tmp_path / "gate").write_text(
+        f'#!/bin/sh\nuntil [ -e go ]; do sleep 0.05; done\nexec {sys.executable} "$@"'
+    )
+    gate.chmod(0o755)
+    more = f'[[launch.workers]]\nname = "deaf"\ncommand = {json.dumps(["sh", "-c", script])}'
+    run = launch(tmp_path, table="stop_grace_s = 600", more=more, program=str(gate), FAKE_TOGETHER="2")
+    eventually((tmp_path / "asked").exists)
+    run.process.send_signal(signal.SIGINT)
+    status, printed = run.finish()
+    assert status == 0 and not run.left_behind(), printed

@@ -60,7 +60,7 @@ from torchft_plus.launch.policy.interface import (
     Unwound,
 )
 from torchft_plus.launch.policy.placement import HostDemand, Placement
-from torchft_plus.launch.policy.scaling import choose, count_of, names_of
+from torchft_plus.launch.policy.scaling import choose, count_of, keeps_training, names_of
 from torchft_plus.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 
 ENDS_THE_RUN = {
@@ -357,7 +357,7 @@ class RestartPolicy:
     # --- scaling, and slow groups ---------------------------------------------------------------------------
 
     def _scale(self, order: Scale) -> None:
-        added, removed = choose(self.groups.values(), order.replicas)
+        added, removed = choose(self.groups.values(), order.replicas, order.out_of_sync)
         # A drained or abandoned group that returns does not change the groups that the run is meant to have.
         changes = bool(removed) or not all(group.is_wanted for group in added)
         if refusal := self._refusal(order, added, changes):
@@ -451,7 +451,8 @@ class RestartPolicy:
         wish = self._options.on_slow
         if wish == "report":
             return "reported", 'launch.on_slow is "report"'
-        if sum(other.trains for other in self.groups.values()) <= max(event.least, self._limits.min_replicas):
+        training = sum(keeps_training(other, event.out_of_sync) for other in self.groups.values())
+        if training <= max(event.least, self._limits.min_replicas):
             return "reported", "too few groups would be left"
         if not group.moved_for_speed and self._placement.has_room(self._now_ms):
             return "replaced", ""

@@ -130,6 +130,8 @@ class Scale:
     """Why the number of groups cannot change, if the supervisor knows a reason."""
     least: int = 1
     """The trainers' own ``min_replica_size``."""
+    out_of_sync: frozenset[str] = frozenset()
+    """The groups that the logs show to be frozen, evicted or behind. Their processes may still be running."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +145,8 @@ class Slow:
     """Whether the others would train on more samples per second without it."""
     obstacle: str = ""
     least: int = 1
-    """These two are as in ``Scale``."""
+    out_of_sync: frozenset[str] = frozenset()
+    """These three are as in ``Scale``."""
 
 
 PolicyEvent = (

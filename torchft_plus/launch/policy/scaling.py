@@ -15,13 +15,20 @@ class Change(NamedTuple):
     removed: list[SupervisedGroup]
 
 
-def choose(groups: Collection[SupervisedGroup], count: int) -> Change:
+def keeps_training(group: SupervisedGroup, out_of_sync: Collection[str]) -> bool:
+    """Return whether the run can rely on the group for its state and its next steps."""
+    return group.trains and not group.incarnation.drained and group.replica_id not in out_of_sync
+
+
+def choose(groups: Collection[SupervisedGroup], count: int, out_of_sync: Collection[str]) -> Change:
     """Return the change after which ``count`` groups run.
 
     Groups that are not training are removed first, and then those with the highest numbers. Groups that are still leaving
     are added first, since they have hosts, and drained or abandoned ones last.
     """
-    live = sorted((group for group in groups if group.is_live), key=lambda group: not group.trains)
+    live = sorted(
+        (group for group in groups if group.is_live), key=lambda group: not keeps_training(group, out_of_sync)
+    )
     others = sorted(
         (group for group in groups if not group.is_live),
         key=lambda group: (group.is_wanted, group.phase is Phase.IDLE),
