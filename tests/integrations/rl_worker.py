@@ -25,9 +25,13 @@ def disturb(manager):
 
     def start():
         step = manager.current_step()
+        if not is_victim and step == OPTIONS["kill"]:
+            (folder / "committed").touch()
         if is_victim and was_killed:
             (folder / "back").touch()
         elif is_victim and step == OPTIONS["kill"]:
+            while not (folder / "committed").exists():  # Otherwise the others may repeat the last step alone.
+                time.sleep(0.002)
             (folder / "killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         elif (
@@ -46,11 +50,12 @@ def disturb(manager):
 
 
 def slow_down_fetches():
-    """Let a fetch last until some steps are recorded."""
+    """Let a fetch last until some steps are recorded. If it lasts longer, the steps slow down, so that it ends in time."""
     fetch_state, record, recorded = System.fetch_state, CatchUp.record, set()
 
     def count(self, optimizers, head=None, *arguments, **named):
         recorded.add(head)
+        time.sleep(0.02 * max(0, len(recorded) - REPLAYED_STEPS - 2) ** 2)
         record(self, optimizers, head, *arguments, **named)
 
     def fetch(*arguments, **named):
@@ -106,8 +111,10 @@ def stock_trainer(manager):
 
     trainer = make_trainer(OPTIONS["algorithm"], OPTIONS["steps"])
     replicate(trainer, manager)
+    initial = [one.detach().clone() for one in trainer.collector.policy.parameters()]
     trainer.train()
-    return {"state": state_of(trainer)}
+    acts_as_at_first = all(map(torch.equal, initial, trainer.collector.policy.parameters()))
+    return {"state": state_of(trainer), "acts_as_at_first": acts_as_at_first}
 
 
 def openrlhf(manager):
@@ -118,9 +125,9 @@ def openrlhf(manager):
 
 if __name__ == "__main__":
     CASE, OPTIONS = sys.argv[1], json.loads(sys.argv[2])
-    if CASE == "openrlhf":
+    if CASE == "openrlhf" or os.environ["WORLD_SIZE"] != "1":
         torch.distributed.init_process_group("gloo")
-    else:
+    if CASE != "openrlhf":
         slow_down_fetches()
     MANAGER = disturb(Manager())
     RESULT = globals()[CASE](MANAGER) | {"obstacles": MANAGER.state.obstacles_to_catch_up()}

@@ -13,7 +13,9 @@ from torch import nn
 from torchrl.collectors import Collector
 from torchrl.envs import GymEnv
 from torchrl.modules import Actor, OneHotCategorical, ProbabilisticActor, ValueOperator
-from torchrl.objectives import A2CLoss, HardUpdate, TD3Loss
+from torchrl.modules.value_norm import PopArtValueNorm
+from torchrl.objectives import A2CLoss, HardUpdate, LossModule, TD3Loss
+from torchrl.trainers.trainers import EarlyStopping, RewardNormalizer
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager
@@ -82,7 +84,7 @@ def test_two_groups_train_like_one_process_with_both_batches():
         )
 
 
-@pytest.mark.parametrize("algorithm", ["dqn", "sac", "td3", "ppo"])
+@pytest.mark.parametrize("algorithm", ["dqn", "sac", "td3", "ppo", "hooks"])
 def test_a_replicated_trainer_follows_the_schedules_of_a_plain_one(manager, algorithm):
     plain, ours = make_trainer(algorithm, 12), make_trainer(algorithm, 12)
     plain.train()
@@ -94,6 +96,10 @@ def test_a_replicated_trainer_follows_the_schedules_of_a_plain_one(manager, algo
 def test_unsupported_trainers_are_refused(manager, tmp_path):
     with pytest.raises(SettingsError, match=r"manager\.save_checkpoint"):
         replicate(make_trainer("dqn", 2, save_trainer_file=tmp_path / "file"), manager)
+    for hook in (EarlyStopping(), RewardNormalizer()):
+        hook.register(trainer := make_trainer("dqn", 2))
+        with pytest.raises(SettingsError, match=type(hook).__name__):
+            replicate(trainer, manager)
     replicate(trainer := make_trainer("dqn", 2), manager)
     with pytest.raises(SettingsError, match="second call"):
         replicate(trainer, manager)
@@ -136,6 +142,52 @@ def test_moments_are_saved_but_never_copied():
     assert loaded.sums.tolist() == [1, 2, 1, 4, 1] and copy.deepcopy(moments) is moments
     with pytest.raises(TypeError, match="CommittedWeights"):
         pickle.dumps(moments)
+
+
+class NormalisedLoss(LossModule):
+    def __init__(self):
+        super().__init__()
+        self.value, self.norm = nn.Parameter(torch.zeros(1)), PopArtValueNorm(shape=1)
+
+    def forward(self, batch):
+        self.norm.update(batch["next", "reward"])
+        error = self.value - self.norm.normalize(batch["next", "reward"])
+        return TensorDict(loss_value=error.square().mean(), loss_size=self.value.square())
+
+
+def test_value_normalisers_are_averaged():
+    def train(group):
+        manager, loss = a_manager(lighthouse, group), losses[group]
+        Learner(manager, loss, torch.optim.SGD(loss.parameters(), 0.1)).update(transitions(group))
+        manager.shutdown()
+
+    losses, plain = [NormalisedLoss(), NormalisedLoss()], NormalisedLoss()
+    with LighthouseServer(bind="127.0.0.1:0", min_replicas=2) as lighthouse, ThreadPoolExecutor(2) as pool:
+        list(pool.map(train, range(2)))
+    plain(torch.cat([transitions(0), transitions(1)]))
+    torch.testing.assert_close([one.norm.state_dict() for one in losses], [plain.norm.state_dict()] * 2)
+
+
+def test_a_shared_buffer_that_the_forward_changes_is_refused(manager):
+    loss = NormalisedLoss()
+    loss.register_buffer("calls", torch.zeros((), dtype=torch.int64))
+    loss.register_forward_pre_hook(lambda *_: loss.calls.data.add_(1) and None)
+    with pytest.raises(SettingsError, match=r"'calls'.*averaged_buffers"):
+        Learner(manager, loss, torch.optim.SGD(loss.parameters(), 0.1)).update(transitions(0))
+
+
+def test_a_collector_gets_the_weights_and_ends_at_the_runs_frame_count(manager, monkeypatch):
+    loss, optimizers, updater = td3()
+    learner, actor = Learner(manager, loss, optimizers, target_updater=updater), loss.actor_network
+    collector = Collector(GymEnv("Pendulum-v1"), td3()[0].actor_network, frames_per_batch=2, total_frames=6)
+    monkeypatch.setattr(Collector, "_orig_policy", actor)  # As if it had copied the policy to another device.
+    for step in range(2):  # The collector misses the first round.
+        learner.update(transitions(step))
+    for round in learner.rounds(collector, updates=2):
+        torch.testing.assert_close(round.data["action"], actor(round.data["observation"]))
+        for batch in round.batches(2):
+            learner.update(batch)
+    assert manager.current_step() == 6
 
 
 def test_a_round_without_any_data_is_collected_again(manager):

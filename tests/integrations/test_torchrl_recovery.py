@@ -79,6 +79,7 @@ def test_ppo_with_a_group_that_is_killed_in_the_middle_of_a_round(
         ("sac", 4),
         ("td3", 5),
         ("ppo", 4),
+        ("hooks", 4),
         *(pytest.param(*one, marks=LONG) for one in [("dqn", 4), ("sac", 5), ("td3", 4), ("ppo", 5)]),
     ],
 )
@@ -86,3 +87,13 @@ def test_a_stock_trainer_keeps_its_targets_and_schedules(tmp_path, algorithm, ki
     results = run(tmp_path, "stock_trainer", algorithm=algorithm, kill=kill, steps=48)
     assert_replayed(tmp_path, results, 48)
     assert results[1][0]["state"]["steps"] == ([24, 48] if algorithm == "td3" else [48])
+    assert not results[1][0]["acts_as_at_first"]
+
+
+@LONG
+def test_groups_of_two_ranks_train_one_model(tmp_path):
+    first, healed = run(tmp_path, "stock_trainer", ranks=2, algorithm="td3", kill=5, steps=48)
+    for one in [*first, *healed]:
+        assert_equal(one["state"], first[0]["state"])
+    assert events(tmp_path, 1, "caught_up") and events(tmp_path, 1, "commit")[-1]["contributed"]
+    assert not events(tmp_path, 1, "replay_rejected") and not events(tmp_path, 0, "divergence")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
@@ -12,6 +13,8 @@ import xxhash
 from tensordict import TensorDictBase
 from torch import nn
 from torch.distributed import ReduceOp
+from torchrl.collectors import BaseCollector
+from torchrl.modules.value_norm import ValueNorm
 from torchrl.objectives import HardUpdate, LossModule
 from torchrl.objectives.utils import TargetNetUpdater
 
@@ -51,8 +54,8 @@ class Learner:
         max_norm: Clip the averaged gradients of each optimizer to this norm.
         max_value: Clip their elements to this value.
         loss_keys: The outputs of ``loss`` to sum. Default: those whose names begin with "loss".
-        averaged_buffers: Glob patterns of the buffers that a forward changes. They are averaged in each update. All
-            other buffers are shared without averaging.
+        averaged_buffers: Glob patterns of the buffers that a forward changes. They are averaged in each update, as
+            are those of a ``ValueNorm``. All other buffers are shared without averaging.
 
     Raises:
         SettingsError: An argument is invalid.
@@ -82,17 +85,24 @@ class Learner:
             raise SettingsError("SharedMoments needs groups of one rank: run more groups instead")
         held = _HeldTensors(loss, loss_keys)
         self._device = next(held.parameters()).device
-        shared = [
-            glob.escape(name)
-            for name, _ in held.named_buffers()
-            if not any(fnmatchcase(name.replace(":", "."), pattern) for pattern in averaged_buffers)
-        ]
+        norms = {id(one) for part in loss.modules() if isinstance(part, ValueNorm) for one in part.buffers()}
+        self._unchecked = {
+            name: buffer
+            for name, buffer in held.named_buffers()
+            if id(buffer) not in norms
+            and not any(fnmatchcase(name.replace(":", "."), pattern) for pattern in averaged_buffers)
+        }
+        """The shared buffers, until a forward has shown that it does not change them."""
         manager.set_rank_local([])
-        self._loss = DistributedDataParallel(manager, held, shared_buffers=shared)
+        self._loss = DistributedDataParallel(
+            manager, held, shared_buffers=[*map(glob.escape, self._unchecked)]
+        )
         # The last optimizer steps in every update, so that its hook can update the targets.
         self._optimizers = [
             (Optimizer(manager, one), delays[one]) for one in sorted(plain, key=lambda one: delays[one] == 1)
         ]
+        _clamp_temperature(loss)
+        self._optimizers[-1][0].register_step_post_hook(lambda *_: _clamp_temperature(loss))
         if target_updater is not None:
             self._optimizers[-1][0].register_step_post_hook(lambda *_: self._update_targets(target_updater))
         for moments in self._moments:
@@ -122,7 +132,7 @@ class Learner:
         for tensor in sums:
             manager.allreduce(tensor, reduce_op=ReduceOp.SUM)
         if weight and manager.is_participating():
-            total, losses = self._loss(batch)
+            total, losses = self._forward(batch)
             total.backward()
         if manager.should_commit():
             for optimizer, delay in self._optimizers:
@@ -154,9 +164,11 @@ class Learner:
         round is yielded again with new data.
 
         Args:
-            source: A collector or another iterable of batches, or a function that returns one batch.
+            source: A collector or another iterable of batches, or a function that returns one batch. A collector's
+                ``update_policy_weights_()`` is called before each collection.
             updates: The number of updates in a round.
-            stop: The number of updates of the whole run. Default: until ``source`` ends.
+            stop: The number of updates of the whole run. Default: one round for each batch of ``source``, if that is a
+                list or a collector with ``total_frames``.
             reseed: Before the first collection, seed torch and the collector from torch's seed, the group, the rank and
                 the step. Groups then see different episodes, and a restarted group does not repeat its own.
 
@@ -166,6 +178,8 @@ class Learner:
         if type(updates) is not int or updates < 1:
             raise SettingsError(f"updates is {updates!r}: give the number of updates in a round, at least 1")
         manager, self._round_updates = self.manager, updates
+        if stop is None and (length := _length_of(source)) is not None:
+            stop = length * updates  # A restarted group's source begins again, and would outlast the others'.
         batches = iter(source) if isinstance(source, Iterable) else iter(source, None)
         while stop is None or manager.current_step() < stop:
             may_act = self.begin()  # A restarted group jumps to the run's step here.
@@ -177,6 +191,9 @@ class Learner:
                     if reseed:
                         self._seed(source)
                         reseed = False
+                    if isinstance(source, BaseCollector):
+                        # It may hold a copy from before the recovery.
+                        source.update_policy_weights_()  # pyright: ignore[reportCallIssue]
                     try:
                         data = next(batches)
                     except StopIteration:
@@ -190,6 +207,18 @@ class Learner:
                     f"round {round_.number} was left before its last update, but all groups must take the same updates: "
                     "loop over round.batches() or round.updates() to the end, also if round.data is None"
                 )
+
+    def _forward(self, batch: TensorDictBase) -> tuple[torch.Tensor, TensorDictBase]:
+        before = {name: buffer.clone() for name, buffer in self._unchecked.items()}
+        result = self._loss(batch)
+        for name, value in before.items():
+            if not torch.allclose(value, self._unchecked[name], rtol=0, atol=0, equal_nan=True):
+                raise SettingsError(
+                    f"the forward of the loss changes the buffer {name.replace(':', '.')!r}, so the groups would differ: "
+                    "add it to the averaged_buffers of Learner"
+                )
+        self._unchecked = {}
+        return result
 
     def _seed(self, source: Source) -> None:
         place = f"{self.manager.replica_id()} {self._settings.group_rank} {self.manager.current_step()}"
@@ -272,7 +301,24 @@ class _HeldTensors(nn.Module):
     def forward(self, batch: TensorDictBase) -> tuple[torch.Tensor, TensorDictBase]:
         losses = self._call(batch)
         keys = self._keys or [key for key in losses.keys() if key.startswith("loss")]  # noqa: SIM118
-        return torch.stack([losses[key] for key in sorted(keys)]).sum(), losses.detach()
+        return torch.stack([losses[key].sum() for key in sorted(keys)]).sum(), losses.detach()
+
+
+def _clamp_temperature(loss: LossModule) -> None:
+    """Apply ``min_alpha`` and ``max_alpha``, which the losses do in place whenever they read the temperature.
+
+    They would otherwise do it in the next forward, which a group without data does not run.
+    """
+    if hasattr(loss, "log_alpha"):
+        with torch.no_grad():
+            for name in ("_alpha", "alpha"):
+                getattr(loss, name, None)
+
+
+def _length_of(source: Source) -> int | None:
+    if isinstance(source, BaseCollector):
+        return len(source) if 0 < getattr(source, "total_frames", 0) < math.inf else None
+    return len(source) if isinstance(source, Sequence) else None
 
 
 def _check_optimizers(

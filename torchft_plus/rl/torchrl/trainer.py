@@ -7,8 +7,12 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from tensordict import TensorDict, TensorDictBase
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 from torchrl.data import SamplerWithoutReplacement
+from torchrl.objectives.utils import TargetNetUpdater
 from torchrl.trainers import trainers as stock
+from torchrl.trainers.algorithms.offline_to_online import OfflineToOnlineTrainer
 from torchrl.trainers.algorithms.td3 import TD3OptimizationStepper
 
 from torchft_plus.manager.settings import SettingsError
@@ -43,12 +47,18 @@ class _Replicated:
         trainer.optim_steps_per_batch = _updates_per_epoch(trainer)
         self._updates = trainer.optim_steps_per_batch * trainer.num_epochs
         # These hooks count this process's calls, and would not run in a group without data.
-        targets = _take_hooks(trainer, stock.TargetNetUpdaterHook)
-        self._schedules = _take_hooks(trainer, stock.LRSchedulerHook)
+        targets = _take_hooks(trainer._post_optim_ops, TargetNetUpdater)
+        if len(targets) > 1 or _take_hooks(trainer._post_steps_ops, TargetNetUpdater):
+            raise SettingsError('replicate supports one target updater, at the stage "post_optim"')
+        self._schedules = [
+            (scheduler, every)
+            for hooks, every in ((trainer._post_optim_ops, 1), (trainer._post_steps_ops, self._updates))
+            for scheduler in _take_hooks(hooks, (LRScheduler, stock.LRSchedulerHook))
+        ]
         self.learner = Learner(
             manager,
             trainer.loss_module,
-            target_updater=targets[0].target_params_updater if targets else None,
+            target_updater=targets[0] if targets else None,
             max_norm=trainer.clip_norm if trainer.clip_grad_norm else None,
             max_value=None if trainer.clip_grad_norm else trainer.clip_norm,
             **_optimization(trainer),
@@ -83,8 +93,20 @@ class _Replicated:
         """Before collecting, bring the trainer's counters and its collector up to date if it has missed rounds."""
         trainer, number = self._trainer, self._manager.current_step() // self._updates
         if number and trainer.collected_frames != (frames := (self._warm_batches + number) * self._frames):
+            missed = (frames - trainer.collected_frames) // self._frames
             trainer.collected_frames, self.collector._frames = frames, frames // trainer.frame_skip
-            trainer._post_steps_hook()  # Advances the exploration, and sends the weights to the collector.
+            for hook, arguments in trainer._post_steps_ops:
+                if isinstance(_stepped_by(hook), nn.Module):  # Exploration that is annealed with each batch.
+                    for _ in range(missed - 1):
+                        hook(**arguments)
+            trainer._post_steps_hook()  # Advances the exploration.
+            for hook, _ in (*trainer._post_optim_ops, *trainer._post_steps_ops):
+                if isinstance(sender := hook.__wrapped__, stock.UpdateWeights):
+                    # Send the weights to the collector now, whatever the interval.
+                    sender.load_state_dict(
+                        {"counter": -1, "last_update_count": -sender.update_weights_interval}
+                    )
+                    sender()
 
     def step(self, trainer: Any, sub_batch: TensorDictBase) -> TensorDictBase:
         """Take the round's next update, if it has one left."""
@@ -102,9 +124,9 @@ class _Replicated:
 
     def _update(self, batch: TensorDictBase | None) -> TensorDictBase | None:
         losses, outcome = self.learner.update(batch), self._manager.last_outcome
-        for hook in () if outcome is None or outcome.refused else self._schedules:
-            if hook.interval == "optim" or self._manager.current_step() % self._updates == 0:
-                hook.scheduler.step()
+        for scheduler, every in () if outcome is None or outcome.refused else self._schedules:
+            if self._manager.current_step() % every == 0:
+                scheduler.step()
         return losses
 
     def _next_batch(self, batch: TensorDictBase) -> TensorDictBase:
@@ -130,7 +152,17 @@ class _Source:
 def _refuse_unsupported(trainer: Any) -> None:
     stepper, collector = trainer.optimization_stepper, trainer.collector
     known = (type(None), stock.DefaultOptimizationStepper, TD3OptimizationStepper)
+    stages = (hooks for name, hooks in vars(trainer).items() if name.endswith("_ops"))
+    hooks = [getattr(hook.__wrapped__, "__self__", hook.__wrapped__) for stage in stages for hook, _ in stage]
     unsupported = {
+        "offline pretraining": isinstance(trainer, OfflineToOnlineTrainer),
+        "a trainer that overrides compute_loss": type(trainer).compute_loss is not stock.Trainer.compute_loss,
+        "EarlyStopping, which would stop one group": any(
+            isinstance(one, stock.EarlyStopping) for one in hooks
+        ),
+        "RewardNormalizer, whose statistics would differ between the groups": any(
+            isinstance(one, stock.RewardNormalizer) for one in hooks
+        ),
         "a second call of replicate": isinstance(collector, _Replicated),
         f"a {type(stepper).__name__}": type(stepper) not in (*known, _Replicated),
         'learner_backend="ray"': trainer.learner_backend != "local",
@@ -172,17 +204,20 @@ def _updates_per_epoch(trainer: Any) -> int:
     return min(filter(None, limits))
 
 
-def _take_hooks(trainer: Any, kind: type) -> list[Any]:
-    """Remove the hooks of this type that run after an update or a batch, and return them."""
-    taken: list[Any] = []
-    for hooks in (trainer._post_optim_ops, trainer._post_steps_ops):
-        found = [entry for entry in hooks if isinstance(entry[0].__wrapped__, kind)]
-        if (
-            found
-            and kind is stock.TargetNetUpdaterHook
-            and (len(found) > 1 or hooks is trainer._post_steps_ops)
-        ):
-            raise SettingsError('replicate supports one TargetNetUpdaterHook, at the stage "post_optim"')
-        hooks[:] = [entry for entry in hooks if entry not in found]
-        taken += [entry[0].__wrapped__ for entry in found]
-    return taken
+def _stepped_by(hook: Any) -> Any:
+    """Return the object whose ``step`` a registered hook calls, directly or through one of TorchRL's classes, or None."""
+    hook = hook.__wrapped__
+    if isinstance(hook, stock.TargetNetUpdaterHook):
+        return hook.target_params_updater
+    if isinstance(hook, stock.LRSchedulerHook):
+        return hook.scheduler
+    return getattr(hook, "__self__", None) if getattr(hook, "__name__", "") == "step" else None
+
+
+def _take_hooks(hooks: list[Any], kind: type | tuple[type, ...]) -> list[Any]:
+    """Remove the hooks that have this type or step an object of it, and return the objects that they step."""
+    found = [
+        hook for hook, _ in hooks if isinstance(hook.__wrapped__, kind) or isinstance(_stepped_by(hook), kind)
+    ]
+    hooks[:] = [entry for entry in hooks if entry[0] not in found]
+    return [_stepped_by(hook) for hook in found]
