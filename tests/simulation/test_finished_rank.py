@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lighthouse.common.timeouts import Timeouts
+from torchft_plus.manager.agent.group_link import LeaderHub
 from torchft_plus.manager.training.outcome import Left, ManagerError
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.simulator.group import Processes
@@ -86,12 +87,21 @@ def test_ranks_that_finish_at_different_times_end_gracefully(late, window, exits
         sleep(trainer._life, 3_000 if trainer._life.name.endswith(f".{late}") else 0)
         raise Left
 
+    def record(hub, rank, command):
+        sent.setdefault((hub, rank), []).append(command.WhichOneof("body"))
+        send(hub, rank, command)
+
+    sent, send = {}, LeaderHub.send
+    monkeypatch.setattr(LeaderHub, "send", record)
     monkeypatch.setattr(StepLoop, "_take", take_slowly)
     monkeypatch.setattr(Trainer, "_step", five_steps)
     monkeypatch.setattr(run.launcher, "report_exit", lambda process: None)
     with run.running():
         assert run.world.scheduler.run(10_000, lambda: len(exits) == 6)
         assert [status for _, status, _ in exits.values()] == [0] * 6
+    # A rank closes its connection after "left". Over TCP, further writes would break it before its goodbye is read.
+    assert len(sent) == 4 and all(bodies.count("rank_finished") <= 1 for bodies in sent.values())
+    assert not any("rank_finished" in bodies[bodies.index("left") :] for bodies in sent.values())
 
 
 @pytest.mark.parametrize("slow", [0, 1])

@@ -93,7 +93,10 @@ class LeaderAgent(Agent):
         self.stands_by = False
         """True while this group is a standby for its predecessor (rule L9). Set like ``has_state``."""
         self._min_replicas: int | None = None
+        self._finished_ranks: set[int] = set()
+        """The ranks that take no more steps. They may still wait for the command to leave."""
         self._gone_ranks: set[int] = set()
+        """The ranks that have said goodbye."""
         self.core: StepCore | None = None
         self._client: LighthouseClient | None = None
         self._mesh: Mesh | None = None
@@ -384,9 +387,7 @@ class LeaderAgent(Agent):
         elif body in ("finished", "bye"):
             if body == "bye":
                 self._gone_ranks.add(rank)
-            if rank:  # The leader's own end makes all ranks leave.
-                finished = pb.Command(rank_finished=pb.RankFinishedCommand(group_rank=rank))
-                self._send_commands([finished] * self._settings.group_world_size)
+            self._rank_finished(rank)
         elif body == "rendezvous":
             self._share(rank, frame.rendezvous)
         elif body == "leave_wanted":
@@ -402,8 +403,20 @@ class LeaderAgent(Agent):
                 self._posted_s.setdefault(rank, self._system.now_s())
             self._carry_out(_give_report(self.core, rank, frame, self._now_ms()))
 
+    def _rank_finished(self, rank: int) -> None:
+        """Notify the group of the first rank that finishes, unless all ranks are leaving anyway.
+
+        A write to a rank that has just closed its connection can break it before its goodbye is read.
+        """
+        leaving = self._closing or (self.core is not None and self.core.ended is not None)
+        if rank and not self._finished_ranks and not leaving:  # The leader's own end makes all ranks leave.
+            finished = pb.Command(rank_finished=pb.RankFinishedCommand(group_rank=rank))
+            self._send_commands([finished] * self._settings.group_world_size)
+        if rank:
+            self._finished_ranks.add(rank)
+
     def _rank_lost(self, rank: int, reason: str) -> None:
-        if not self._closing and rank not in self._gone_ranks:
+        if not self._closing and rank not in self._finished_ranks:
             self.rank_lost(f"rank {rank} was lost: {reason}")
 
     def _on_peer_frame(self, quorum_id: int, rank: int, frame: pb.PeerFrame) -> None:
