@@ -60,11 +60,16 @@ class Probe:
         rank = manager.data_rank()
         self.write("steps", step=step, counter=counter, rank=rank, contributed=outcome.contributed)
         (self.folder / f"committed-{step}").touch()
+        if outcome.contributed:
+            (self.folder / f"contributed-{step}-{self.name}").touch()
         fault = self.faults.get(step)
         if fault == "away":
             with manager.busy("testing"):
                 wait_for(self.folder / f"committed-{step + self.options['absence']}")
         elif fault and not (mark := self.folder / f"fault-{self.name}-{step}").exists():
+            # A survivor that has not committed this step yet might repeat it without this group.
+            processes = outcome.contributors * int(os.environ["WORLD_SIZE"])
+            wait_until(lambda: len(list(self.folder.glob(f"contributed-{step}-*"))) >= processes)
             mark.touch()
             os.kill(os.getpid(), getattr(signal, fault))
         if step == self.options.get(
@@ -88,9 +93,13 @@ class Probe:
 
 
 def wait_for(path):
+    wait_until(path.exists)
+
+
+def wait_until(condition):
     deadline = time.monotonic() + 100
-    while not path.exists():
-        assert time.monotonic() < deadline, path
+    while not condition():
+        assert time.monotonic() < deadline, condition
         time.sleep(0.02)
 
 
