@@ -111,6 +111,16 @@ class DonorConnection(Connection):
         self._stream.write([self._request("GET", f"/manifest?{self._reader}&wait_ms={wait_ms}")])
         return self._answer(MAX_JSON_BYTES)
 
+    def renew(self) -> None:
+        """Renew the donor's pin of the version, by releasing an empty range.
+
+        Raises:
+            DonorRefusal: The donor no longer has the version.
+            OSError: The connection broke or stalled.
+        """
+        self._stream.write([self._request("POST", f"/release?{self._reader}&start=0&end=0")])
+        self._answer(0)
+
     def ask(self, start: int, end: int, released: Sequence[tuple[int, int]]) -> None:
         """Request the bytes ``[start, end)`` of the data.
 

@@ -7,7 +7,8 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from lighthouse.common.messages import Head
@@ -115,6 +116,27 @@ def fetch_state(
         on_bytes=on_bytes,
     )
     return fetch.run(cancel or threading.Event())
+
+
+@contextmanager
+def _kept_alive(connection: DonorConnection, interval_s: float) -> Generator[None]:
+    """Keep an unused connection and its donor's pin from expiring. Comparing a large state can outlast both."""
+    done = threading.Event()
+
+    def renew() -> None:
+        try:
+            while not done.wait(interval_s):
+                connection.renew()
+        except (OSError, StateError):
+            connection.abort()  # Its worker reconnects, and reports the error if it persists.
+
+    thread = threading.Thread(target=renew, name="state-fetch-renew", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,7 +338,8 @@ class _Fetch:
         connection = self.connect(address)
         try:
             text = connection.manifest(max(0, min(left_ms, self._stall_ms // 2)))
-            self._accept(address, parse_manifest(text, self._head))
+            with _kept_alive(connection, self.stall_s / 2):
+                self._accept(address, parse_manifest(text, self._head))
             return connection
         except BaseException:
             self.disconnect(connection)
