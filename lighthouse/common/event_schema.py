@@ -79,6 +79,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     },
     "not_compared": {"reason": str},
     "fixed_split": {"reason": str},
+    "own_share": {"loader": str, "groups": int},
     "ordered": {"order": str},
     "left": {"reason": str},
     "fatal": {"reason": str, "status": int | None},

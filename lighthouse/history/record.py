@@ -9,6 +9,7 @@ from lighthouse.history.absences import KEPT, Absences
 from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind, is_crash_while_leaving
+from lighthouse.history.shares import OwnShares
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.workers import WorkerRecords
 
@@ -48,6 +49,7 @@ class RunRecord:
         self.absences = Absences("sync" if steps_per_commit > 1 else "step")
         self.digests = Digests()
         self.workers = WorkerRecords()
+        self.shares = OwnShares()
         self.incidents: dict[str, Incident] = {}
         self.groups: set[str] = set()
         self.step = 0
@@ -98,6 +100,7 @@ class RunRecord:
         if not self.workers.add(event):
             self.absences.add(event)
         self.digests.add(event)
+        self.shares.add(event)
         self._follow_survivors(event)
         self._follow_leavers(event)
         if event.kind == "chaos":

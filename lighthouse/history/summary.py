@@ -188,7 +188,7 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
         found.append("the replicas were not compared")
     if record.unseen_events:
         found.append(f"{record.unseen_events} events were dropped in transit")
-    return found + record.workers.reservations() + summary.missed_faults
+    return found + record.shares.reservations() + record.workers.reservations() + summary.missed_faults
 
 
 def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:

@@ -62,6 +62,8 @@ def test_two_to_four_to_three_groups(make_run: Callable[..., ClusterRun], tmp_pa
     text = (ROOT / "configs/llama3_debug_cpu.toml").read_text().partition("[launch]")[0]
     text = text.replace("steps = 120", "steps = 100000").replace("seq_len = 64", "seq_len = 32")
     keys = 'semi_sync_method = "diloco"\nsync_steps = 2' if batch == "diloco" else f'batch = "{batch}"'
+    if batch == "constant":  # Under load, balancing could leave a group without a shard.
+        keys += "\nbalance = false"
     (tmp_path / "run.toml").write_text(
         f'{text}{keys}\n[launch]\nreplicas = 2\nmax_replicas = 4\nfolder = "run"\n'
         'command = ["python", "recorder.py", "--job.config_file", "run.toml"]\n'
@@ -73,7 +75,8 @@ def test_two_to_four_to_three_groups(make_run: Callable[..., ClusterRun], tmp_pa
         return max(later - earlier for earlier, later in pairwise(times) if later > since)
 
     def scale(count: int) -> None:
-        run.tool("scale", str(count), "--address", str(run.folder))
+        reply = run.tool("scale", str(count), "--address", str(run.folder))
+        assert ("ConstantBatch" in reply) == (batch != "constant" and count < 4)
         since, run.names = run.events("launcher", "scale")[-1]["time"], [f"replica_{i}" for i in range(count)]
         run.until(
             lambda: all(run.events(f"{name}.0", "commit", since) for name in run.names), "all groups", 300
@@ -97,6 +100,8 @@ def test_two_to_four_to_three_groups(make_run: Callable[..., ClusterRun], tmp_pa
     assert sorted(one["replica_id"] for one in summary["failures"]) == ["replica_2", "replica_3"], (
         "only the kills"
     )
+
+    assert any("shares" in text for text in summary["reservations"]) == (batch != "constant")
 
     lines = [
         json.loads(line) for file in tmp_path.glob("*.batches") for line in file.read_text().splitlines()

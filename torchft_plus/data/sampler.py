@@ -38,7 +38,7 @@ class DistributedSampler(TorchSampler[Any]):
         **kwargs: Any,
     ) -> None:
         rank, ranks = rank_in_group(group_rank, num_replicas)
-        note_untracked_split("DistributedSampler")
+        note_untracked_split("DistributedSampler", num_replica_groups)
         self.global_rank = ranks * replica_rank + rank
         self.global_world_size = ranks * num_replica_groups
         super().__init__(dataset, num_replicas=self.global_world_size, rank=self.global_rank, **kwargs)

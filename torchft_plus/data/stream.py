@@ -11,6 +11,7 @@ from torchft_plus.data.committed import CommittedData, FollowedManager, Read
 from torchft_plus.data.loader import NamedManager
 from torchft_plus.data.place import declare_fixed_split, group_in_run
 from torchft_plus.manager.training.readers import ReaderState
+from torchft_plus.process.scaling import declare_own_share
 
 
 class CommittedStream(CommittedData):
@@ -72,6 +73,8 @@ class CommittedStream(CommittedData):
         if epochs is not None:  # The run would wait for ever for the share of a group that is not running.
             advice = "pass epochs=None, or use CommittedDataLoader or ConstantBatch"
             declare_fixed_split(manager.events, "a CommittedStream with a number of epochs", groups, advice)
+        else:
+            declare_own_share(manager.events, "CommittedStream", groups)
         names = [f"{name}: stream of group {i} of {groups}" for i in range(groups)]
         stateful = hasattr(batches, "state_dict") and hasattr(batches, "load_state_dict")
         self._checked = CheckedReader(

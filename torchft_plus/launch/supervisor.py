@@ -22,6 +22,7 @@ from lighthouse.common.security import Security
 from lighthouse.history.event import Event
 from lighthouse.history.faults import is_crash_while_leaving
 from lighthouse.history.run import RunHistory
+from lighthouse.history.shares import OwnShares
 from lighthouse.history.summary import Summary
 from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.config import RunFile
@@ -183,6 +184,7 @@ class Supervisor:
         self._hosts = HostWatch(run, self._incarnations, self._log, self._on_host)
         self._follows_plan = chaos is not None
         history.fixed_split = history.fixed_split or saved.get("fixed_split", "")
+        history.record.shares.merge(OwnShares(**saved.get("shares", {})))
         history.min_replica_size = max(history.min_replica_size, saved.get("min_replica_size", 0))
         self._signals: list[int] = []
         self._last_lines: dict[str, list[str]] = {}
@@ -303,6 +305,7 @@ class Supervisor:
             "policy": self._policy.save(self._offset_ms),
             "incarnations": self._incarnations.save(),
             "fixed_split": self._history.fixed_split,
+            "shares": asdict(self._history.record.shares),
             "min_replica_size": self._history.min_replica_size,
         }
         try:
@@ -441,7 +444,10 @@ class Supervisor:
         least, progress = self._history.min_replica_size, self._history.progress
         for order in self._reporter.take_orders():
             obstacle = self._obstacle_to_scaling()
-            self._decide(Scale(order.id, order.replicas, obstacle, least, progress.out_of_sync), now_s)
+            warning = self._history.record.shares.warning(order.replicas)
+            self._decide(
+                Scale(order.id, order.replicas, obstacle, least, progress.out_of_sync, warning), now_s
+            )
         slow = self._slow_watch.poll(self._history, self._policy.is_calm(), now_s)
         if slow and slow.replica_id in self._policy.groups:  # A script may create Managers with other names.
             obstacle = self._obstacle_to_scaling()

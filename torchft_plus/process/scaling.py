@@ -19,19 +19,26 @@ def starting_groups() -> int | None:
     return int(text) if text.isdecimal() else None
 
 
-_untracked: set[str] = set()
-
-
-def note_untracked_split(sampler: str) -> None:
-    """Record that ``sampler``, which has no Manager, splits the data for a fixed number of groups."""
+def declare_own_share(events: EventLog, loader: str, groups: int) -> None:
+    """Report to the launcher that ``loader`` leaves data unread while fewer than ``groups`` groups are running."""
     if os.environ.get("TORCHFT_PLUS_LAUNCHED"):
-        _untracked.add(sampler)
+        events.emit("own_share", loader=loader, groups=groups)
+
+
+_untracked: set[tuple[str, int]] = set()
+
+
+def note_untracked_split(sampler: str, groups: int) -> None:
+    """Record that ``sampler``, which has no Manager, splits the data for ``groups`` groups."""
+    if os.environ.get("TORCHFT_PLUS_LAUNCHED"):
+        _untracked.add((sampler, groups))
 
 
 def report_untracked_splits(events: EventLog) -> None:
     """Make the launcher refuse to scale a run with such a sampler. If the run file asks for scaling, only warn."""
     while _untracked:
-        text = f"{_untracked.pop()} skips the samples of groups that are not running"
+        sampler, groups = _untracked.pop()
+        text = f"{sampler} skips the samples of groups that are not running"
         if starting_groups() is None:
             events.emit(
                 "fixed_split", reason=f"{text}: set launch.max_replicas before the run starts to accept that"
@@ -41,3 +48,4 @@ def report_untracked_splits(events: EventLog) -> None:
                 "%s", text := f"{text}: CommittedDataLoader and ConstantBatch train on all of them"
             )
             events.emit("warning", text=text)
+            declare_own_share(events, sampler, groups)

@@ -60,15 +60,20 @@ def test_a_batch_that_did_not_count_is_given_again_and_a_skipped_one_is_told(
 
 
 @pytest.mark.parametrize(
-    ("loader", "starting", "kind"),
+    ("loader", "starting", "kinds"),
     [
-        ("DistributedSampler", "", "fixed_split"),
-        ("DistributedSampler", "1", "warning"),
-        ("EpochDataLoader", "1", "fixed_split"),
+        ("DistributedSampler", "", ["fixed_split"]),
+        ("DistributedSampler", "1", ["warning", "own_share"]),
+        ("EpochDataLoader", "1", ["fixed_split"]),
     ],
 )
 def test_the_launcher_learns_of_data_that_cannot_follow_a_scaled_run(
-    manager: Manager, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loader: str, starting: str, kind: str
+    manager: Manager,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    loader: str,
+    starting: str,
+    kinds: list[str],
 ) -> None:
     monkeypatch.setenv("TORCHFT_PLUS_LAUNCHED", "1")
     monkeypatch.setenv("TORCHFT_PLUS_STARTING_GROUPS", starting)
@@ -81,7 +86,7 @@ def test_the_launcher_learns_of_data_that_cannot_follow_a_scaled_run(
     model(torch.ones(1)).backward()
     optimizer.step()
     lines = (tmp_path / "replica_0.0.jsonl").read_text().splitlines()
-    assert [json.loads(line)["kind"] for line in lines if loader in line] == [kind]
+    assert [json.loads(line)["kind"] for line in lines if loader in line] == kinds
 
 
 def test_a_batch_that_was_drawn_for_another_position_does_not_count(manager: Manager) -> None:

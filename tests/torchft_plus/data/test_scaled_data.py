@@ -68,19 +68,19 @@ def test_without_an_end_no_share_falls_behind_and_no_step_is_idle(make_world, ru
 
 
 @pytest.mark.parametrize(
-    ("make", "starting", "is_fixed"),
+    ("make", "starting", "kinds"),
     [
-        (lambda manager: CommittedDataLoader(manager, Numbers(8), groups=4), "", True),
-        (lambda manager: CommittedDataLoader(manager, Numbers(8), groups=4), "4", False),
-        (lambda manager: CommittedStream(manager, [1], groups=4), "4", True),
-        (lambda manager: CommittedStream(manager, [1], groups=4, epochs=None), "2", False),
+        (lambda manager: CommittedDataLoader(manager, Numbers(8), groups=4), "", ["fixed_split"]),
+        (lambda manager: CommittedDataLoader(manager, Numbers(8), groups=4), "4", []),
+        (lambda manager: CommittedStream(manager, [1], groups=4), "4", ["fixed_split"]),
+        (lambda manager: CommittedStream(manager, [1], groups=4, epochs=None), "2", ["own_share"]),
     ],
 )
-def test_a_loader_that_cannot_follow_says_so(monkeypatch, make, starting, is_fixed):
+def test_a_loader_that_cannot_follow_says_so(monkeypatch, make, starting, kinds):
     monkeypatch.setenv("TORCHFT_PLUS_LAUNCHED", "1")
     monkeypatch.setenv(STARTING_GROUPS_VARIABLE, starting)
     make(manager := FakeManager(0, {}, True))
-    assert [kind for kind, _ in manager.events.emitted] == ["fixed_split"] * is_fixed
+    assert [kind for kind, _ in manager.events.emitted] == kinds
 
 
 def test_a_stream_that_would_wait_for_missing_groups_is_rejected_at_the_start(monkeypatch):

@@ -291,3 +291,33 @@ def test_a_successor_scales_as_its_predecessor_would(seed, monkeypatch):
         )
         placed = [host for one in run.groups.values() for host in one.host_names]
         assert sorted(placed + run._placement._spares.names) == list("12345")
+
+
+@pytest.mark.parametrize(
+    ("shares", "sizes", "is_unread"),
+    [
+        (4, [2], True),
+        (4, [2, 4], True),
+        (4, [4, 3, 4], True),
+        (4, [4], False),
+        (0, [2], False),
+        (1, [2], False),
+    ],
+)
+def test_shares_that_no_group_reads_are_a_reservation(shares, sizes, is_unread):
+    history, successor = RunHistory(), RunHistory()
+    for index, size in enumerate(sizes):
+        fields = {"groups": list("abcd"[:size])} | ({} if index else {"max_replicas": 4})
+        history.add(Event("launcher", 0, 0.0, "scale" if index else "run", fields=fields))
+    if shares:
+        history.add(Event("a", 0, 1.0, "own_share", fields={"loader": "Reader", "groups": shares}))
+    successor.record.shares.merge(history.record.shares)
+    for one in (history, successor):
+        assert sum("Reader" in text for text in one.summary(End(True, "")).reservations) == is_unread
+
+
+@pytest.mark.parametrize("count", [3, 4])
+def test_the_answer_warns_of_shares_that_no_group_will_read(count):
+    shares = history_of(("a", "own_share", {"loader": "Reader", "groups": 4})).record.shares
+    (answer,) = emitted("answer", Run().do(Scale("x", count, warning=shares.warning(count))))
+    assert not answer["refused"] and ("ConstantBatch" in answer["text"]) == (count < 4)

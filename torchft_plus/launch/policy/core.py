@@ -372,6 +372,8 @@ class RestartPolicy:
             text = f"scaling to {count_of(order.replicas, 'group')}: {names_of(added or removed)} will "
             text += "join as soon as possible" if added else "leave after the current step"
             self._announce("by an operator")
+        if order.warning:
+            text += f". Warning: {order.warning}"
         for group in removed:
             self._remove(group)
         self._effects.append(Emit("answer", {"id": order.id, "refused": False, "text": text}))

@@ -132,6 +132,8 @@ class Scale:
     """The trainers' own ``min_replica_size``."""
     out_of_sync: frozenset[str] = frozenset()
     """The groups that the logs show to be frozen, evicted or behind. Their processes may still be running."""
+    warning: str = ""
+    """Added to the answer if the order is accepted."""
 
 
 @dataclass(frozen=True, slots=True)

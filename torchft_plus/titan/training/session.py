@@ -24,6 +24,7 @@ from torchft_plus.manager import survivor
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Ended, Left
 from torchft_plus.process import standby
+from torchft_plus.process.scaling import declare_own_share
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.seam import connect, peers_hold_state
@@ -166,6 +167,8 @@ class Session:
                 manager.events.emit(
                     "plan", steps_wanted=self.port.total_steps // window, steps_per_commit=window
                 )
+            if dist.get_rank() == 0 and not self.plugin.fault_tolerance.batching.is_constant:
+                declare_own_share(manager.events, "TorchTitan's data loader", self.plugin.group_size)
             for text in self._disk.warnings:
                 self.context.warn(text)
             if self.relies_on_peers:
