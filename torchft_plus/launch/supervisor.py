@@ -456,7 +456,8 @@ class Supervisor:
             )
         if not self._fleet.can_grow:
             return
-        demand = self._policy.host_demand(int(1000 * now_s))
+        # Kubernetes recreates a lost pod by itself, but a SLURM job does not get a failed node back.
+        demand = self._policy.host_demand(int(1000 * now_s), self._run.launch.cluster.backend == "slurm")
         self._fleet.acquire(demand.missing)
         for spares, most in demand.surplus:
             if released := self._fleet.release(self._workers.unused(spares), most):

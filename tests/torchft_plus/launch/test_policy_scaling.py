@@ -321,3 +321,15 @@ def test_the_answer_warns_of_shares_that_no_group_will_read(count):
     shares = history_of(("a", "own_share", {"loader": "Reader", "groups": 4})).record.shares
     (answer,) = emitted("answer", Run().do(Scale("x", count, warning=shares.warning(count))))
     assert not answer["refused"] and ("ConstantBatch" in answer["text"]) == (count < 4)
+
+
+def test_a_lost_host_of_a_scaled_run_is_requested_again():
+    run = Run("12", grows=True)
+    run.do(Scale("", 3), HostAdded("3"), HostUp("3"), Progressed("c"))
+    run.do(HostLost("3", False), gone("c"))
+    assert (run.host_demand(run.now_ms).missing, run.host_demand(run.now_ms, True).missing) == (0, 1)
+    run.do(HostAdded("4"))
+    demand = run.host_demand(run.now_ms, True)
+    assert (demand.missing, demand.surplus) == (0, ()), "the new host is kept while its agent starts"
+    assert only(Start, run.do(HostUp("4"), after_ms=GRACE_MS)) == [Start("c", ("4",))]
+    assert run.host_demand(run.now_ms, True).missing == 0

@@ -183,9 +183,14 @@ class RestartPolicy:
         """The groups that are meant to run."""
         return [name for name, group in self.groups.items() if group.is_wanted]
 
-    def host_demand(self, now_ms: int) -> HostDemand:
-        """Return what the backend should add or may take back. A run that was never scaled keeps its hosts."""
-        return self._placement.demand(now_ms) if self.is_scaled and not self._ending else HostDemand(0, ())
+    def host_demand(self, now_ms: int, replace_lost: bool = False) -> HostDemand:
+        """Return what the backend should add or may take back. A run that was never scaled keeps its hosts.
+
+        With ``replace_lost``, the lost hosts that groups are waiting for count as missing.
+        """
+        if not self.is_scaled or self._ending:
+            return HostDemand(0, ())
+        return self._placement.demand(now_ms, replace_lost)
 
     @property
     def is_stopping(self) -> bool:

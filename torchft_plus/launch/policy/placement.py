@@ -96,9 +96,12 @@ class Placement:
         """Forget a spare."""
         self._spares.remove(self.hosts.pop(name))
 
-    def demand(self, now_ms: int) -> HostDemand:
+    def demand(self, now_ms: int, replace_lost: bool) -> HostDemand:
         """Return what the backend should add, or may take back."""
         needed, wanted = self._needed(), self._options.spare_hosts
+        if replace_lost:
+            waiting = (group for group in self.groups.values() if group.phase in WAITS)
+            needed += sum(host.state is HostState.LOST for group in waiting for host in group.hosts)
         usable = tuple(host.name for host in self._usable(now_ms))
         others = tuple(name for name in self._spares.names if name not in usable)
         beyond = len(usable) + len(others) - needed - wanted
