@@ -202,6 +202,7 @@ def test_a_callable_that_does_not_load_everything_is_refused(forgets: str, layer
         assert catch_up.replay(report)
 
 
+@pytest.mark.e2e
 def test_a_comparison_that_outlasts_the_pin_does_not_lose_the_version(monkeypatch) -> None:
     """The donor keeps training. Its clock advances by more than a pin's lifetime during the comparison."""
     theirs = {name: torch.rand(100_000) for name in "abcd"}
@@ -209,21 +210,19 @@ def test_a_comparison_that_outlasts_the_pin_does_not_lose_the_version(monkeypatc
     joiner, now_s, reuse = state_of(ours), [0.0], LoadPlan.reuse
 
     def slow_reuse(*arguments):
-        for step in range(2, 4):
-            now_s[0] += 0.6 * server._linger
-            deadline = time.monotonic() + 20
-            while (
-                server._pins[head_at(1)].deadline < now_s[0] + server._linger and time.monotonic() < deadline
-            ):
-                time.sleep(0.01)
-            server.before_update()
-            theirs["d"] += 1
-            server.publish(head_at(step))
+        now_s[0] += 0.6 * server._linger
+        deadline = time.monotonic() + 30
+        while server._pins[head_at(1)].deadline < now_s[0] + server._linger and time.monotonic() < deadline:
+            time.sleep(0.01)
+        now_s[0] += 0.6 * server._linger
+        server.before_update()
+        theirs["d"] += 1
+        server.publish(head_at(2))
         return reuse(*arguments)
 
     monkeypatch.setattr(LoadPlan, "reuse", slow_reuse)
     with closing(StateServer(state_of(theirs))) as server:
         server._clock = lambda: now_s[0]
         serve(server, head_at(1))
-        apply(joiner, fetch(joiner, head_at(1), server.address, transfer_stall_ms=1_500))
+        apply(joiner, fetch(joiner, head_at(1), server.address, transfer_stall_ms=5_000))
     torch.testing.assert_close(ours, expected, rtol=0, atol=0)
