@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from lighthouse.history.event import Event
 from lighthouse.history.units import transfer
@@ -99,6 +99,8 @@ class Timeline:
         self.unaffected_step = failure.step
         """The group has contributed to every step up to this one, with no sign that the failure has reached it."""
         self._unit = unit
+        self._exited = ""
+        """The incarnation whose exit the launcher has logged."""
         self._quorum_id: int | None = None
         self._fetched: list[Event] = []
 
@@ -113,6 +115,10 @@ class Timeline:
                 self._of_others(event)
         elif self.runs_on or self.has("woken") or self.has("restarted"):
             self._of_victim(event)
+        elif event.kind == "start" and self._exited not in ("", event.text("incarnation")):
+            # The launcher logs "spawn" when a host reports the process, which a forked rank can overtake.
+            self._mark("restarted", event)
+            self._of_victim(event)
         elif event.kind == "commit" and event.did_its_part and not self.has("detected"):
             self.unaffected_step += event.integer("step") == self.unaffected_step + 1
 
@@ -122,11 +128,16 @@ class Timeline:
 
     def _of_launcher(self, event: Event) -> None:
         if event.kind == "exit" and event.fields.get("first"):
+            self._exited = event.text("incarnation")
             self._mark("detected", event)
         elif event.kind == "host":
             self._mark("detected", event, f"host {event.text('host')}")
         elif event.kind == "spawn":
-            self._mark("restarted", event, event.text("start"))
+            self._mark("restarted", event)
+            self.failure.moments = [
+                replace(one, note=one.note or event.text("start")) if one.name == "restarted" else one
+                for one in self.failure.moments
+            ]
         elif event.text("action") == "resume":
             self._mark("woken", event)
 

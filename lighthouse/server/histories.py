@@ -6,6 +6,7 @@ import asyncio
 import heapq
 import itertools
 import logging
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
@@ -35,6 +36,17 @@ FOLDED_AT_ONCE = 100
 class _Sender:
     clock: ClockOffset = field(default_factory=ClockOffset)
     next_line: int = 0
+    latest: dict[int, tuple[float, float]] = field(default_factory=dict[int, tuple[float, float]])
+    """The time of each rank's newest event, by the sender's clock and by ours."""
+
+    def local_time(self, event: Event) -> float:
+        """Return the event's time by this host's clock. A better estimate of the offset never reorders a rank's events."""
+        local_s = min(event.time + self.clock.offset_s, time.time())
+        sent_s, before_s = self.latest.get(event.group_rank, (-math.inf, -math.inf))
+        if event.time >= sent_s:
+            local_s = max(local_s, before_s)
+            self.latest[event.group_rank] = event.time, local_s
+        return local_s
 
 
 class JobHistory:
@@ -77,7 +89,7 @@ class JobHistory:
             if event.kind == "run":
                 self._describe(event)
             elif process is None or self._newest.get(process.replica_id, process) == process:
-                self._hold(replace(event, time=min(event.time + sender.clock.offset_s, time.time())))
+                self._hold(replace(event, time=sender.local_time(event)))
 
     def fold(self) -> bool:
         """Add a batch of the events that are due to the history. Return True if more may be due."""

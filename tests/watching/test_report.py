@@ -254,3 +254,20 @@ def test_the_dashboard_and_the_rules_ask_for_metrics_that_there_are(tmp_path: Pa
     assert set(re.findall(r"torchft_plus_\w+", asked)) <= set(
         re.findall(r"^torchft_plus_\w+", there, re.MULTILINE)
     )
+
+
+def test_a_slow_first_batch_does_not_reorder_a_senders_events(monkeypatch) -> None:
+    """The first batch makes the sender's clock seem 0.2 s late, and the second corrects that."""
+    job, now_s = histories.JobHistory(), [1000.2]
+    monkeypatch.setattr(histories.time, "time", lambda: now_s[0])
+
+    def send(sent_s: float, *events: dict) -> None:
+        lines = tuple((0, json.dumps({"process": "launcher", **one}).encode()) for one in events)
+        job.received(None, wire.Events(0, lines, sent_s))
+
+    run = {"time": 999.0, "kind": "run", "groups": ["a"], "workers": ["w"]}
+    send(1000.0, run, {"time": 1000.0, "kind": "worker", "name": "w", "state": "starting"})
+    send(1000.2, {"time": 1000.1, "kind": "worker", "name": "w", "state": "running"})
+    now_s[0] = 1010.0
+    job.fold()
+    assert job.run.record.workers["w"].state == "running"

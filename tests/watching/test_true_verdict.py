@@ -238,3 +238,16 @@ def test_a_group_without_a_manager_is_reported_once_within_a_minute():
     watch.feed(event("with_manager", 5, "start"), 5)
     (warning,) = filter(None, map(watch.warning, range(60)))
     assert "without_manager" in warning and "with_manager" not in warning and not watch.warning(999)
+
+
+def test_a_rank_that_starts_before_the_launcher_logs_its_spawn_keeps_its_timeline():
+    early = [
+        event("launcher", 5.1, "exit", replica_id="b", rank=0, signal="SIGKILL", first=True, incarnation="1"),
+        event("b", 5.2, "start", incarnation="2"),
+        event("b", 5.3, "quorum", quorum_id=2, in_sync=False, members=AB),
+        event("launcher", 5.4, "spawn", replica_id="b", life=2, incarnation="2", start="zygote"),
+    ]
+    (failure,) = summary_of(start(), steps(1, 5), early, steps(6, 9, quorum_id=2), finish()).failures
+    moments = {one.name: (round(one.after_s, 3), one.note) for one in failure.moments}
+    assert (moments["restarted"], moments["program up"]) == ((0.1, "zygote"), (0.1, ""))
+    assert moments["in a quorum"][0] == 0.2

@@ -22,7 +22,7 @@ def test_a_killed_group_comes_back_alone_and_the_run_is_good(tmp_path: Path) -> 
     assert (failure["replica_id"], failure["injected"], failure["healed"]) == ("replica_1", True, True)
     moments = {moment["name"]: moment["after_s"] for moment in failure["moments"]}
     assert (
-        moments["detected"] < moments["restarted"] < moments["program up"] < moments["joiner's first commit"]
+        moments["detected"] < moments["restarted"] <= moments["program up"] < moments["joiner's first commit"]
     )
     assert moments["detected"] < 0.5
     assert (summary["steps"], summary["loss"], summary["lost_steps"]) == (40, 3.0, [])
