@@ -78,7 +78,10 @@ def test_the_sentinels_cost_is_paired_and_its_own_time_a_share() -> None:
 @pytest.mark.parametrize(
     "path",
     sorted(ROOT.glob("scripts/benchmarks/*/*_members.py"))
-    + sorted(ROOT.glob("scripts/benchmarks/*/*worker.py")),
+    # tests/integrations imports the worker that needs the training frameworks.
+    + sorted(
+        path for path in ROOT.glob("scripts/benchmarks/*/*worker.py") if path.parent.name != "frameworks"
+    ),
     ids=lambda path: f"{path.parent.name}.{path.stem}",
 )
 def test_each_worker_finds_what_it_imports(path: Path) -> None:
