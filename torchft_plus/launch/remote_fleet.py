@@ -253,7 +253,7 @@ class RemoteFleet:
     def _greet(self, stream: Stream, hello: pb.HostHello) -> None:
         agent = self._agents.get(hello.host)
         if agent is None and hello.host in self._backend.reserve:
-            stream.end()  # It is being released. An agent that was told to leave would never be started again.
+            stream.end()  # It is being released. An agent that is ordered to exit is never restarted.
             return
         if agent is None or hello.session in agent.replaced_sessions or self._leave_by_s is not None:
             why = "the run is over" if self._leave_by_s is not None else REPLACED
