@@ -56,21 +56,25 @@ def read_absent(buckets: Sequence[StagedBucket]) -> list[set[int]]:
 def unpack(parts: Sequence[tuple[StagedBucket, list[torch.Tensor | None]]], factor: float) -> None:
     """Set the tensors of each bucket to ``factor`` times their reduced values. The staging is undefined afterwards.
 
-    This takes one kernel launch for each bucket and one for each dtype on a GPU.
+    On a GPU this takes two kernel launches for each dtype, and one for each bucket of half precision.
     """
     batches: dict[torch.dtype, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
+    unscaled: dict[torch.dtype, list[torch.Tensor]] = {}
     pairs: list[tuple[torch.Tensor, torch.Tensor]] = []
     for staged, tensors in parts:
         views, present = staged._present(tensors)
         if present and staged._copies_at_once(present, factor):
-            if factor != 1:
-                # On a CPU, _foreach_mul_ would round the factor to half precision.
+            if factor != 1 and staged.bucket.dtype in (torch.float32, torch.float64):
+                unscaled.setdefault(staged.bucket.dtype, []).append(staged._values)
+            elif factor != 1:  # On a CPU, _foreach_mul_ would round the factor to half precision.
                 staged._values.mul_(factor)
             targets, sources = batches.setdefault(staged.bucket.dtype, ([], []))
             targets += present
             sources += views
         else:
             pairs += zip(present, views, strict=True)
+    for values in unscaled.values():
+        torch._foreach_mul_(values, factor)
     for targets, sources in batches.values():
         torch._foreach_copy_(targets, sources)
     scaled_copy(pairs, factor)
