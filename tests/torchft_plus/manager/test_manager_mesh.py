@@ -17,7 +17,7 @@ from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
-from torchft_plus.manager.agent.transport import MAX_FRAME_BYTES
+from torchft_plus.manager.agent.transport import MAX_FRAME_BYTES, FrameConnection
 from torchft_plus.manager.core.relay import Relay
 from torchft_plus.manager.core.topology import Topology
 from torchft_plus.manager.settings import SharedTimeouts
@@ -357,5 +357,29 @@ def test_a_probe_reaches_a_leader_and_survives_a_malformed_address() -> None:
         assert await can_reach(leader.address, 10_000, Security())
         for address in ("", "no port", "127.0.0.1:99999", "a" * 64 + ".invalid:1"):
             assert not await can_reach(address, 10_000, Security())
+
+    run(test)
+
+
+def test_a_failed_write_does_not_hide_the_last_frame_of_a_peer_that_has_closed() -> None:
+    async def test() -> None:
+        seen: list[object] = []
+        lost = asyncio.get_running_loop().create_future()
+        connection = FrameConnection(
+            pb.Command.FromString,
+            lambda _, frame: seen.append(frame),
+            lambda *_: lost.set_result(list(seen)),
+        )
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            await asyncio.get_running_loop().create_connection(lambda: connection, *server.getsockname())
+            connection.admit()
+            peer, _ = server.accept()
+        # The loop does not run from here on, so nothing is read before a write has failed.
+        goodbye = pb.Command(left=pb.LeftCommand())
+        with peer:
+            peer.sendall(goodbye.ByteSize().to_bytes(4) + goodbye.SerializeToString())
+        while not connection._transport.is_closing():
+            connection.send(goodbye)
+        assert await lost == [goodbye]
 
     run(test)

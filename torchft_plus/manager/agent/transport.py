@@ -93,6 +93,7 @@ class FrameConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._closed = False
         self._descriptor = -1
+        self._is_plain = False
         self._early: list[Message] = []
         self._admitted = False
         self._arrived = asyncio.Event()
@@ -105,6 +106,7 @@ class FrameConnection(asyncio.Protocol):
         if sock is not None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._descriptor = sock.fileno()
+            self._is_plain = transport.get_extra_info("sslcontext") is None
             _open_descriptors[self._descriptor] = os.fstat(self._descriptor)
             if self._silence_limit_ms is not None:
                 _limit_silence(sock, self._silence_limit_ms)
@@ -123,6 +125,8 @@ class FrameConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         _open_descriptors.pop(self._descriptor, None)
         self._transport = None
+        if isinstance(exc, BrokenPipeError | ConnectionResetError):
+            self._read_remainder()
         reason = describe_tls_error(exc) if isinstance(exc, ssl.SSLError) else str(exc or "closed by peer")
         self._fail((PeerRefused if is_mismatch(exc) and not self._heard else ConnectionError)(reason))
 
@@ -169,6 +173,15 @@ class FrameConnection(asyncio.Protocol):
         self._closed = True
         if self._transport is not None:
             self._transport.close()
+
+    def _read_remainder(self) -> None:
+        """Deliver what the kernel has received. A failed write must not hide the last frames of a peer that has closed.
+
+        asyncio closes the socket only after ``connection_lost``. With TLS the bytes are encrypted, and are dropped.
+        """
+        with contextlib.suppress(OSError):
+            while self._is_plain and not self._closed and (data := os.read(self._descriptor, 65_536)):
+                self.data_received(data)
 
     def _deliver(self, frame: bytes) -> None:
         try:
