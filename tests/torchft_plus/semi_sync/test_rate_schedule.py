@@ -173,8 +173,8 @@ class Trainer:
         )
         self.variant, self.windows, self.outer_rates, self.contributed = variant, {}, {}, {}
 
-    def train(self, progress, done, pause_s=0.005):
-        """``progress`` is set after seven syncs."""
+    def train(self, progress, done, pause_s=0.005, started=None):
+        """``progress`` is set after seven syncs. The barrier ``started`` is awaited after the first inner step."""
         manager, variant, model = self.manager, self.variant, nn.Linear(2, 1)
         optimizer, outer, schedulers = adam(model), adam(model), []
         if variant in ("wrapped", "callables", "not plain"):
@@ -215,6 +215,8 @@ class Trainer:
                             outer_scheduler.step()
                     if len(self.windows) > 7:
                         progress.set()
+                    if started is not None and step == 0:
+                        started.wait(60)
                     time.sleep(pause_s)
         finally:
             manager.shutdown()
@@ -281,12 +283,13 @@ def test_a_joiner_steps_the_outer_optimizer_at_the_rates_of_plain_torch(variant,
 
 
 def test_groups_that_start_together_all_count_in_the_first_sync():
-    """Their initial weights differ, so one of them fetches the other's. Each takes its turn as the slow one."""
+    """Their initial weights differ, so one fetches the other's within the first window. Each is once the slow one."""
     for slow in ("a", "b"):
-        done = threading.Event()
+        done, started = threading.Event(), threading.Barrier(2)
         with LighthouseServer("127.0.0.1:0", 2) as lighthouse, ThreadPoolExecutor() as pool:
             trainers = {name: Trainer(lighthouse.address(), name, "") for name in "ab"}
             runs = [
-                pool.submit(one.train, done, done, 0.02 * (name == slow)) for name, one in trainers.items()
+                pool.submit(one.train, done, done, 0.02 * (name == slow), started)
+                for name, one in trainers.items()
             ]
             assert [run.result(90).contributed[1] for run in runs] == [True, True]
