@@ -25,6 +25,14 @@ from_pyproject() {
     "$(find_python)" -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; print(*$1, sep='\n')"
 }
 
+# require_disk GB: stop if the checkout's disk has less free. A disk that fills up fails tests with unrelated errors.
+require_disk() {
+    local free=$(($(df -Pk . | awk 'NR == 2 { print $4 }') / 1024 / 1024))
+    [[ $free -ge $1 ]] && return
+    echo "this run needs $1 GB of disk space in $PWD, but only $free GB are free" >&2
+    return 1
+}
+
 site_packages() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 
 # install_torch FOLDER REQUIREMENT: create an environment with this torch, unless FOLDER has it already.
