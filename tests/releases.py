@@ -11,6 +11,9 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 CACHE = ROOT / ".releases"
 RELEASES = ("5e2441e", "bf1a26e")
+"""The commits of earlier releases."""
+STORED_RELEASES = (*RELEASES, "0.2.0")
+"""The releases with a snapshot and fixtures in tests/compat. Those are written before the release has a commit."""
 
 
 def checkout(commit: str) -> Path:

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from releases import RELEASES, STORED_RELEASES
 
 from lighthouse.common.event_schema import FORMAT
 from lighthouse.history.report import report_of
@@ -13,7 +14,6 @@ from torchft_plus.launch.event_folder import read_history
 
 FIXTURES = Path(__file__).parent / "fixtures"
 RUNS = ("plain_kill", "plain_total_loss", "diloco_kill", "diloco_crash")
-RELEASES = ("5e2441e", "bf1a26e")
 
 
 def copy(release, run, tmp_path):
@@ -34,7 +34,7 @@ def time_lines(failures):
 
 
 @pytest.mark.parametrize("run", RUNS)
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", STORED_RELEASES)
 def test_the_report_agrees_with_the_release(release, run):
     folder = FIXTURES / release / "runs" / run
     then, history = json.loads((folder / "summary.json").read_text()), read_history(folder)
@@ -52,7 +52,19 @@ def test_the_report_agrees_with_the_release(release, run):
     assert report["rolled_back_step_count"] == (4 if run == "plain_total_loss" else 0)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("run", RUNS)
+@pytest.mark.parametrize("release", sorted({*STORED_RELEASES} - {*RELEASES}))
+def test_the_report_has_every_key_that_the_release_printed(release, run, capsys):
+    folder = FIXTURES / release / "runs" / run
+    then = json.loads((folder / "report.json").read_text())
+    main(["report", str(folder), "--json"])
+    now = json.loads(capsys.readouterr().out)
+    assert then.keys() <= now.keys()
+    for key in ("state", "exit_code", "steps", "failure_count", "total_loss_count"):
+        assert now[key] == then[key], key
+
+
+@pytest.mark.parametrize("release", STORED_RELEASES)
 def test_logs_without_a_launcher_have_an_end(release, tmp_path):
     events = copy(release, "plain_kill", tmp_path) / "events"
     (events / "launcher.jsonl").unlink()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from public_surface import breaks, form_breaks, snapshot
-from releases import RELEASES
+from releases import STORED_RELEASES
 
 import torchft_plus
 from lighthouse import tools
@@ -17,7 +17,7 @@ from torchft_plus import config
 SNAPSHOTS = Path(__file__).with_name("snapshots")
 
 
-@pytest.mark.parametrize("release", sorted({*RELEASES, *(path.stem for path in SNAPSHOTS.glob("*.json"))}))
+@pytest.mark.parametrize("release", STORED_RELEASES)
 def test_nothing_of_a_release_is_gone(release):
     assert breaks(json.loads((SNAPSHOTS / f"{release}.json").read_text())) == []
 

@@ -8,37 +8,17 @@ from pathlib import Path
 
 import pytest
 from releases import checkout
+from stored_runs import QUORUM_ID, OneRegister, record_of
 
-from lighthouse.common.messages import Head, Member, Process, Quorum
-from lighthouse.core.interface import Record
 from lighthouse.server.shared_storage import RECORD_FORMAT, SharedStorage
 from lighthouse.server.storage import SqliteStorage, StorageError
 
 FIXTURES = Path(__file__).with_name("fixtures")
-ETCD_RECORD = (FIXTURES / "bf1a26e/lighthouse-etcd-record.json").read_text()
-
-
-def record_of(quorum_id):
-    """``quorum_id`` is the one that the members were sent."""
-    members = tuple(Member(Process(name, "1"), "127.0.0.1:9", True) for name in "abc")
-    quorum = Quorum(quorum_id, members, Head(0, 0, "d0"), reason="first quorum")
-    return Record(quorum_id >> 22, quorum, gone=((Process("c", "1"), "its exit was reported"),))
-
-
-class OneRegister:
-    def __init__(self, value):
-        self.value = value
-
-    def get(self, key):
-        return self.value, "1"
-
-    def put(self, key, value, version):
-        self.value = value
-        return True
 
 
 @pytest.mark.parametrize(
-    ("release", "quorum_id"), [("5e2441e", 7723537655635378177), ("bf1a26e", 7723537661138305025)]
+    ("release", "quorum_id"),
+    [("5e2441e", 7723537655635378177), ("bf1a26e", 7723537661138305025), ("0.2.0", QUORUM_ID)],
 )
 def test_the_sqlite_store_of_a_release_opens_whole(tmp_path, release, quorum_id):
     path = tmp_path / "store"
@@ -49,8 +29,10 @@ def test_the_sqlite_store_of_a_release_opens_whole(tmp_path, release, quorum_id)
     store.close()
 
 
-def test_an_etcd_record_without_a_format_version_opens_whole():
-    assert SharedStorage(OneRegister(ETCD_RECORD), "etcd").load("job") == record_of(7723537669875040257)
+@pytest.mark.parametrize(("release", "quorum_id"), [("bf1a26e", 7723537669875040257), ("0.2.0", QUORUM_ID)])
+def test_the_etcd_record_of_a_release_opens_whole(release, quorum_id):
+    stored = (FIXTURES / release / "lighthouse-etcd-record.json").read_text()
+    assert SharedStorage(OneRegister(stored), "etcd").load("job") == record_of(quorum_id)
 
 
 def test_bf1a26e_reads_the_etcd_record_that_is_written_today(tmp_path):

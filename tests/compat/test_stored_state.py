@@ -11,7 +11,7 @@ import stored_state
 import torch
 import torch.distributed.checkpoint as dcp
 from forks import TITAN, Forked
-from releases import RELEASES
+from releases import STORED_RELEASES
 from stored_state import LOOPS, resume, train, unpack
 
 from lighthouse.common.formats import FormatError, check_format
@@ -27,7 +27,7 @@ def assert_same(observed, expected, tolerance):
     assert observed == {name: pytest.approx(value, abs=tolerance) for name, value in expected.items()}
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", STORED_RELEASES)
 @pytest.mark.parametrize("name", ["plain.pt", "plain.dcp", "diloco.pt", "local_sgd.pt", "local_sgd.dcp"])
 def test_a_loop_continues_as_in_the_release(tmp_path, release, name):
     expected = unpack(FIXTURES / release / "loops.tar.xz", tmp_path)[name]
@@ -35,7 +35,7 @@ def test_a_loop_continues_as_in_the_release(tmp_path, release, name):
     assert_same(resume(name.partition(".")[0], tmp_path / name), expected, 1e-10)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", STORED_RELEASES)
 def test_a_saved_head_loads(tmp_path, release):
     head = Head(*unpack(FIXTURES / release / "loops.tar.xz", tmp_path)["head"])
     assert pickle.loads((tmp_path / "head.pickle").read_bytes()) == head
@@ -91,7 +91,7 @@ if has_titan_0_3():  # It wrote the fixtures, and torchtitan's own entries diffe
         ("release", "mode"),
         [
             pytest.param(release, mode, marks=[] if (index + number) % 2 else [pytest.mark.long])
-            for index, release in enumerate(RELEASES)
+            for index, release in enumerate(STORED_RELEASES)
             for number, mode in enumerate(stored_state.TITAN_MODES)
         ],
     )
@@ -105,7 +105,7 @@ if has_titan_0_3():  # It wrote the fixtures, and torchtitan's own entries diffe
     @pytest.mark.e2e
     @pytest.mark.timeout(300)
     def test_titan_refuses_a_newer_checkpoint_with_status_2(tmp_path):
-        unpack(FIXTURES / RELEASES[-1] / "titan_plain.tar.xz", tmp_path)
+        unpack(FIXTURES / "bf1a26e" / "titan_plain.tar.xz", tmp_path)
         (file,) = tmp_path.glob("dump/checkpoint/step-4/*.distcp")
         file.write_bytes(file.read_bytes().replace(b'"steps_per_commit": 1', b'"format_version":   9'))
         assert continue_titan(tmp_path) == 2

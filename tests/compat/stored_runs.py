@@ -1,0 +1,183 @@
+"""Writes a release's fixtures other than checkpoints: run folders, Lighthouse stores and the states of data readers.
+
+    PYTHONPATH=CHECKOUT python tests/compat/stored_runs.py tests/compat/fixtures/RELEASE
+
+The summary.json and report.json that the release computed are the oracles for its run folders.
+"""
+
+import gzip
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from types import SimpleNamespace
+
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from lighthouse.common.messages import Head, Member, Process, Quorum
+from lighthouse.core.interface import Record
+from lighthouse.server.shared_storage import SharedStorage
+from lighthouse.server.storage import SqliteStorage
+from torchft_plus.data import CommittedStream
+from torchft_plus.data.checked_reader import CheckedReader
+from torchft_plus.data.reader_state import to_stored
+
+# --- run folders -------------------------------------------------------------------------------------------------------
+
+TRAINER = """
+import contextlib, os, time, torch
+import torchft_plus as ft
+diloco, crash = os.environ["MODE"] == "diloco", os.environ.get("CRASH")
+torch.manual_seed(0)
+manager = ft.Manager(ft.ProcessGroupGloo(), min_replica_size=1, digest_every=1)
+model = net = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+windows = contextlib.nullcontext()
+if diloco:
+    windows = ft.DiLoCo(manager, [model], optimizer, torch.optim.SGD(model.parameters(), lr=0.7), 2)
+else:
+    net, optimizer = ft.DistributedDataParallel(manager, model), ft.Optimizer(manager, optimizer)
+with windows:
+    while manager.current_step() < 14:
+        if crash and manager.current_step() == 4:
+            raise RuntimeError("the data is broken")
+        optimizer.zero_grad()
+        net(torch.randn(8, 4)).square().mean().backward()
+        optimizer.step()
+        time.sleep((3 if manager.num_participants() == 1 else 0.1) / (1 + diloco))
+manager.shutdown()
+"""
+COMMON = f"""
+fault_tolerance.enable = true
+fault_tolerance.digest_every = 1
+launch.replicas = 2
+launch.deadline_s = 200
+launch.command = [{json.dumps(sys.executable)}, "train.py"]
+"""
+PLAIN = COMMON + 'launch.env.MODE = "plain"\ntraining.steps = 14\n'
+DILOCO = (
+    COMMON + 'launch.env.MODE = "diloco"\ntraining.steps = 28\n'
+    'fault_tolerance.semi_sync_method = "diloco"\nfault_tolerance.sync_steps = 2\n'
+)
+KILL = '[[chaos]]\nat_step = 4\nkill = "replica_{}"\n'
+RUNS = {
+    "plain_kill": PLAIN + KILL.format(1),
+    "plain_total_loss": PLAIN + KILL.format(1) + KILL.format(0),
+    "diloco_kill": DILOCO + KILL.format(1),
+    "diloco_crash": DILOCO + 'launch.env.CRASH = "1"\nlaunch.max_restarts = 0\n',
+}
+
+
+def write_run(run_file, target):
+    with tempfile.TemporaryDirectory() as scratch:
+        Path(scratch, "train.py").write_text(TRAINER)
+        Path(scratch, "run.toml").write_text(run_file)
+        command = [sys.executable, "-m", "torchft_plus"]
+        subprocess.run([*command, "run", "run.toml", "--launch.folder", "run"], cwd=scratch, timeout=300)
+        folder = Path(scratch, "run")
+        with open(folder / "report.json", "w") as report:
+            subprocess.run([*command, "report", "run", "--json"], cwd=scratch, stdout=report, timeout=60)
+        shutil.rmtree(target, ignore_errors=True)
+        for path in [*folder.glob("events/*.jsonl"), folder / "summary.json", folder / "report.json"]:
+            text = path.read_text()
+            for local in (scratch, sys.prefix, str(Path(__file__).resolve().parents[2])):
+                text = text.replace(local, ".")
+            copy = target / path.relative_to(folder)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_text(text)
+
+
+# --- Lighthouse stores -------------------------------------------------------------------------------------------------
+
+QUORUM_ID = (1000 << 22) + 1
+
+
+def record_of(quorum_id):
+    """Return the record after three members formed a quorum, and the exit of one was reported."""
+    members = tuple(Member(Process(name, "1"), "127.0.0.1:9", True) for name in "abc")
+    quorum = Quorum(quorum_id, members, Head(0, 0, "d0"), reason="first quorum")
+    return Record(quorum_id >> 22, quorum, gone=((Process("c", "1"), "its exit was reported"),))
+
+
+class OneRegister:
+    def __init__(self, value):
+        self.value = value
+
+    def get(self, key):
+        return self.value, "1"
+
+    def put(self, key, value, version):
+        self.value = value
+        return True
+
+
+def write_stores(target):
+    with tempfile.TemporaryDirectory() as scratch:
+        store = SqliteStorage(path := Path(scratch, "store"))
+        assert store.store("job", None, record_of(QUORUM_ID))
+        store.close()
+        (target / "lighthouse.sqlite.gz").write_bytes(gzip.compress(path.read_bytes(), mtime=0))
+    register = OneRegister("")
+    assert SharedStorage(register, "etcd").store("job", None, record_of(QUORUM_ID))
+    (target / "lighthouse-etcd-record.json").write_text(register.value)
+
+
+# --- data readers ------------------------------------------------------------------------------------------------------
+
+
+class Numbers:
+    def __init__(self):
+        self.read = []
+
+    def __len__(self):
+        return 100
+
+    def __getitem__(self, index):
+        self.read.append(index)
+        return index
+
+
+def stream(dataset, positions, reader_states):
+    manager = SimpleNamespace(
+        positions=dict(positions),
+        reader_states=reader_states,
+        replica_id=lambda: "replica_0",
+        follow=lambda data: None,
+        add_reader=lambda reader: None,
+        events=SimpleNamespace(emit=lambda kind, **fields: None),
+    )
+    return manager, CommittedStream(manager, StatefulDataLoader(dataset, batch_size=2), epochs=3, groups=1)
+
+
+def titan_reader(dataset):
+    loader = StatefulDataLoader(dataset, batch_size=2)
+    return CheckedReader(loader, "0", print, saver=loader, epochs=1, note_every=10, state_every=10)
+
+
+def write_readers(target):
+    """Store a ``CommittedStream`` after 67 batches and a TorchTitan reader after 49."""
+    manager, data = stream(Numbers(), {}, {})
+    for _ in zip(range(67), data, strict=False):
+        manager.positions.update(data.positions())
+        data.step_ended()
+    reader = titan_reader(Numbers())
+    reader.seek(0)
+    list(zip(range(49), reader, strict=False))
+    stored = {
+        "positions": manager.positions,
+        "state_dict": data.state_dict(),
+        "reader_states": data.states(),
+        "reader_states_of_rank_0": to_stored([1, 1, 1, 1, 1, 1, 0], reader.states(49)),
+    }
+    (target / "data_readers.json").write_text(json.dumps(stored, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    fixtures = Path(sys.argv[1]).resolve()
+    fixtures.mkdir(parents=True, exist_ok=True)
+    write_stores(fixtures)
+    write_readers(fixtures)
+    for name, text in RUNS.items():
+        write_run(text, fixtures / "runs" / name)
