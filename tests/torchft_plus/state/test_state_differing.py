@@ -110,6 +110,24 @@ def test_small_tensors_arrive_bit_for_bit_in_a_few_batches(monkeypatch: pytest.M
     assert transfer(donor, joiner) == 65 * 30
 
 
+@pytest.mark.parametrize("elements", [1024, 1000])
+@pytest.mark.parametrize("changed", [None, 0, 15, 16, 17, 39])
+def test_a_batch_larger_than_its_probe_is_skipped_only_if_equal(changed: int | None, elements: int) -> None:
+    """The probe ends with tensor 15, or within tensor 16. Every other tensor of the joiner has gaps."""
+    torch.manual_seed(0)
+    theirs = {f"{index:02}": torch.rand(elements) for index in range(40)}
+    ours = {
+        name: one.repeat_interleave(1 + int(name) % 2)[:: 1 + int(name) % 2] for name, one in theirs.items()
+    }
+    if changed is not None:
+        ours[f"{changed:02}"][-1] += 1
+    donor, joiner = StateRegistry(), StateRegistry()
+    donor.register_tensors("x", lambda: theirs)
+    joiner.register_tensors("x", lambda: ours)
+    assert transfer(donor, joiner) == (0 if changed is None else 40 * 4 * elements)
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("count", [2, 40])
 @pytest.mark.parametrize("layout", [torch.clone, torch.t])
 def test_tensors_created_in_inference_mode_are_received(count: int, layout) -> None:

@@ -91,6 +91,8 @@ def _changed(path: list[Any], value: Any) -> bytes:
         (["tensors", 2, "shape"], [1] * 100, "out of range"),
         (["tensors", 2, "shape"], "3", "malformed tensor entry"),
         (["tensors", 2], None, "malformed tensor entry"),
+        (["tensors", 2], {"name": "x/c"}, "malformed tensor entry"),
+        (["tensors", 2, "offset"], False, "malformed tensor entry"),
     ],
 )
 def test_each_lie_has_its_sentence(path: list[Any], value: Any, sentence: str) -> None:
@@ -247,7 +249,7 @@ def test_the_numbers_of_the_wire_change_only_with_the_format() -> None:
     assert bytes(16) == TORN and trailer(b"c" * 16) == b"c" * 16 + bytes(48)
 
 
-@pytest.mark.parametrize("name", ["x", "xy", "xyz"])
+@pytest.mark.parametrize("name", ["x", "xy", "xyz", 'a"\\\né😀'])
 def test_the_header_is_aligned_and_gives_a_dtype_that_safetensors_lacks_as_bytes(name: str) -> None:
     header = safetensors_header(HEAD, [TensorSpec(name, "complex128", (2,), "cpu", 0, 32)])
     assert len(header) % 8 == 0

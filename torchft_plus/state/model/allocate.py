@@ -20,7 +20,7 @@ from torchft_plus.state.model.strides import span, unusual_strides, with_strides
 
 def fits(local: torch.Tensor, spec: TensorSpec) -> bool:
     """True if ``local`` has the shape and dtype of ``spec``."""
-    return local.dtype == dtype_by_name(spec.dtype) and tuple(local.shape) == spec.shape
+    return local.dtype == dtype_by_name(spec.dtype) and local.shape == spec.shape
 
 
 def allocate(spec: TensorSpec, known: Iterable[torch.Tensor]) -> torch.Tensor:

@@ -9,7 +9,13 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from torchft_plus.state.errors import StateError
-from torchft_plus.state.model.checksums import checksums_of, passing_probe, shared_indices, state_digest
+from torchft_plus.state.model.checksums import (
+    PROBE_BYTES,
+    checksums_of,
+    passing_probe,
+    shared_indices,
+    state_digest,
+)
 from torchft_plus.state.model.composite import local_of
 from torchft_plus.state.model.copies import written
 from torchft_plus.state.model.manifest import Manifest
@@ -116,7 +122,7 @@ class LoadPlan:
 
         for event in self._ready:
             event.wait()
-        likely = passing_probe(segments, sources, lambda index: gather(sources[index]), theirs)
+        likely = passing_probe(segments, sources, lambda index: _probed(sources[index]), theirs)
         ours = checksums_of(segments, likely, fill, on_bytes)
         return [
             (self._starts[index], segments[index].end) for index in likely if ours[index] == theirs[index]
@@ -155,6 +161,16 @@ class LoadPlan:
             scatter(memory.tensor, [local_tensor(target, spec.name) for target, spec in pairs])
             self._memory[index] = Bytes(memory.tensor.new_empty(0))
         return {spec.name: target for spec, target in zip(specs, self._targets, strict=True)}
+
+
+def _probed(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return the first bytes of a segment, gathering only the tensors that its probe covers."""
+    size_bytes = 0
+    for count, tensor in enumerate(tensors, 1):
+        size_bytes += tensor.nbytes
+        if size_bytes >= PROBE_BYTES:
+            return gather(tensors[:count])
+    return gather(tensors)
 
 
 def _touched(target: torch.Tensor) -> tuple[int, int]:

@@ -14,6 +14,9 @@ import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from json.encoder import encode_basestring_ascii
+from operator import itemgetter
 from typing import Any
 
 from lighthouse.common.messages import Head
@@ -37,7 +40,7 @@ MAX_NAME_CHARACTERS = 1024
 MAX_DIGEST_CHARACTERS = 64
 MAX_STATE_BYTES = 1 << 50
 _FIELDS = ("name", "dtype", "shape", "device", "offset", "size_bytes")
-_FIELD_TYPES = (str, str, list, str, int, int)
+_fields_of = itemgetter(*_FIELDS)
 
 
 @dataclass(slots=True, unsafe_hash=True)  # Never modified. A frozen one takes four times as long to create.
@@ -164,19 +167,23 @@ def safetensors_header(head: Head, tensors: Sequence[TensorSpec]) -> bytes:
 
     A dtype that safetensors lacks is declared as bytes (U8); the manifest has the real dtype.
     """
-    document: dict[str, Any] = {
-        "__metadata__": {"format": "pt", "head": head_name(head)},
-    }
+    # Formatting the entries directly takes a third of the time of ``json.dumps``.
+    entries = [f'"__metadata__":{{"format":"pt","head":{encode_basestring_ascii(head_name(head))}}}']
     for spec in tensors:
-        name = SAFETENSORS_DTYPES.get(dtype_by_name(spec.dtype))
-        document[spec.name] = {
-            "dtype": name or "U8",
-            "shape": list(spec.shape) if name else [spec.size_bytes],
-            "data_offsets": [spec.offset, spec.end],
-        }
-    text = json.dumps(document, separators=(",", ":")).encode()
+        name = encode_basestring_ascii(spec.name)
+        declared = _declared(spec.dtype, spec.shape, spec.size_bytes)
+        entries.append(f'{name}:{{{declared},"data_offsets":[{spec.offset},{spec.end}]}}')
+    text = ("{" + ",".join(entries) + "}").encode()
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text
+
+
+@lru_cache(maxsize=1024)
+def _declared(dtype: str, shape: tuple[int, ...], size_bytes: int) -> str:
+    """Return the dtype and shape fields of an entry in the safetensors header."""
+    name = SAFETENSORS_DTYPES.get(dtype_by_name(dtype))
+    sizes = ",".join(map(str, shape if name else [size_bytes]))
+    return f'"dtype":"{name or "U8"}","shape":[{sizes}]'
 
 
 @collection_paused()
@@ -266,10 +273,17 @@ def _parse_tensors(entries: list[Any]) -> tuple[TensorSpec, ...]:
 
 
 def _parse_tensor(entry: Any) -> TensorSpec:
-    fields: tuple[Any, ...] = tuple(map(entry.get, _FIELDS)) if type(entry) is dict else ()
-    if tuple(map(type, fields)) != _FIELD_TYPES or len(fields[0]) > MAX_NAME_CHARACTERS:
-        raise StateError(f"the manifest has a malformed tensor entry: {str(entry)[:120]}")
-    name, dtype, shape, device, offset, size_bytes = fields
+    try:
+        name, dtype, shape, device, offset, size_bytes = _fields_of(entry)
+    except (KeyError, TypeError):
+        raise _malformed(entry) from None
+    if not (
+        type(name) is type(dtype) is type(device) is str
+        and type(offset) is type(size_bytes) is int
+        and type(shape) is list
+        and len(name) <= MAX_NAME_CHARACTERS
+    ):
+        raise _malformed(entry)
     sizes = _parse_shape(shape, name)
     expected = math.prod(sizes) * dtype_by_name(dtype).itemsize
     if size_bytes != expected:
@@ -300,6 +314,10 @@ def _parse_tensor(entry: Any) -> TensorSpec:
     return replace(spec, global_shape=_parse_shape(global_shape, name), placements=tuple(placements))
 
 
+def _malformed(entry: Any) -> StateError:
+    return StateError(f"the manifest has a malformed tensor entry: {str(entry)[:120]}")
+
+
 def _parse_strides(strides: Any, dimensions: int, name: str) -> tuple[int, ...] | None:
     parsed = None if strides is None else _parse_shape(strides, name)
     if parsed is not None and len(parsed) != dimensions:
@@ -322,12 +340,12 @@ def _parse_view(view: Any, name: str) -> tuple[str, int] | None:
 
 
 def _parse_shape(shape: Any, name: str) -> tuple[int, ...]:
-    if (
-        not isinstance(shape, list)
-        or len(shape) > MAX_DIMENSIONS
-        or not all(type(size) is int and 0 <= size <= MAX_STATE_BYTES for size in shape)
-    ):
-        raise StateError(
-            f"tensor {name[:120]!r} of the manifest has a shape that is out of range: {str(shape)[:80]}"
-        )
-    return tuple(shape)
+    if isinstance(shape, list) and len(shape) <= MAX_DIMENSIONS:
+        for size in shape:
+            if type(size) is not int or not 0 <= size <= MAX_STATE_BYTES:
+                break
+        else:
+            return tuple(shape)
+    raise StateError(
+        f"tensor {name[:120]!r} of the manifest has a shape that is out of range: {str(shape)[:80]}"
+    )

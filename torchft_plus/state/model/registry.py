@@ -433,6 +433,8 @@ class StateRegistry:
         snapshot = self.snapshot()
         moved = self.movement.moved_within_step()
         kept = {(tensor.data_ptr(), tensor.shape): (tensor, copy) for tensor, copy in self.kept_at_boundary()}
+        if not (kept or moved or self.movement.within_step):
+            return snapshot
         unseen, displaced = dict(kept), set(moved)
         entries: list[tuple[str, CapturedTensor]] = []
         for name, entry in snapshot.entries:
@@ -548,7 +550,7 @@ class StateRegistry:
             raise StateError(mismatch)
         snapshot = self._own()
         own = dict(snapshot.entries)
-        held = sum(entry.local.numel() * entry.local.element_size() for entry in own.values())
+        held = sum(entry.local.nbytes for entry in own.values())
         floor = self._growth_floor_bytes
         if floor is not None and manifest.size_bytes > _MAX_GROWTH * held + floor:
             raise StateError(
@@ -639,8 +641,10 @@ class StateRegistry:
         tensors = plan.complete_tensors()
         specs = {spec.name: spec for spec in plan.manifest.tensors}
         own = dict(self._own().entries)
-        unarranged = {name for name in specs if name in self._allocated}
+        unarranged = specs.keys() & self._allocated
         for name, entry in own.items():
+            if tensors.get(name) is entry.tensor and name not in unarranged:
+                continue  # It was received in place.
             source = self._source_of(name)
             if source.has_tree:
                 continue
@@ -676,7 +680,7 @@ class StateRegistry:
 
 def _reusable(own: Snapshot, manifest: Manifest) -> set[str]:
     """Return the names of the tensors that, like their bases, have the same memory layout here as on the donor."""
-    if not any(name.partition("/")[0] in own.trees for name, _ in own.entries):
+    if not own.trees or not any(name.partition("/")[0] in own.trees for name, _ in own.entries):
         return set()  # This is the usual case: a new process has no optimizer state.
     theirs = {spec.name: spec for spec in manifest.tensors}
     alike = {

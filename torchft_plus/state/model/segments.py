@@ -113,9 +113,11 @@ def gather(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """
     if len(tensors) == 1:
         return plain(tensors[0])
-    if len({(one.dtype, one.get_device()) for one in tensors}) == 1:
-        return bytes_of(_torch._utils._flatten_dense_tensors(tensors))
-    return torch.cat([plain(one).to(tensors[0].device) for one in tensors])
+    if len({(one.dtype, one.get_device()) for one in tensors}) != 1:
+        return torch.cat([plain(one).to(tensors[0].device) for one in tensors])
+    if _are_flat(tensors):
+        return bytes_of(torch.cat(list(tensors)))
+    return bytes_of(_torch._utils._flatten_dense_tensors(tensors))
 
 
 def scatter(data: torch.Tensor, targets: Sequence[torch.Tensor]) -> None:
@@ -123,5 +125,12 @@ def scatter(data: torch.Tensor, targets: Sequence[torch.Tensor]) -> None:
     values = data.view(targets[0].dtype)
     if len(targets) == 1:
         targets[0].copy_(values.view(targets[0].shape))
+    elif _are_flat(targets):
+        _torch._foreach_copy_(targets, values.split_with_sizes([one.numel() for one in targets]))
     else:
         _torch._foreach_copy_(targets, _torch._utils._unflatten_dense_tensors(values, targets))
+
+
+def _are_flat(tensors: Sequence[torch.Tensor]) -> bool:
+    """Return whether all tensors are 1-D. Reshaping a small tensor takes longer than copying it."""
+    return {one.ndim for one in tensors} == {1}

@@ -33,7 +33,7 @@ class Snapshot:
         """The tensors as the manifest lists them."""
         specs: list[TensorSpec] = []
         offset = 0
-        views = find_views(((name, entry.local) for name, entry in self.entries), self._rank_as_base)
+        views = find_views({name: entry.local for name, entry in self.entries}, self._rank_as_base)
         for name, entry in self.entries:
             local = entry.local
             size_bytes, is_plain = local.nbytes, type(entry.tensor) is torch.Tensor

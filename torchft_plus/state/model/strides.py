@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
@@ -46,19 +46,21 @@ def with_strides(tensor: torch.Tensor, strides: Sequence[int] | None) -> torch.T
     return copy if copy.shape == shape else copy.expand(shape)
 
 
-def find_views(
-    tensors: Iterable[tuple[str, torch.Tensor]], rank: Callable[[str], int]
-) -> dict[str, tuple[str, int]]:
+def find_views(tensors: Mapping[str, torch.Tensor], rank: Callable[[str], int]) -> dict[str, tuple[str, int]]:
     """Return the tensors whose memory is part of another one's: by name, that tensor's name and the offset in bytes.
 
     Args:
         tensors: plain tensors by name.
         rank: of two tensors with the same memory, the one with the lower rank is the base.
     """
+    storages = {
+        name: tensor.untyped_storage().data_ptr() for name, tensor in tensors.items() if tensor.numel()
+    }
+    if len(set(storages.values())) == len(storages):
+        return {}
     by_storage: dict[int, list[tuple[str, torch.Tensor]]] = {}
-    for name, tensor in tensors:
-        if tensor.numel():
-            by_storage.setdefault(tensor.untyped_storage().data_ptr(), []).append((name, tensor))
+    for name, storage in storages.items():
+        by_storage.setdefault(storage, []).append((name, tensors[name]))
     views: dict[str, tuple[str, int]] = {}
     for group in by_storage.values():
         if len(group) == 1:
