@@ -66,16 +66,14 @@ class PostingOrder:
             at_once = self._broken or not (self._entries or self._posting)
             self._posting = self._posting or (at_once and not self._broken)
             broken = self._broken
-            entry = _Collective(PostedOperation(), start)
             if not at_once:
+                entry = _Collective(PostedOperation(), start)
                 self._entries.append(entry)
-        if broken:
-            return start()
-        if at_once:
-            operation = start()
+                return entry.operation
+        operation = start()
+        if not broken:
             self._drain()
-            return operation
-        return entry.operation
+        return operation
 
     def reserve(self, last: bool) -> Place:
         """Reserve a position for the second stage of the reduction whose first stage was just posted.

@@ -330,7 +330,7 @@ class RecordedWork(Work):
                 self._streams.follow(self._staged_mark)
             self._streams.keep(staging)
             if self._averages:
-                _write_average(self._local, staging, self._world_size)
+                _write_average(self._local, staging, self._saved.stride(), self._world_size)
             else:
                 self._local.copy_(staging)
             self._written_from, self._written_mark = staging, self._streams.mark()
@@ -394,10 +394,15 @@ def _stage_exactly(saved: torch.Tensor, average: bool, contributes: bool, factor
     return staging if average else staging.view(saved.shape)
 
 
-def _write_average(target: torch.Tensor, staging: torch.Tensor, world_size: int) -> None:
-    """Unscale the sum, and divide it by the number of contributors. With no contributors the sum is already zero."""
-    factor, total = contribution_factor(1.0, world_size, 0), staging[:-1]
+def _write_average(
+    target: torch.Tensor, staging: torch.Tensor, strides: tuple[int, ...], world_size: int
+) -> None:
+    """Unscale the sum, and divide it by the number of contributors. With no contributors the sum is already zero.
+
+    ``strides`` are those of a contiguous tensor of the target's shape.
+    """
+    factor, total = contribution_factor(1.0, world_size, 0), staging.as_strided(target.shape, strides)
     if staging.is_cpu and type(target) is torch.Tensor and target.dtype == staging.dtype:
-        torch.div(total.view(target.shape), max(1.0, staging[-1].item()) * factor, out=target)
+        torch.div(total, max(1.0, staging[-1].item()) * factor, out=target)
     else:  # Reading the count would wait for a device.
-        target.copy_((total / (staging[-1].clamp(min=1) * factor)).view(target.shape))
+        target.copy_(total / (staging[-1].clamp(min=1) * factor))

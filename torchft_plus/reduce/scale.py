@@ -36,7 +36,7 @@ def next_exponent(current: int, weights: Iterable[float]) -> int:
     positive = [weight for weight in weights if weight > 0]
     if not positive:
         return current
-    highest = first_exponent(positive)
+    highest = weight_exponent(max(positive))
     if current - SLACK_BITS <= highest <= current:
         return current
     return highest + HEADROOM_BITS

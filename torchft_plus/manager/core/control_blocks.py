@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 from lighthouse.common.messages import Head
 from torchft_plus.pb import peer_pb2 as pb
@@ -14,6 +15,8 @@ NOTE_PREFIX = "torchft_plus "
 """The name prefix of the scalars that the Manager adds for its own checks."""
 MAX_BASES = 2
 """The most versions kept for joiners at once. Each costs memory once the donor has moved past it."""
+
+_Value = TypeVar("_Value")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +67,12 @@ def from_head(head: Head) -> pb.PeerHead:
     return pb.PeerHead(step=head.step, quorum_id=head.quorum_id, digest=head.digest)
 
 
-def same_head(a: Head, b: Head) -> bool:
+def to_dict(entries: Mapping[str, _Value]) -> dict[str, _Value]:
+    """Copy a protobuf map. ``dict(entries)`` is slower, because it iterates over the keys in Python."""
+    return {name: entries[name] for name in entries}
+
+
+def same_head(a: Head | pb.PeerHead, b: Head) -> bool:
     """Compare two heads. The digest counts only at step 0, where nothing else distinguishes states (F13)."""
     return (a.step, a.quorum_id) == (b.step, b.quorum_id) and (a.step > 0 or a.digest == b.digest)
 
@@ -120,7 +128,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
             failed += ranks_of(blocks, at)
         # Skip a batch whose gradients were not finite: reading it again would give the same result.
         if (weight > 0 or not finite) and (ends := block.positions):
-            positions.update(ends)
+            positions |= to_dict(ends)
     nonfinite = tuple(sorted(failed))
     bases, refetching = plan_fetches(blocks) if has_joiners else ((), ())
     return Summary(
@@ -166,7 +174,7 @@ def plan_fetches(blocks: Sequence[pb.ControlBlock]) -> tuple[tuple[Head, ...], t
 def wrong_head(blocks: Sequence[pb.ControlBlock], head: Head) -> int | None:
     """Replica rank of the first contributor whose gradient was computed at another head than ``head``, or None."""
     for at, block in enumerate(blocks):
-        if block.weight > 0 and not same_head(to_head(block.head), head):
+        if block.weight > 0 and not same_head(block.head, head):
             return min(ranks_of(blocks, at))
     return None
 

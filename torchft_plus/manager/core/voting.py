@@ -18,6 +18,7 @@ from torchft_plus.manager.core.control_blocks import (
     same_head,
     script_scalars,
     summarise,
+    to_dict,
     wrong_head,
 )
 from torchft_plus.manager.core.effects import Outbox, Tell, TellEach, commits
@@ -189,31 +190,40 @@ class Voting:
         """Send the group's control block, once all ranks have posted (rule M1)."""
         attempt, replica, member = self.attempt, self._replica, self._member
         reports = [attempt.posted[rank] for rank in sorted(attempt.posted)]
-        if not any((one.digest_slices or one.evidence.options) and not one.warns for one in reports):
+        weights: list[float] = []
+        positions: dict[str, int] = {}
+        reader_states: list[pb.ReaderState] = []
+        finite, abstains, stale, replaced, compares = True, False, False, False, False
+        for report in reports:  # One loop, for the same reason as in ``summarise``.
+            weights.append(report.weight)
+            positions |= to_dict(report.positions)
+            reader_states += report.reader_states[:]
+            finite &= report.finite
+            abstains |= report.abstains or not report.finite
+            stale |= report.stale
+            replaced |= report.replaced
+            compares |= bool(report.digest_slices or report.evidence.options) and not report.warns
+        if not compares:
             replica.returned_at = None  # This run tolerates replicas that differ.
         returned = replica.returned_at is not None
-        finite = all(report.finite for report in reports)
-        abstains = not finite or any(report.abstains for report in reports)
-        withdrawn = abstains and any(report.weight > 0 for report in reports)
+        withdrawn = abstains and any(weight > 0 for weight in weights)
         block = pb.ControlBlock(
             quorum_id=member.quorum.id,
             step=attempt.step,
             round=attempt.round,
             head=from_head(replica.head),
-            weight=mean_weight([report.weight for report in reports])
-            if replica.computes and not abstains
-            else 0.0,
-            stale=withdrawn or any(report.stale for report in reports),
+            weight=mean_weight(weights) if replica.computes and not abstains else 0.0,
+            stale=withdrawn or stale,
             finite=finite,
             nonfinite_too_often=self._nonfinite_skips + 1 >= self._group.max_nonfinite_steps,
             fetching=None if replica.base is None else from_head(replica.base),
             fetch_failed=replica.sync is Sync.NEEDS_BASE,
-            reader_states=[state for report in reports for state in report.reader_states],
-            replaced=any(report.replaced for report in reports),
+            reader_states=reader_states,
+            replaced=replaced,
             abstains=abstains,
             change_wanted=self._attendance.change_wanted,
             scalars=merge_scalars([report.scalars for report in reports]),
-            positions={name: at for report in reports for name, at in report.positions.items()},
+            positions=positions,
             unverified=replica.unverified,
             returned=replica.returned_at == replica.head.step,
             on_trial=returned and replica.returned_at != replica.head.step,
@@ -253,7 +263,7 @@ class Voting:
         summary, coverage = summarise(blocks), self._cover(blocks) if self._group.batch.shards else None
         if not member.in_force():
             return  # The audit has ended this group.
-        exponent = next_exponent(self.scale_exponent, (block.heaviest or block.weight for block in blocks))
+        exponent = next_exponent(self.scale_exponent, [block.heaviest or block.weight for block in blocks])
         if coverage and not coverage.is_final:
             self.scale_exponent = exponent
             self._retry(keep_recorded=False, coverage=coverage)

@@ -101,5 +101,7 @@ class StepData:
         self.positions = {str(name): int(position) for name, position in values["positions"].items()}
 
     def _abstention(self) -> str | None:
-        reasons = (data.abstention() for data in self._all)
-        return next((reason for reason in reasons if reason is not None), None)
+        for data in self._all:
+            if (reason := data.abstention()) is not None:
+                return reason
+        return None

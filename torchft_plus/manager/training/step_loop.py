@@ -22,7 +22,7 @@ from torchft_plus.manager.agent.agent import Agent
 from torchft_plus.manager.agent.builder import CommunicatorBuilder
 from torchft_plus.manager.agent.mailbox import Mailbox
 from torchft_plus.manager.agent.system import SYSTEM, System
-from torchft_plus.manager.core.control_blocks import to_head
+from torchft_plus.manager.core.control_blocks import to_dict, to_head
 from torchft_plus.manager.core.rank_core import Begin, Post, RankCore, RankEffect, RankPhase, done
 from torchft_plus.manager.training.fetcher import Fetcher
 from torchft_plus.manager.training.outcome import Ended, Left, ManagerError, Speed, StepOutcome
@@ -414,10 +414,15 @@ class StepLoop:
         return outcome
 
     def _post(self, communicator: Communicator) -> None:
-        parts = [reduction.post(communicator) for reduction in self.reductions]
+        operations: list[Operation] = []
+        stale, finite = False, True
+        for reduction in self.reductions:
+            part = reduction.post(communicator)
+            operations += part.operations
+            stale, finite = stale or part.stale, finite and (part.finite or part.stale)
         report = pb.RankPosted(
-            stale=any(part.stale for part in parts),
-            finite=all(part.finite or part.stale for part in parts),
+            stale=stale,
+            finite=finite,
             replaced=self._recorded.replaces_shown(),
             reposts=self._recorded.reposts,
         )
@@ -425,7 +430,6 @@ class StepLoop:
         self._sentinel.fill(report)
         self.meter.fill(report, self._recorded.waited_s)
         frames = self.core.posted(report)
-        operations = [operation for part in parts for operation in part.operations]
         running = tuple([one for one in operations if not one.poll() or one.error is not None])
         if running:
             self._agent.report(*frames)
@@ -491,9 +495,9 @@ class StepLoop:
             contributors=command.contributors,
             total_weight=command.total_weight,
             retries=command.retries,
-            scalars=dict(command.scalars),
-            positions=dict(command.positions),
-            reader_states=tuple(command.reader_states),
+            scalars=to_dict(command.scalars),
+            positions=to_dict(command.positions),
+            reader_states=tuple(command.reader_states[:]),
             micro_batches=command.micro_batches,
             speeds={
                 one.replica_id: Speed(one.own_us / 1e6, one.units, one.tokens)
