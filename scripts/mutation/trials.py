@@ -60,6 +60,7 @@ class Trials:
         self._items = {item.nodeid: item for item in items}
         self._files = set(map(str, paths))
         self._scratch = scratch
+        gc.unfreeze()  # tests/conftest.py freezes the heap, and get_objects omits frozen objects.
         self._functions = [
             one
             for one in gc.get_objects()

@@ -24,6 +24,7 @@ def drain(amount, notes):
     "test_tank.py": "from tank import drain\ndef test_drain(tmp_path): assert drain(5, []) == 3",
     "tests/mutation/targets.toml": "tank = {files = ['tank.py'], tests = ['test_tank.py']}",
     "tests/mutation/survivors/tank.txt": "",
+    "conftest.py": "import gc\ndef pytest_collection_finish(): gc.freeze()",
 }
 
 
