@@ -190,6 +190,31 @@ def test_a_collector_gets_the_weights_and_ends_at_the_runs_frame_count(manager, 
     assert manager.current_step() == 6
 
 
+@pytest.mark.parametrize(
+    ("first_step", "expected"), [(0, [3, 3, 3]), (8, [0, 2, 3])], ids=["new", "restarted"]
+)
+def test_each_loop_over_a_list_continues_after_the_last(manager, first_step, expected):
+    loss, optimizers, updater = td3()
+    learner, counts = Learner(manager, loss, optimizers, target_updater=updater), [0, 0, 0]
+    for step in range(first_step):
+        learner.update(transitions(step))
+    for epoch in range(3):
+        for round in learner.rounds([transitions(seed) for seed in range(3)], updates=2):
+            counts[epoch] += 1
+            for batch in round.batches(2):
+                learner.update(batch)
+    assert (counts, manager.current_step()) == (expected, 18)
+
+
+def test_stop_is_needed_after_a_loop_that_was_left_early(manager):
+    loss, optimizers, updater = td3()
+    learner, data = Learner(manager, loss, optimizers, target_updater=updater), [transitions(0)] * 2
+    for batch in next(learner.rounds(data, updates=1)).batches(2):
+        learner.update(batch)
+    with pytest.raises(SettingsError, match="pass stop"):
+        next(learner.rounds(data, updates=1))
+
+
 def test_a_round_without_any_data_is_collected_again(manager):
     loss, optimizers, updater = td3()
     learner, rounds = Learner(manager, loss, optimizers, target_updater=updater), []

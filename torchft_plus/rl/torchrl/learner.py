@@ -109,6 +109,8 @@ class Learner:
             name = manager.script_state.unused_name("moments")
             manager.state.register_values(name, moments.sums.tolist, moments.set_extra_state)
         self._round_updates = 1
+        self._last_stop: int | None = 0
+        """The ``stop`` of the last call of ``rounds``. None if it had none, or if its loop was left early."""
         self._just_recovered = False
 
     def update(self, batch: TensorDictBase | None) -> TensorDictBase | None:
@@ -168,18 +170,30 @@ class Learner:
                 ``update_policy_weights_()`` is called before each collection.
             updates: The number of updates in a round.
             stop: The number of updates of the whole run. Default: one round for each batch of ``source``, if that is a
-                list or a collector with ``total_frames``.
+                list or a collector with ``total_frames``, after the rounds of earlier calls.
             reseed: Before the first collection, seed torch and the collector from torch's seed, the group, the rank and
                 the step. Groups then see different episodes, and a restarted group does not repeat its own.
 
         Raises:
+            SettingsError: ``stop`` is needed, because an earlier call had none or was left early.
             UnsupportedLoopError: The loop did not take all updates of a round.
         """
         if type(updates) is not int or updates < 1:
             raise SettingsError(f"updates is {updates!r}: give the number of updates in a round, at least 1")
-        manager, self._round_updates = self.manager, updates
         if stop is None and (length := _length_of(source)) is not None:
-            stop = length * updates  # A restarted group's source begins again, and would outlast the others'.
+            if self._last_stop is None:
+                raise SettingsError(
+                    "an earlier loop over rounds() had no stop or was left early, so a restarted group cannot know "
+                    "where this one ends: pass stop, the number of updates since the start of the run"
+                )
+            # A restarted group's source begins again, and would outlast the others'.
+            stop = self._last_stop + length * updates
+        self._last_stop, self._round_updates = None, updates
+        yield from self._rounds(source, updates, stop, reseed)
+        self._last_stop = stop
+
+    def _rounds(self, source: Source, updates: int, stop: int | None, reseed: bool) -> Iterator[Round]:
+        manager = self.manager
         batches = iter(source) if isinstance(source, Iterable) else iter(source, None)
         while stop is None or manager.current_step() < stop:
             may_act = self.begin()  # A restarted group jumps to the run's step here.
