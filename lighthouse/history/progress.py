@@ -99,12 +99,13 @@ class RunProgress:
     @property
     def out_of_sync(self) -> frozenset[str]:
         """Groups that are known to take no steps or to lack the newest state."""
-        in_touch = (
-            Activity.JOINING,
-            Activity.TRAINING,
-            Activity.BUSY,
-        )  # A group is joining after a save, too.
-        return frozenset(name for name, one in self.replicas.items() if one.state not in in_touch)
+        # A group is joining after a save, too. If that took long, the others have continued without it.
+        in_touch = (Activity.JOINING, Activity.TRAINING, Activity.BUSY)
+        return frozenset(
+            name
+            for name, one in self.replicas.items()
+            if one.state not in in_touch or (self.members and name not in self.members)
+        )
 
     def apply(self, event: Event) -> None:
         """Process one event."""

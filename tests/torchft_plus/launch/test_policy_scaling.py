@@ -114,6 +114,14 @@ def test_the_only_group_with_the_newest_state_is_not_removed(event, removed):
     assert only(Terminate, Run().do(order)) == [Terminate(removed)]
 
 
+@pytest.mark.parametrize("activities", [["saving"], ["saving", ""]], ids=["saving", "has saved"])
+def test_a_busy_group_that_the_others_have_continued_without_is_removed_first(activities):
+    events = [("a", "busy", {"activity": activity}) for activity in activities]
+    events.insert(1, ("b", "quorum", {"quorum_id": 2, "members": ["b"], "in_sync": True}))
+    order = Scale("", 1, out_of_sync=history_of(*events).progress.out_of_sync)
+    assert only(Terminate, Run().do(order)) == [Terminate("a")]
+
+
 def test_a_group_that_is_being_drained_is_removed_first():
     assert only(Terminate, Run().do(Drained("a"), Scale("", 1))) == [Terminate("a")]
 
