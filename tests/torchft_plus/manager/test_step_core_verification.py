@@ -147,6 +147,12 @@ def test_a_holder_does_not_vote_for_the_gradient_of_a_group_that_fails_its_trial
     assert check(a, {"on_trial": True} | state(BAD), GOOD) == ["block", "retry"]
 
 
+def test_there_is_a_trial_if_only_options_are_compared() -> None:
+    a = Driver("bA")
+    a.boundary(fetched=True)
+    assert a.step(evidence={"options": 5}).of["commit"].trial
+
+
 @pytest.mark.parametrize("sentinel", [{}, {"digest_slices": 1, "warns": True}], ids=["off", "warns"])
 def test_there_is_no_trial_in_a_run_that_tolerates_differences(sentinel: dict[str, object]) -> None:
     a = Driver("bA")

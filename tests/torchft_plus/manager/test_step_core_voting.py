@@ -64,6 +64,12 @@ def test_each_rank_gets_the_reader_states_of_its_own_rank() -> None:
     assert [list(one.reader_states) for one in did.of["each commit"]] == [[], [state]]
 
 
+def test_a_block_has_the_reader_states_of_all_ranks_in_rank_order() -> None:
+    a, states = Driver(ranks=2), [pb.ReaderState(group_rank=rank, name="a") for rank in (0, 1)]
+    a.post(1, reader_states=states[1:])
+    assert list(a.post(0, reader_states=states[:1]).of["block"].reader_states) == states
+
+
 def test_positions_move_for_contributors_and_for_dropped_batches() -> None:
     did = Driver("abc").step(IDLE | {"positions": {"b": 1}}, NAN | {"positions": {"c": 1}}, weight=0)
     assert did.of["commit"].positions == {"c": 1} and not did.of["commit"].contributed
