@@ -128,6 +128,18 @@ def test_a_batch_larger_than_its_probe_is_skipped_only_if_equal(changed: int | N
     torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("shape", [(4,), (2, 2)])
+def test_a_batch_of_float16_tensors_arrives_under_bfloat16_autocast(shape) -> None:
+    theirs = {f"{index:02}": torch.full(shape, index / 3, dtype=torch.float16) for index in range(40)}
+    ours = {name: torch.zeros_like(one) for name, one in theirs.items()}
+    donor, joiner = StateRegistry(), StateRegistry()
+    donor.register_tensors("x", lambda: theirs)
+    joiner.register_tensors("x", lambda: ours)
+    with torch.autocast("cpu", torch.bfloat16):
+        transfer(donor, joiner)
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("count", [2, 40])
 @pytest.mark.parametrize("layout", [torch.clone, torch.t])
 def test_tensors_created_in_inference_mode_are_received(count: int, layout) -> None:

@@ -115,9 +115,11 @@ def gather(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
         return plain(tensors[0])
     if len({(one.dtype, one.get_device()) for one in tensors}) != 1:
         return torch.cat([plain(one).to(tensors[0].device) for one in tensors])
-    if _are_flat(tensors):
-        return bytes_of(torch.cat(list(tensors)))
-    return bytes_of(_torch._utils._flatten_dense_tensors(tensors))
+    with torch.autocast("cpu", enabled=False):  # Its cat refuses the other 16-bit type.
+        flat = (
+            torch.cat(list(tensors)) if _are_flat(tensors) else _torch._utils._flatten_dense_tensors(tensors)
+        )
+    return bytes_of(flat)
 
 
 def scatter(data: torch.Tensor, targets: Sequence[torch.Tensor]) -> None:
