@@ -182,6 +182,7 @@ GOODPUT = {
             _goodput_row("torchft tuned, allreduce", 40.0, [[0, 9], [1, 9]]),
             {"name": "torchft default", "ended_early": "it does not train, see /scratch/x/y.log"},
             _goodput_row("checkpoint-restart", 50.0, []),
+            _goodput_row("launcher, zygote", 80.0, []),
         ]
     },
     "scenarios": [
@@ -275,6 +276,8 @@ def test_goodput_in_the_summary_takes_each_system_at_its_best(tmp_path: Path) ->
     assert failed == []
     tokens = _row(text, "Committed tokens/s with periodic kills")
     assert tokens[:5] == ["72.0", "failed, see below", "40.0", "50.0", "1.80 x"]
+    launched = _row(text, "With our launcher, which restarts from a preloaded process")
+    assert launched[:5] == ["80.0", "failed, see below", "40.0", "50.0", "2.00 x"]
     corrected = _row(text, "The same, corrected for absent groups")
     assert corrected[:4] == ["0.900", "failed, see below", "0.500", "0.625"]
     (fault,) = [

@@ -34,9 +34,16 @@ def lines(result: Result) -> list[Line]:
     def cells(key: str) -> dict[str, Cell]:
         return {who: exact(row.get(key)) if key in row or not row else FAILED for who, row in found.items()}
 
+    rates, launched = cells("tokens_per_s"), best("launcher, zygote")
+    preloaded = rates | {
+        "here": exact(launched.get("tokens_per_s")) if not launched.get("ended_early") else FAILED
+    }
     under_kills = [
-        Line("Committed tokens/s with periodic kills", **cells("tokens_per_s"), more_is_better=True),
-        Line("The same, relative to no failures", **cells("share_raw"), more_is_better=True),
+        Line("Committed tokens/s with periodic kills", **rates, more_is_better=True),
+        Line("With our launcher, which restarts from a preloaded process", **preloaded, more_is_better=True),
+        Line(
+            "Tokens/s with periodic kills, relative to no failures", **cells("share_raw"), more_is_better=True
+        ),
         Line("The same, corrected for absent groups", **cells("share_corrected"), more_is_better=True),
     ]
     return under_kills + [_fault(name, result.get("scenarios", [])) for name in SCENARIOS]

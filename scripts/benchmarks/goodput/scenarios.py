@@ -61,7 +61,7 @@ SCENARIOS = {
         f"Lighthouse killed, back after {FAULT_S:g} s", _kill_lighthouse, Groups.restart_lighthouse, ()
     ),
     "frozen": Scenario(f"a group frozen for {FAULT_S:g} s", _signal(SIGSTOP), _signal(SIGCONT), (VICTIM,)),
-    "gil": Scenario("a group holds its GIL for good", _hold_gil, None, (VICTIM,)),
+    "gil": Scenario("a group never releases the GIL", _hold_gil, None, (VICTIM,)),
 }
 
 

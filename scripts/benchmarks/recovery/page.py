@@ -37,6 +37,7 @@ def lines(result: Result) -> list[Line]:
     return [
         Line("Survivors' stall after a kill, s", *cells(stall, "plus", *ddp)),
         Line("The same if no launcher reports the exit, s", *cells(stall, "plus-unreported", *ddp)),
+        Line("The same for torchft without its DDP, s", *cells(stall, "plus", *single)),
         Line("Kills that also crashed the survivors", *cells(deaths, "plus", *ddp)),
         Line("Steps that survivors lose per kill", *cells(lost, "plus", *ddp)),
         Line("The same, torchft without its DDP", *cells(lost, "plus", *single)),
