@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import gc
 import math
 import random
@@ -301,12 +302,36 @@ def test_the_fake_does_punish_an_early_abort(make: Make) -> None:
 
 
 @libraries
-def test_a_deadline_holds_while_the_context_is_locked(make: Make, nccl: str) -> None:
-    build(members := make(2, nccl), timeout_ms=1_500, build_timeout_ms=30_000)
-    members[0].fake["context_lock"] = 1
-    operations = [members[0].spin(), *(members[0].communicator.allreduce(torch.ones(4)) for _ in range(30))]
-    assert members[0].fake.library.cudaDeviceSynchronize() == 0
+@pytest.mark.parametrize("blocked", ["before the call", "in the call"])
+def test_a_deadline_holds_while_the_context_is_locked(
+    make: Make, nccl: str, blocked: str, monkeypatch
+) -> None:
+    build(members := make(2, nccl))
+    fake, runtime, communicator = members[0].fake, members[0].settings.runtime, members[0].communicator
+    fake["context_lock"] = 1
+    operations, follow, arrived = [members[0].spin()], runtime.follow, threading.Event()
+
+    def follow_around_the_lock(stream: int, event: int) -> None:
+        """The launcher calls this before each launch. Both need the context."""
+        monkeypatch.setattr(runtime, "follow", follow)
+        if blocked == "in the call":
+            follow(stream, event)
+        arrived.set()
+        eventually(lambda: fake["device_syncs_waiting"])
+        communicator.renew_deadline()
+        communicator.spec = dataclasses.replace(communicator.spec, timeout_ms=1_500)
+        if blocked == "before the call":
+            follow(stream, event)
+
+    monkeypatch.setattr(runtime, "follow", follow_around_the_lock)
+    operations += [communicator.allreduce(torch.ones(4)) for _ in range(30)]
+    eventually(arrived.is_set)
+    assert fake.library.cudaDeviceSynchronize() == 0
     assert all(map(outcome, operations))
+    if (nccl, blocked) == ("rccl", "in the call"):
+        # RCCL launches on the caller's thread, so only the last resort ends the deadlock: an abort under the call.
+        eventually(lambda: fake["violations"] == 2)
+        fake["violations"] = 0
     build(members)
 
 
