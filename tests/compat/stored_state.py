@@ -10,7 +10,6 @@ import json
 import os
 import pickle
 import shutil
-import socket
 import subprocess
 import sys
 import tarfile
@@ -191,14 +190,9 @@ def run_titan(folder):
         close(trainer)
 
     Trainer.close, Trainer.forward_backward_step = record_end, record_loss
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1", REPLICA_ID="replica_0")
-        os.environ.update(
-            MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), TORCHFT_LIGHTHOUSE=lighthouse.address()
-        )
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0", TORCHFT_LIGHTHOUSE=lighthouse.address())
         return main(["--job.config_file", "run.toml"])
 
 

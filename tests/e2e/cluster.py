@@ -5,20 +5,18 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import random
 import signal
-import socket
 import subprocess
 import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from forks import Forked
 from netns import Network
+from ports import free_port
 
 from lighthouse.common.security import Security
 
@@ -283,15 +281,6 @@ class Cluster:
             f"== {path.name}\n{path.read_text(errors='replace')[-3000:]}"
             for path in sorted(self.folder.glob("*.log"))
         )
-
-
-def free_port() -> int:
-    """A port below the ephemeral range, so that no connection takes it before its server listens."""
-    for port in random.SystemRandom().sample(range(10_000, 29_000), 100):
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind(("", port))
-            return port
-    raise OSError("no port is free")
 
 
 def trainer_settings(settings: dict[str, object]) -> dict[str, str]:

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, free_port
+from cluster import Cluster
+from ports import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 SCRIPTS = Path(__file__).with_name("torchft_scripts")

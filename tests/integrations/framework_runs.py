@@ -2,12 +2,12 @@
 
 import json
 import os
-import socket
 import time
 from pathlib import Path
 
 import torch
 from forks import Forked
+from ports import free_port
 
 from lighthouse.server.threaded import LighthouseServer
 
@@ -50,9 +50,7 @@ def run(folder, framework, groups=2, ranks=1, script=HERE / "framework_worker.py
     arguments = [str(script), framework, json.dumps(options | {"folder": str(folder)})]
 
     def start(group):
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            port = free.getsockname()[1]
+        port = free_port()
         common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "WORLD_SIZE": ranks, "OMP_NUM_THREADS": 1}
         common |= {"LOCAL_WORLD_SIZE": ranks, "NUM_REPLICA_GROUPS": groups}
         if not options.get("stock"):

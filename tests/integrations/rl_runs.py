@@ -2,12 +2,12 @@
 
 import json
 import os
-import socket
 import time
 from pathlib import Path
 
 import torch
 from forks import Forked
+from ports import free_port
 
 from lighthouse.server.threaded import LighthouseServer
 
@@ -28,9 +28,7 @@ def run(folder, case, groups=2, ranks=1, **options):
     arguments = [str(WORKER), case, json.dumps(options | {"folder": str(folder), "groups": groups})]
 
     def start(group):
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            port = free.getsockname()[1]
+        port = free_port()
         common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "WORLD_SIZE": ranks, "LOCAL_RANK": 0}
         common |= {"REPLICA_ID": f"replica_{group}", "TORCHFT_LIGHTHOUSE": lighthouse.address()}
         common |= {"TORCHFT_PLUS_EVENTS": folder, "TORCHFT_PLUS_DIGEST_EVERY": 1}

@@ -2,12 +2,12 @@
 
 import json
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from ports import free_port
 
 from lighthouse.server.threaded import LighthouseServer
 
@@ -48,9 +48,7 @@ def test_the_example_runs_under_torchrun(example, tmp_path):
         }
         processes = []
         for group in range(2):
-            with socket.socket() as free:
-                free.bind(("127.0.0.1", 0))
-                port = str(free.getsockname()[1])
+            port = str(free_port())
             command = [sys.executable, "-m", "torch.distributed.run", "--master-addr", "127.0.0.1"]
             command += ["--master-port", port, f"docs/examples/{example}.py"]
             own = environment | {"REPLICA_ID": f"replica_{group}"}

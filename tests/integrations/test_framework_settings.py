@@ -2,7 +2,6 @@
 
 import json
 import logging
-import socket
 
 import accelerate
 import lightning
@@ -12,6 +11,7 @@ import transformers
 from framework_recipe import make_data, make_model, make_optimizer
 from framework_worker import Module
 from lightning.pytorch.callbacks import StochasticWeightAveraging
+from ports import free_port
 from torch.utils.data import DataLoader, IterableDataset
 from trl.trainer.utils import RepeatSampler
 
@@ -145,9 +145,7 @@ def test_lightning_refuses(manager, tmp_path, monkeypatch, name, arguments):
     arguments, module = dict(arguments), Module({})
     if "training_step" in arguments:
         module.training_step = arguments.pop("training_step")
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     place = {"RANK": 0, "LOCAL_RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
     for variable, value in place.items():
         monkeypatch.setenv(variable, str(value))

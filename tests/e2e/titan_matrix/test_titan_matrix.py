@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy
 import pytest
+from ports import free_port
 
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
@@ -259,16 +260,11 @@ def losses_without_failures(
     return [json.loads(one) for one in re.findall(r"exact (\[.*?\])", logs[0].read_text())]
 
 
-def free_port() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return str(probe.getsockname()[1])
-
-
 if COLUMN == V04:
 
     def test_without_failures_the_losses_are_those_of_the_stock_trainer(forks, tmp_path) -> None:
         """Two groups of one rank against one job of two ranks, with two micro-batches per rank and step."""
-        job = {"WORLD_SIZE": "2", "MASTER_PORT": free_port()}
+        job = {"WORLD_SIZE": "2", "MASTER_PORT": str(free_port())}
         ranks = [job | {"RANK": rank, "LOCAL_RANK": rank} for rank in "01"]
         stock = losses_without_failures(forks, tmp_path / "stock", "", ranks)
         flags = "--debug.seed 1 --training.num_tokens_per_train_step 256 --comm.trace_buf_size 0"
@@ -282,7 +278,7 @@ if COLUMN == V04:
                 "LOCAL_RANK": "0",
                 "TORCHFT_LIGHTHOUSE": lighthouse.address(),
             }
-            groups = [group | {"REPLICA_ID": index, "MASTER_PORT": free_port()} for index in "01"]
+            groups = [group | {"REPLICA_ID": index, "MASTER_PORT": str(free_port())} for index in "01"]
             ours = losses_without_failures(forks, tmp_path / "ours", flags, groups)
         assert [step for step, _, _ in stock] == list(range(1, 21)) and stock[-1][1] < stock[0][1] - 1
         print("largest relative differences:", abs(numpy.array(ours) / stock - 1).max(axis=0))

@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ports import free_port
 
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from titan_runs import Runs, free_port
+from titan_runs import Runs
 
 pytestmark = [pytest.mark.titan, pytest.mark.long, pytest.mark.timeout(400)]
 SCRIPT = Path(__file__).with_name("stock_titan.py")

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from forks import TITAN, Forked
+from ports import free_port
 from wandb_server import WandbServer
 
 from torchft_plus.titan import assets
@@ -50,13 +51,6 @@ group_size = {groups}
 timeout_ms = 20000
 digest_every = 1
 """
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def shown(run: Path) -> dict[str, dict[int, float]]:
