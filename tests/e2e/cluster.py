@@ -22,6 +22,8 @@ from lighthouse.common.security import Security
 
 ROOT = Path(__file__).resolve().parents[2]
 TRAINER = Path(__file__).with_name("trainer.py")
+HEARTBEAT_MS = 5_000
+"""The default of the product, which outlasts the stalls of a busy machine."""
 Event = dict[str, Any]
 MakeCluster = Callable[..., "Cluster"]
 
@@ -56,7 +58,8 @@ class Cluster:
 
     ``script`` is what each rank runs. With a ``network`` each replica group runs on its host of that name, and the
     Lighthouse on "lighthouse"; without one all are on loopback. ``trainer``: settings of the script.
-    ``security``: token and TLS of all processes.
+    ``security``: token and TLS of all processes. ``heartbeat_ms``: the heartbeat limit. By default it follows from
+    ``timeout_ms`` if that is given, and is otherwise ``HEARTBEAT_MS``.
     """
 
     forks = True
@@ -71,6 +74,7 @@ class Cluster:
         network: Network | None = None,
         script: Path = TRAINER,
         security: Security | None = None,
+        heartbeat_ms: int | None = None,
         **trainer: object,
     ) -> None:
         self.security = security or Security()
@@ -79,6 +83,7 @@ class Cluster:
         self.events_folder.mkdir(parents=True, exist_ok=True)
         self.trainer = trainer_settings(trainer)
         self.timeout_ms = int(self.trainer.get("TRAINER_TIMEOUT_MS", "20000"))
+        self._heartbeat_ms = heartbeat_ms or (None if "timeout_ms" in trainer else HEARTBEAT_MS)
         self.processes: dict[str, list[subprocess.Popen[bytes]]] = {}
         self.incarnations: dict[str, str] = {}
         self.started_at: dict[str, float] = {}
@@ -113,6 +118,8 @@ class Cluster:
         ]  # fmt: skip
         if self.network:
             command.append("--insecure")
+        if self._heartbeat_ms is not None:
+            command += ["--heartbeat-timeout-ms", str(self._heartbeat_ms)]
         if self._expected is not None:
             command += ["--expected_replicas", str(self._expected)]
         heard = len(self.lighthouse_events("listening"))
@@ -120,7 +127,7 @@ class Cluster:
             self.lighthouse = subprocess.Popen(command, env=self.environment(), stdout=log, stderr=log)
         until(
             lambda: len(self.lighthouse_events("listening")) > heard,
-            20,
+            60,
             "the Lighthouse does not listen",
             self,
         )

@@ -37,7 +37,7 @@ def test_a_killed_group_costs_nothing_and_comes_back(make_cluster: MakeCluster, 
     for survivor in survivors:
         cluster.until_step(survivor, step + 3)
     gaps = [cluster.longest_gap(survivor, when, when + 1) for survivor in survivors]
-    assert max(gaps) < 3, gaps  # the bench holds it to 0.3 s; a heartbeat timeout would be 1.7 s more
+    assert max(gaps) < 3, gaps  # the bench holds it to 0.3 s; a heartbeat timeout would take 5 s
     cluster.start(victim)
     cluster.until_event(victim, "in_sync", after=when)
     finish(cluster, GROUPS, survivors)

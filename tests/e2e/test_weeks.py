@@ -85,7 +85,14 @@ def test_nans_without_end_end_the_group_or_if_all_have_them_the_run(make_cluster
 @pytest.mark.parametrize(("least", "ranks"), [(1, 2), pytest.param(2, 1, marks=pytest.mark.long)])
 def test_a_save_beyond_the_timeout_evicts_nobody(make_cluster: MakeCluster, least: int, ranks: int) -> None:
     cluster = started(
-        make_cluster, GROUPS, ranks, min_replicas=least, timeout_ms=12_000, save_at=10, save_ms=15_000
+        make_cluster,
+        GROUPS,
+        ranks,
+        min_replicas=least,
+        timeout_ms=12_000,
+        heartbeat_ms=5_000,
+        save_at=10,
+        save_ms=15_000,
     )
     away = cluster.until_event(A, "away")
     back = cluster.until_event(A, "trained", after=away["time"])
