@@ -30,9 +30,17 @@ class ClusterRun:
         directory: the working directory of all its processes.
         groups: the number of replica groups.
         keys: further lines of the file, which begin within [launch].
+        timeout_ms: the heartbeat limit is a twelfth of it.
     """
 
-    def __init__(self, directory: Path, groups: int, keys: str = "", fault_tolerance: str = "") -> None:
+    def __init__(
+        self,
+        directory: Path,
+        groups: int,
+        keys: str = "",
+        fault_tolerance: str = "",
+        timeout_ms: int = 30_000,
+    ) -> None:
         self.directory, self.folder = directory, directory / "run"
         self.names = [f"replica_{index}" for index in range(groups)]
         self.mark = f"mark-{uuid.uuid4().hex}"
@@ -41,7 +49,7 @@ class ClusterRun:
         self.launcher: subprocess.Popen[bytes] | None = None
         command = json.dumps(["python", str(Path(__file__).with_name("stand_in.py"))])
         (directory / "run.toml").write_text(
-            f"[fault_tolerance]\nenable = true\ndigest_every = 1\ntimeout_ms = 30000\n{fault_tolerance}\n"
+            f"[fault_tolerance]\nenable = true\ndigest_every = 1\ntimeout_ms = {timeout_ms}\n{fault_tolerance}\n"
             f'[launch]\nreplicas = {groups}\nfolder = "run"\ncommand = {command}\n'
             f'preload = ["torchft_plus.torchft_api.manager"]\n{keys}\n'
         )

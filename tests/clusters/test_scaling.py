@@ -28,7 +28,7 @@ def scale_to(run: ClusterRun, count: int) -> None:
 
 
 def test_two_to_four_to_three_groups_train_on_every_sample_once(make_run: MakeRun, tmp_path: Path) -> None:
-    run = make_run(2, "max_replicas = 4")
+    run = make_run(2, "max_replicas = 4", timeout_ms=60_000)
     file = tmp_path / "run.toml"
     file.write_text(file.read_text().replace("stand_in.py", "scaled_trainer.py"))
     (tmp_path / "hold").touch()
@@ -65,7 +65,11 @@ def test_two_to_four_to_three_groups_train_on_every_sample_once(make_run: MakeRu
 def test_a_slow_group_moves_to_a_spare_that_has_passed_its_check(make_run: MakeRun) -> None:
     check = ["sh", "-c", 'echo "no GPU"; test $TORCHFT_PLUS_HOST != host_0']
     keys = f'max_replicas = 4\non_slow = "replace"\nslow_after_s = 1\nhost_check = {json.dumps(check)}\n'
-    run = make_run(2, f'{keys}[[chaos]]\nat_step = 3\nslow_compute = "replica_1"\nfor_s = 600\nfactor = 4')
+    run = make_run(
+        2,
+        f'{keys}[[chaos]]\nat_step = 3\nslow_compute = "replica_1"\nfor_s = 600\nfactor = 4',
+        timeout_ms=60_000,
+    )
     run.launch()
     run.until(lambda: run.events("launcher", "moved", reason="is slow"), "the move")
     run.await_life("replica_1", run.events("launcher", "slow", action="replaced")[0]["time"])

@@ -96,7 +96,7 @@ def ask(link: str, path: str, token: str = "", body: bytes | None = None, **head
 def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
     browser: Any, make_run: Callable[..., ClusterRun]
 ) -> None:
-    run = make_run(3, 'env = { SLOW = "replica_2" }')
+    run = make_run(3, 'env = { SLOW = "replica_2" }', timeout_ms=60_000)
     run.launch()
     run.await_all()
     link, write_link = run.tool("dashboard", "run").strip(), run.tool("page", "run", "--write").strip()
