@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import signal
 import time
 from collections.abc import Iterator
@@ -37,6 +38,14 @@ def verdict(cluster: Cluster, after: float = 0.0, timeout_s: float = 60) -> Even
     return said()[0]
 
 
+def flipped_at(cluster: Cluster, group: str) -> int:
+    """Return the step at which the group flipped its bit. Call after the verdict."""
+    (step,) = re.findall(
+        r"flipped a bit of a \w+ at step (\d+)", (cluster.folder / f"{group}.0.log").read_text()
+    )
+    return int(step)
+
+
 def verdicts(cluster: Cluster) -> set[tuple[int, str]]:
     """All that were said, whoever said them."""
     events = [event for group in cluster.processes for event in cluster.events(group, "divergence")]
@@ -58,7 +67,7 @@ def test_a_flipped_bit_is_named_and_healed(
     assert event["outcome"] == "heal" and event["condemned"] == [victim], event
     assert item in event["items"], event
     assert before - 1 <= event["equal_until"] <= event["step"], event
-    assert event["step"] <= before + WITHIN, event
+    assert event["step"] <= flipped_at(cluster, victim) + WITHIN, event
     healed = cluster.until_event(victim, "in_sync")
     end(cluster, GROUPS)
     cluster.assert_digests_equal(GROUPS, at_least=3, since=healed["step"] + 1)
@@ -149,7 +158,7 @@ def test_two_groups_that_differ_end_the_run(make_cluster: MakeCluster) -> None:
         assert "replica_0 and replica_1" in said[0]
     event = verdict(cluster)
     assert event["outcome"] == "end" and event["condemned"] == []
-    assert before - 1 <= event["equal_until"] <= before + 2
+    assert before - 1 <= event["equal_until"] <= flipped_at(cluster, "replica_1") + 2
 
 
 def test_two_groups_go_on_if_they_are_to_warn(make_cluster: MakeCluster) -> None:
