@@ -5,7 +5,7 @@ with a learning rate of 1 adds them up. One rank of one replica group.
 
 Environment: what Manager reads, and TRAINER_SAMPLES, TRAINER_EPOCHS, TRAINER_BATCH, TRAINER_ACCUMULATE (0: none),
 TRAINER_KIND ("loader" or "stream"), TRAINER_WORKERS, TRAINER_TIMEOUT_MS, TRAINER_RESULTS (a folder: the counts go there at the
-end, the one checkpoint of the whole job, and a file "pace" says how long a step takes, in ms), TRAINER_CHECKPOINT_EVERY (0: never),
+end, the one checkpoint of the whole job, and a file "pace" says how long a step takes, in ms), TRAINER_CHECKPOINT_AT (0: never),
 TRAINER_SPOILED (a sample whose gradient is not finite in the first epoch; -1: none).
 """
 
@@ -101,8 +101,8 @@ def main() -> None:
     manager.state.register_module("model", model)
     wrapped = DistributedDataParallel(manager, model, check_finite=True)
     optimizer = Optimizer(manager, torch.optim.SGD(model.parameters(), lr=1.0))
-    every, path = setting("CHECKPOINT_EVERY", 0), RESULTS / "checkpoint.pt"
-    if every and path.exists():
+    save_at, path = setting("CHECKPOINT_AT", 0), RESULTS / "checkpoint.pt"
+    if save_at and path.exists():
         saved = torch.load(path, weights_only=True)
         model.load_state_dict(saved["model"])
         manager.restore_head(Head(*saved["head"]), saved["positions"])
@@ -123,7 +123,7 @@ def main() -> None:
             if parameter.grad is not None:
                 parameter.grad.mul_(manager.num_participants())
         optimizer.step()
-        if every and manager.current_step() % every == 0 and manager.participating_rank() == 0:
+        if save_at and manager.current_step() == save_at and manager.participating_rank() == 0:
             save(manager, model, path)
     torch.save(
         {"counts": model.counts.detach(), "positions": manager.positions},

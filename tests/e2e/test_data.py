@@ -96,12 +96,10 @@ def test_a_restart_of_the_whole_job_goes_on_at_the_checkpoint(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
     """What was trained after the checkpoint is trained again, from the same state: it counts once."""
-    cluster = started(make_cluster, tmp_path, samples=603, epochs=2, checkpoint_every=7)
-    pace(tmp_path, FAST_MS)
-    until(lambda: (tmp_path / "checkpoint.pt").exists(), 180, "no checkpoint", cluster)
+    cluster = started(make_cluster, tmp_path, samples=603, epochs=2, checkpoint_at=7)
     pace(tmp_path, SLOW_MS // 7)
-    step = cluster.step("replica_0")
-    cluster.until_step("replica_0", step + 10)
+    until(lambda: (tmp_path / "checkpoint.pt").exists(), 180, "no checkpoint", cluster)
+    cluster.until_step("replica_0", 12)
     for group in GROUPS:
         cluster.kill(group)
     reached = max(cluster.step(group) for group in GROUPS)
