@@ -142,7 +142,7 @@ def test_all_groups_are_lost_at_once_and_go_on_from_the_newest_disk(
             path.stem: torch.load(path, weights_only=True)["head"] for path in sorted(tmp_path.glob("*.pt"))
         }
     newest = max(heads.values(), key=lambda head: (head[1], head[0]))
-    source = next(group for group, head in heads.items() if head == newest)
+    sources = [group for group, head in heads.items() if head == newest]
     formed = cluster.lighthouse_events("formed")
     restart = next(event for event in formed if event["base_step"] == newest[0])
     ids = [event["quorum_id"] for event in formed]
@@ -157,7 +157,7 @@ def test_all_groups_are_lost_at_once_and_go_on_from_the_newest_disk(
         fetched = [
             event for event in cluster.events(group, "fetched") if event["time"] > start_of(cluster, group)
         ]
-        assert len(fetched) == (group != source)
+        assert len(fetched) == (group not in sources)
         # Who comes after ``restart_timeout`` on a busy machine finds the others on their way already.
         assert all(event["step"] >= newest[0] for event in fetched)
         assert len(cluster.events(group, "caught_up")) == len(fetched)
