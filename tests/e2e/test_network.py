@@ -251,7 +251,7 @@ def test_a_gil_deadlock_looks_dead(cluster: Cluster) -> None:
     """Its sockets are open and its native threads live, but no heartbeat comes."""
     victim, survivors = "replica_1", others("replica_1")
     begin = cluster.kill(victim)
-    cluster.start(victim, gil_deadlock_after=30)
+    cluster.start(victim, gil_deadlock_after=20)
     in_sync = cluster.until_event(victim, "in_sync", after=begin)["time"]
     for survivor in survivors:
         cluster.until_event(survivor, "quorum", 20, after=in_sync)

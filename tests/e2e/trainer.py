@@ -4,7 +4,7 @@ Environment: what Manager reads, and TRAINER_STEPS, TRAINER_STEP_MS (sleep in ea
 TRAINER_WIDTH (of the model), TRAINER_STATE_MB (ballast in the state), TRAINER_SKIPS_BALLAST (1: a joiner that has it
 does not fetch it), TRAINER_TIMEOUT_MS, TRAINER_FSDP (1: FSDP2 inside the group), TRAINER_CHECKPOINT_EVERY (every N
 steps a checkpoint is written to the folder TRAINER_CHECKPOINTS, and loaded at the start; 0: never),
-TRAINER_GIL_DEADLOCK_AFTER (after N steps this process holds the GIL forever; 0: never).
+TRAINER_GIL_DEADLOCK_AFTER (after contributing to N steps this process holds the GIL forever; 0: never).
 """
 
 from __future__ import annotations
@@ -122,13 +122,12 @@ def main() -> None:
     if checkpoint_every:
         checkpoints.load()
     seed = sum(replica.encode())
-    deadlock_after, turns = setting("GIL_DEADLOCK_AFTER", 0), 0
+    deadlock_after, contributions = setting("GIL_DEADLOCK_AFTER", 0), 0
     while manager.current_step() < steps:
         before = manager.current_step()
         optimizer.zero_grad()  # starts the step
         time.sleep(setting("STEP_MS", 20) / 1000)
-        turns += 1
-        if turns == deadlock_after:
+        if deadlock_after and contributions == deadlock_after:
             ctypes.PyDLL(None).sleep(1_000_000)
         generator = torch.Generator().manual_seed(seed * 100_003 + manager.current_step())
         batch = torch.randn(8, 16, generator=generator)
@@ -140,6 +139,8 @@ def main() -> None:
             optimizer.step()
         if manager.current_step() > before:
             scheduler.step()
+            if deadlock_after and manager.last_outcome.contributed:
+                contributions += 1
             if (
                 checkpoint_every
                 and manager.is_participating()
