@@ -129,8 +129,8 @@ def test_cut_from_the_others_but_not_from_the_lighthouse(cluster: Cluster, netwo
 def test_one_cut_from_the_lighthouse_but_not_from_the_others(cluster: Cluster, network: Network) -> None:
     """The Lighthouse cannot know that it lives: it is left out by a round, which costs nobody else a step."""
     victim, survivors = "replica_0", others("replica_0")
+    cut = time.time()  # The survivors may have their next quorum before the call returns.
     network.cut(victim, [LIGHTHOUSE])
-    cut = time.time()
     for survivor in survivors:
         cluster.until_event(survivor, "quorum", HEARTBEAT_S + 2 * SLACK_S, after=cut)
     advance(cluster, survivors, 10)
