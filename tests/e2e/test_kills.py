@@ -230,7 +230,7 @@ def test_a_frozen_rank_ends_its_group_only(make_cluster: MakeCluster) -> None:
 
 
 def test_sigterm_leaves_in_good_order(make_cluster: MakeCluster) -> None:
-    cluster = started(make_cluster, GROUPS)
+    cluster = started(make_cluster, GROUPS, leave_patience_ms=10_000)
     cluster.signal("replica_1", signal.SIGTERM)
     assert cluster.wait("replica_1", 30) == 0
     assert len(cluster.events("replica_1", "left")) == 1

@@ -4,6 +4,7 @@ Environment: what Manager reads, and TRAINER_STEPS, TRAINER_STEP_MS (sleep in ea
 TRAINER_WIDTH (of the model), TRAINER_STATE_MB (ballast in the state), TRAINER_SKIPS_BALLAST (1: a joiner that has it
 does not fetch it), TRAINER_TIMEOUT_MS, TRAINER_FSDP (1: FSDP2 inside the group), TRAINER_CHECKPOINT_EVERY (every N
 steps a checkpoint is written to the folder TRAINER_CHECKPOINTS, and loaded at the start; 0: never),
+TRAINER_LEAVE_PATIENCE_MS (how long a group that is asked to leave waits for the others),
 TRAINER_GIL_DEADLOCK_AFTER (after contributing to N steps this process holds the GIL forever; 0: never).
 """
 
@@ -26,6 +27,7 @@ from torch import nn
 from lighthouse.common.messages import Head
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
 from torchft_plus.manager.agent.system import SYSTEM
+from torchft_plus.manager.core import step_core
 
 
 def setting(name: str, default: int) -> int:
@@ -92,6 +94,7 @@ def main() -> None:
         dist.init_process_group("gloo", timeout=timedelta(seconds=60))
     if fsdp:
         shard(model)
+    step_core.LEAVE_PATIENCE_MS = setting("LEAVE_PATIENCE_MS", step_core.LEAVE_PATIENCE_MS)
     timeout_ms = setting("TIMEOUT_MS", 20_000)
     manager = Manager(
         ProcessGroupGloo(),
