@@ -1,6 +1,7 @@
 """Runs the script TRAINER_INNER with fetches that last some steps on rank 0, so that a returning group has to replay.
 
 TRAINER_REPLAY: "wrong" spoils a weight in each replayed step of the group's last rank, and "hangs" never ends that step.
+TRAINER_MUST_REPLAY=1: the first fetch is known to allow a replay, so a pause in the steps does not end it.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from torchft_plus.state.joiner.catch_up import CatchUp
 STEPS = 5
 fetch_state, record, replay_update = System.fetch_state, CatchUp.record, CatchUp._run
 last_record_s, recorded = 0.0, 0
+patience_s = 15.0 if os.environ.get("TRAINER_MUST_REPLAY") else 1.5
 
 
 def count_record(*arguments, **named):
@@ -30,11 +32,12 @@ def count_record(*arguments, **named):
 
 def fetch_slowly(*arguments, **named):
     """Ends when enough steps are recorded, or when none comes because the others wait."""
-    global last_record_s, recorded
+    global last_record_s, recorded, patience_s
     report = fetch_state(*arguments, **named)
     last_record_s, recorded = time.monotonic(), 0
-    while os.environ["RANK"] == "0" and recorded < STEPS and time.monotonic() < last_record_s + 1.5:
+    while os.environ["RANK"] == "0" and recorded < STEPS and time.monotonic() < last_record_s + patience_s:
         time.sleep(0.01)
+    patience_s = 1.5
     return report
 
 

@@ -39,7 +39,7 @@ def test_a_wrong_replay_is_dropped_once_and_later_recoveries_do_not_replay(
     make_cluster: MakeCluster, inner: str, ranks: int, options: dict[str, int]
 ) -> None:
     cluster = started(make_cluster, GROUPS, ranks, replay="wrong", **around(inner), **options)
-    replayed, fetched_exactly = bring_back(cluster, B, ranks)
+    replayed, fetched_exactly = bring_back(cluster, B, ranks, must_replay=1)
     assert replayed > 0 and fetched_exactly == 0
     assert bring_back(cluster, B, ranks) == [0]
     (rejection,) = cluster.events(B, "replay_rejected")
@@ -58,7 +58,7 @@ def test_a_constant_batch_with_a_wrong_replay_trains_as_torch_alone(make_cluster
     options = {"shards": SHARDS, "noisy": 0, "options": '{"audit_every": 1}', "replay": "wrong"}
     cluster = make_cluster(expected=2, **around("constant_trainer.py"), **options)
     bring_in(cluster, "ab")
-    bring_back(cluster, "b")
+    bring_back(cluster, "b", must_replay=1)
     assert len(cluster.events("b", "replay_rejected")) == 1 and not cluster.events("a", "skip")
     assert_as_without_failures(cluster)
 
@@ -67,7 +67,7 @@ def test_muon_on_fsdp_with_an_evaluation_replays_in_lock_step_and_passes_its_che
     make_cluster: MakeCluster,
 ) -> None:
     cluster = started(make_cluster, GROUPS, 2, **around("muon_trainer.py"))
-    (replayed,) = bring_back(cluster, B, 2)
+    (replayed,) = bring_back(cluster, B, 2, must_replay=1)
     assert replayed > 3
     loaded, verified = cluster.events(B, "caught_up")[-1], cluster.events(B, "in_sync")[-1]
     assert loaded["step"] == verified["step"], "the check has cost a step"
