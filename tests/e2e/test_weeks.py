@@ -103,8 +103,12 @@ def test_a_save_beyond_the_timeout_evicts_nobody(make_cluster: MakeCluster, leas
     finish(cluster, GROUPS, [B], ranks)
 
 
-def test_who_is_away_when_the_run_ends_does_not_train_it_again(make_cluster: MakeCluster) -> None:
-    cluster = started(make_cluster, GROUPS, steps=14, save_at=10, save_ms=9_000)
+def test_who_is_away_when_the_run_ends_does_not_train_it_again(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster = started(make_cluster, GROUPS, steps=14, save_at=10, save_until=tmp_path / "saved")
+    cluster.until_event(A, "left")  # The Lighthouse releases it when the run ends.
+    (tmp_path / "saved").touch()
     assert [cluster.wait(B), cluster.wait(A)] == [0, 0]
     assert (cluster.step(A), cluster.step(B)) == (10, 14)
 

@@ -1,6 +1,7 @@
 """A loop with the problems of long runs. TRAINER_* as in ``trainer.py``, and:
 
 NAN="5-7" (its loss is NaN in these steps), NAN_EVERY, SAVE_AT or SAVE_EVERY and SAVE_MS, VALIDATE_EVERY, HANG_AT,
+SAVE_UNTIL (a file: a save lasts until it exists),
 READ_MS (of one batch), STATE_EVERY, FILES (its limit of descriptors), STOP (a file that holds the last step). Each
 batch is its own number; the event ``trained`` lists the committed ones.
 """
@@ -84,6 +85,9 @@ def main() -> None:
         if manager.participating_rank() == 0 and is_due("SAVE", step):
             with manager.busy("saving"):
                 time.sleep(setting("SAVE_MS", 0) / 1000)
+                if saved := os.environ.get("TRAINER_SAVE_UNTIL"):
+                    while not Path(saved).exists():
+                        time.sleep(0.02)
         if manager.is_participating() and is_due("VALIDATE", step):
             with manager.busy("validating"):
                 time.sleep(setting("SAVE_MS", 0) / 1000)
