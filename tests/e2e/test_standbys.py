@@ -71,7 +71,8 @@ class Run:
             spawn, standby = self.last("spawn", name), self.last("standby", name)
             if standby.get("state") != "ready" or standby["pids"] == spawn["pids"]:
                 return False
-            trains = self.events(f"{name}.0", "commit", contributed=True)[-1]["time"] > spawn["time"]
+            commits = self.events(f"{name}.0", "commit", contributed=True)
+            trains = bool(commits) and commits[-1]["time"] > spawn["time"]
             return trains and all(map(is_alive, spawn["pids"] + standby["pids"]))
 
         self.until(lambda: all(map(is_calm, self.names)))
