@@ -2,6 +2,9 @@
 
 FAKE_PLAN is a JSON object: keys "replica_1", "replica_1.0" or "*", values a word of the match statement below; a word
 followed by "@N" holds only in incarnation N of the group (counted by files in the run folder).
+
+FAKE_TOGETHER=N: the first incarnations begin at step 0, and wait after step 1 until all N groups have committed it.
+FAKE_HOLD_AT=N: each rank that takes step N waits after it until the test calls ``release``.
 """
 
 import json
@@ -10,12 +13,14 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from lighthouse.common.events import EventLog
 
 STEPS = int(os.environ.get("FAKE_STEPS", "20"))
 STEP_S = float(os.environ.get("FAKE_STEP_S", "0.03"))
+TOGETHER, HOLD_AT = (int(os.environ.get(name, "0")) for name in ("FAKE_TOGETHER", "FAKE_HOLD_AT"))
 REPLICA, RANK = os.environ["REPLICA_ID"], int(os.environ["RANK"])
 EVENTS = Path(os.environ["TORCHFT_PLUS_EVENTS"])
 
@@ -35,17 +40,15 @@ def words(now: int) -> set[str]:
     return found
 
 
-def wait_for_the_others() -> None:
-    """In its first incarnation each group waits for all others, so that none finishes before another starts."""
+def wait_until(condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + 60
-    for index in range(int(os.environ.get("FAKE_TOGETHER", "0"))):
-        while not (EVENTS / f"replica_{index}.0.jsonl").exists() and time.monotonic() < deadline:
-            time.sleep(0.01)
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(0.01)
 
 
-def furthest() -> int:
+def furthest(group: str = "replica_*") -> int:
     steps = [0]
-    for log in EVENTS.glob("replica_*.0.jsonl"):
+    for log in EVENTS.glob(f"{group}.0.jsonl"):
         for line in log.read_text().splitlines():
             event = json.loads(line) if line.endswith("}") else {}
             if event.get("kind") == "commit":
@@ -70,12 +73,11 @@ def main() -> None:
     worker = subprocess.Popen(["sleep", "600"]) if "grandchild" in plan else None
     log = EventLog(EVENTS / f"{REPLICA}.{RANK}.jsonl", f"{REPLICA}.{RANK}")
     log.emit("start", pid=os.getpid(), incarnation=os.environ["TORCHFT_PLUS_INCARNATION"], group_rank=RANK)
-    if life() == 2:  # this incarnation's "start" line is already written
-        wait_for_the_others()
     time.sleep(float(os.environ.get("FAKE_START_S", "0")) if life() > 2 else 0)
     # A process that is slow to start in its first incarnation must not miss the step at which it is to misbehave.
-    awaits_5 = life() == 2 and plan & {"die_at_5", "exit_0_at_5", "refused_step"}
-    step = 0 if "from_0" in plan or awaits_5 else furthest()
+    is_first = life() == 2  # This incarnation's "start" line is already written.
+    awaits_5 = is_first and plan & {"die_at_5", "exit_0_at_5", "refused_step"}
+    step = 0 if "from_0" in plan or awaits_5 or (is_first and TOGETHER) else furthest()
     first = step
     if RANK == 0:
         members = [f"replica_{index}" for index in range(int(os.environ["NUM_REPLICA_GROUPS"]))]
@@ -99,6 +101,12 @@ def main() -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         if "exit_0_at_5" in plan and step == 5:
             sys.exit(0)
+        if step == 1 and is_first:
+            wait_until(lambda: leave or all(furthest(f"replica_{index}") for index in range(TOGETHER)))
+        if step == HOLD_AT:
+            wait_until(lambda: leave or (EVENTS.parent / "release").exists())
+        if step == STEPS and RANK:  # As in a real group, no rank ends before the last commit.
+            wait_until(lambda: leave or furthest(REPLICA) == STEPS)
         if "hang_at_end" in plan and step == STEPS:
             time.sleep(600)
     log.emit("left", worker_lives=worker is not None and worker.poll() is None)

@@ -37,6 +37,18 @@ class Launched:
             if event["kind"] == kind
         ]
 
+    def came_back(self, group: str) -> bool:
+        """Whether a later incarnation of the group has committed a step."""
+        starts, commits = (
+            [event["time"] for event in self.events(kind) if event["process"] == f"{group}.0"]
+            for kind in ("start", "commit")
+        )
+        return len(starts) > 1 and max(commits, default=0) > starts[-1]
+
+    def release(self) -> None:
+        """Let the ranks continue past ``FAKE_HOLD_AT``."""
+        (self.folder / "release").touch()
+
     def finish(self) -> tuple[int, str]:
         """Wait for its end: exit status and output."""
         output, _ = self.process.communicate(timeout=DEADLINE_S)

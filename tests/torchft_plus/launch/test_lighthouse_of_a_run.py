@@ -27,7 +27,9 @@ from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
 @pytest.mark.slow
 def test_a_lighthouse_that_dies_comes_back_at_the_same_address(tmp_path: Path) -> None:
     chaos = '[[chaos]]\nat_step = 4\nkill = "lighthouse"\n[[chaos]]\nat_step = 4\nkill = "replica_1"'
-    run = launch(tmp_path, more=chaos, lighthouse=True, FAKE_STEPS="60")
+    run = launch(tmp_path, more=chaos, lighthouse=True, FAKE_STEPS="60", FAKE_TOGETHER="2", FAKE_HOLD_AT="55")
+    eventually(lambda: len(run.events("listening")) >= 2)
+    run.release()
     status, output = run.finish()
     assert status == 0, output
     listening = [event["address"] for event in run.events("listening")]

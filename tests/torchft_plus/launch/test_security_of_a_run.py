@@ -19,7 +19,7 @@ from torchft_plus.config import ConfigError, RunFile
 
 @pytest.mark.slow
 def test_a_local_run_makes_a_token_of_its_own(tmp_path: Path) -> None:
-    run = launch(tmp_path, lighthouse=True, FAKE_STEPS="40")
+    run = launch(tmp_path, lighthouse=True, FAKE_STEPS="40", FAKE_TOGETHER="2", FAKE_HOLD_AT="39")
     eventually(lambda: run.events("listening"))
     [listening] = run.events("listening")
     path = run.folder / "token"
@@ -28,6 +28,7 @@ def test_a_local_run_makes_a_token_of_its_own(tmp_path: Path) -> None:
     with pytest.raises(LighthouseRefused):
         fetch_status(listening["address"])
     assert fetch_status(listening["address"], security=Security(token)) is not None
+    run.release()
     status, output = run.finish()
     assert status == 0, output
     everything = [
@@ -46,10 +47,11 @@ def test_the_file_s_settings_reach_lighthouse_and_ranks(tmp_path: Path) -> None:
     secret.write_text(TOKEN)
     table = {"token_file": secret, "tls_cert": tls.certificate, "tls_key": tls.key, "tls_ca": tls.authority}
     more = "[security]\n" + "".join(f"{key} = {json.dumps(str(value))}\n" for key, value in table.items())
-    run = launch(tmp_path, more=more, lighthouse=True, FAKE_STEPS="40")
+    run = launch(tmp_path, more=more, lighthouse=True, FAKE_STEPS="40", FAKE_TOGETHER="2", FAKE_HOLD_AT="39")
     eventually(lambda: run.events("listening"))
     [listening] = run.events("listening")
     assert fetch_status(listening["address"], security=security) is not None
+    run.release()
     assert not (run.folder / "token").exists()
     status, output = run.finish()
     assert status == 0, output

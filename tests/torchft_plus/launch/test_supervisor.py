@@ -12,7 +12,15 @@ from launching import eventually, launch
 
 
 def test_a_killed_group_comes_back_alone_and_the_run_is_good(tmp_path: Path) -> None:
-    run = launch(tmp_path, more='[[chaos]]\nat_step = 6\nkill = "replica_1"', FAKE_STEPS="40")
+    run = launch(
+        tmp_path,
+        more='[[chaos]]\nat_step = 6\nkill = "replica_1"',
+        FAKE_STEPS="40",
+        FAKE_TOGETHER="2",
+        FAKE_HOLD_AT="20",
+    )
+    eventually(lambda: run.came_back("replica_1"))
+    run.release()
     status, output = run.finish()
     assert status == 0, output
     spawned = [event["replica_id"] for event in run.events("spawn")]
@@ -32,7 +40,15 @@ def test_a_killed_group_comes_back_alone_and_the_run_is_good(tmp_path: Path) -> 
 
 
 def test_a_rank_that_dies_takes_its_group_with_it(tmp_path: Path) -> None:
-    run = launch(tmp_path, table="replicas = 2\nranks_per_replica = 2", plan={"replica_0.1": "die_at_5@1"})
+    run = launch(
+        tmp_path,
+        table="replicas = 2\nranks_per_replica = 2",
+        plan={"replica_0.1": "die_at_5@1"},
+        FAKE_TOGETHER="2",
+        FAKE_HOLD_AT="15",
+    )
+    eventually(lambda: run.came_back("replica_0"))
+    run.release()
     status, output = run.finish()
     assert status == 0, output
     exits = [e for e in run.events("exit") if e["signal"] == "SIGKILL"]
@@ -47,7 +63,9 @@ def test_a_rank_that_dies_takes_its_group_with_it(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_one_rank_can_be_frozen_and_woken(tmp_path: Path) -> None:
     chaos = '[[chaos]]\nat_event = "commit"\nstop = "replica_1.0"\nresume_after_s = 0.5'
-    run = launch(tmp_path, more=chaos, FAKE_STEPS="60")
+    run = launch(tmp_path, more=chaos, FAKE_STEPS="60", FAKE_TOGETHER="2", FAKE_HOLD_AT="40")
+    eventually(lambda: run.events("chaos"))
+    run.release()
     status, output = run.finish()
     assert status == 0, output
     assert [(e["action"], e["target"]) for e in run.events("chaos")] == [
@@ -64,7 +82,9 @@ def test_one_rank_can_be_frozen_and_woken(tmp_path: Path) -> None:
 def test_a_group_that_always_crashes_is_given_up(tmp_path: Path) -> None:
     table = "max_restarts = 2\nrestart_delay_ms = 20"
     plan = {"replica_1": "crash_at_start"}
-    run = launch(tmp_path, table=table, plan=plan, FAKE_TOGETHER="0", FAKE_STEPS="120")
+    run = launch(tmp_path, table=table, plan=plan, FAKE_TOGETHER="0", FAKE_STEPS="120", FAKE_HOLD_AT="100")
+    eventually(lambda: len(run.events("exit")) >= 3)
+    run.release()
     status, output = run.finish()
     assert status == 1
     assert "replica_1 failed 3 times in a row without contributing to a new step" in output
@@ -76,7 +96,11 @@ def test_a_group_that_always_crashes_is_given_up(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_group_that_gets_nowhere_on_its_gpus_moves_to_spare_ones(tmp_path: Path) -> None:
     table, plan = "gpus_per_rank = 1\nspare_hosts = 1\nmax_restarts = 1", {"*": "crash_on_gpu_5"}
-    run = launch(tmp_path, table=table, plan=plan, CUDA_VISIBLE_DEVICES="4,5,6", FAKE_STEPS="150")
+    run = launch(
+        tmp_path, table=table, plan=plan, CUDA_VISIBLE_DEVICES="4,5,6", FAKE_STEPS="150", FAKE_HOLD_AT="130"
+    )
+    eventually(lambda: any(event["process"] == "replica_1.0" for event in run.events("commit")))
+    run.release()
     status, output = run.finish()
     assert status == 0 and "host_1 is excluded for 3600 s, and the group moves to host_2" in output, output
     assert [e["hosts"][0] for e in run.events("spawn") if e["replica_id"] == "replica_1"] == [
@@ -93,21 +117,23 @@ def test_a_trainer_that_finds_its_configuration_wrong_ends_the_run(tmp_path: Pat
 
 
 def test_unequal_digests_are_loud(tmp_path: Path) -> None:
-    run = launch(tmp_path, plan={"replica_1": "other_digest"})
+    run = launch(tmp_path, plan={"replica_1": "other_digest"}, FAKE_TOGETHER="2")
     status, output = run.finish()
     assert status == 3
     assert "REPLICAS DIFFER" in output and "first at step 6" in output
 
 
 def test_lost_steps_are_an_exit_status(tmp_path: Path) -> None:
-    run = launch(tmp_path, plan={"replica_1": "refused_step"})
+    run = launch(tmp_path, plan={"replica_1": "refused_step"}, FAKE_TOGETHER="2")
     status, output = run.finish()
     assert status == 4
     assert "replica_1, step 6: because the plan says so" in output
 
 
 def test_a_group_that_leaves_before_the_end_is_restarted(tmp_path: Path) -> None:
-    run = launch(tmp_path, plan={"replica_1": "exit_0_at_5@1"})
+    run = launch(tmp_path, plan={"replica_1": "exit_0_at_5@1"}, FAKE_TOGETHER="2", FAKE_HOLD_AT="15")
+    eventually(lambda: run.came_back("replica_1"))
+    run.release()
     status, output = run.finish()
     assert status == 0, output
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_1"]) == 2
@@ -116,14 +142,27 @@ def test_a_group_that_leaves_before_the_end_is_restarted(tmp_path: Path) -> None
 @pytest.mark.slow
 def test_a_late_comer_does_not_start_the_training_anew(tmp_path: Path) -> None:
     chaos = '[[chaos]]\nat_step = 18\nkill = "replica_1"'
-    run = launch(tmp_path, more=chaos, FAKE_START_S="600", table="stop_grace_s = 1")
+    run = launch(
+        tmp_path,
+        more=chaos,
+        FAKE_START_S="600",
+        table="stop_grace_s = 1",
+        FAKE_TOGETHER="2",
+        FAKE_HOLD_AT="18",
+    )
+    eventually(lambda: len(run.events("spawn")) >= 3)
+    run.release()
     status, output = run.finish()
     assert status == 0, output
     assert " had not contributed again when the run ended" in output
 
 
 def test_a_terminated_group_is_not_taken_for_finished(tmp_path: Path) -> None:
-    run = launch(tmp_path, more='[[chaos]]\nat_step = 5\nterminate = "replica_0"')
+    run = launch(
+        tmp_path, more='[[chaos]]\nat_step = 5\nterminate = "replica_0"', FAKE_TOGETHER="2", FAKE_HOLD_AT="15"
+    )
+    eventually(lambda: run.came_back("replica_0"))
+    run.release()
     status, output = run.finish()
     assert status == 0, output
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_0"]) == 2
@@ -133,7 +172,7 @@ def test_a_terminated_group_is_not_taken_for_finished(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_sigterm_ends_everything_even_what_ignores_it(tmp_path: Path) -> None:
     plan = {"replica_0": "ignore_sigterm", "replica_1": "grandchild"}
-    run = launch(tmp_path, table="stop_grace_s = 3", plan=plan, FAKE_STEPS="100000")
+    run = launch(tmp_path, table="stop_grace_s = 3", plan=plan, FAKE_STEPS="100000", FAKE_TOGETHER="2")
     eventually(lambda: len(run.events("commit")) > 4)
     assert len(run.left_behind()) >= 3
     run.process.send_signal(signal.SIGTERM)
@@ -155,7 +194,7 @@ def test_a_traceback_after_the_request_to_leave_is_a_failure(tmp_path: Path) -> 
 
 def test_nothing_outlives_a_launcher_that_is_killed(tmp_path: Path) -> None:
     run = launch(tmp_path, table="replicas = 2\nranks_per_replica = 2", FAKE_STEPS="100000")
-    eventually(lambda: len(run.events("commit")) > 2)
+    eventually(lambda: len(run.events("start")) == 4 and len(run.events("commit")) > 2)
     assert len(run.left_behind()) == 5, "four ranks and the zygote"
     os.kill(run.process.pid, signal.SIGKILL)
     run.finish()
@@ -181,7 +220,9 @@ def test_a_program_that_cannot_be_run_is_named(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_without_a_known_number_of_steps_a_frozen_group_can_still_finish(tmp_path: Path) -> None:
     chaos = '[[chaos]]\nat_event = "commit"\nstop = "replica_0"\nresume_after_s = 0.2'
-    run = launch(tmp_path, table="replicas = 1", more=chaos, known_steps=False)
+    run = launch(tmp_path, table="replicas = 1", more=chaos, known_steps=False, FAKE_HOLD_AT="10")
+    eventually(lambda: run.events("chaos"))
+    run.release()
     status, output = run.finish()
     assert status == 0, output
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_0"]) == 1
