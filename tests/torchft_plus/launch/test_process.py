@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import signal
@@ -64,8 +65,9 @@ def test_the_rest_of_its_session_dies_with_it(tmp_path: Path) -> None:
     (line,) = child.last_lines()
     stat = Path(f"/proc/{line}/stat")
     deadline = time.monotonic() + 20
-    while stat.exists() and stat.read_text().rpartition(")")[2].split()[0] != "Z":
-        assert time.monotonic() < deadline, "the grandchild lives"
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has been reaped.
+        while stat.read_text().rpartition(")")[2].split()[0] != "Z":
+            assert time.monotonic() < deadline, "the grandchild lives"
 
 
 def test_output_is_appended_and_stdin_is_empty(tmp_path: Path) -> None:
