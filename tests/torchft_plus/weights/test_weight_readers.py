@@ -12,6 +12,7 @@ from contextlib import ExitStack
 import grpc
 import pytest
 import torch
+from ports import free_port
 from run_security import TOKEN, make_security
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
@@ -61,7 +62,8 @@ class Run(ExitStack):
     def __init__(self, security=None):
         super().__init__()
         self.security = security or Security(TOKEN)
-        self.lighthouse = self.enter_context(LighthouseServer("127.0.0.1:0", security=self.security))
+        bind = f"127.0.0.1:{free_port()}"  # A test restarts the Lighthouse on this port.
+        self.lighthouse = self.enter_context(LighthouseServer(bind, security=self.security))
         self.address, self.head, self.publishers = self.lighthouse.address(), None, []
 
     def publisher(self, source, group="a", dtype=None, rank=0, ranks=1, security=None):
