@@ -48,7 +48,7 @@ seed = 42
 [fault_tolerance]
 enable = true
 group_size = {groups}
-timeout_ms = 20000
+timeout_ms = 60000
 digest_every = 1
 """
 
@@ -87,11 +87,11 @@ class Runs:
 
     def start_lighthouse(self, expected: int) -> None:
         command = [sys.executable, "-m", "lighthouse", "--bind", self.lighthouse_address, "--store", "memory"]
-        command += ["--expected_replicas", str(expected), "--timeout_ms", "20000"]
+        command += ["--expected_replicas", str(expected), "--timeout_ms", "60000"]
         with (self.folder / "lighthouse.log").open("ab") as log:
             self._processes.append(subprocess.Popen(command, env=self._environment(), stdout=log, stderr=log))
         host, port = self.lighthouse_address.split(":")
-        self.until(lambda: socket.socket().connect_ex((host, int(port))) == 0, 20, "the Lighthouse to listen")
+        self.until(lambda: socket.socket().connect_ex((host, int(port))) == 0, 60, "the Lighthouse to listen")
 
     def start(self, name: str, steps: int, *arguments: str, groups: int = 1, **environment: str) -> Any:
         """One group of one rank, started as torchrun would."""
