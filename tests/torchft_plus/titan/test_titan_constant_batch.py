@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -34,6 +35,11 @@ def train(
     runs.start_lighthouse(expected=groups)
     lives = [{"REPLICA_ID": f"replica_{index}", "TITAN_SAVE": "1", **more} for index in range(groups)]
     lives[-1]["TITAN_DIE_IN_STEP"] = str(dies_in_step or "")
+    # It dies only when the others have committed the step before, and have begun this one with their own shards.
+    marks = [str(runs.folder / f"{name}{'_' * at}.mark") for at in range(groups - 1)]
+    lives[-1]["TITAN_DIE_AFTER"] = json.dumps(marks)
+    for life in lives[:-1]:
+        life["TITAN_MARK_STEP"] = str(dies_in_step or "")
     started = [
         runs.start(name + "_" * at, steps, *arguments, groups=groups, **life) for at, life in enumerate(lives)
     ]

@@ -6,6 +6,8 @@ kill the process when it has posted for the 3rd sync, or when it begins the 25th
 Manager with a double that refuses its 3rd and 5th attempt. ``TITAN_READ_S=0.5``: each batch takes that long;
 ``TITAN_BATCHES=7``: the data ends after that many. ``TITAN_WATCH=file``: see ``step_watcher``. With torchtitan 0.4,
 ``TITAN_EMA=1`` adds an EMA and ``TITAN_SDC=1`` the SDC replayer.
+``TITAN_MARK_STEP=25`` creates a ``.mark`` file beside the result in the 25th step. ``TITAN_DIE_AFTER`` is a JSON list of
+files that ``TITAN_DIE_IN_STEP`` waits for.
 """
 
 from __future__ import annotations
@@ -168,11 +170,30 @@ def die_in_sync(sync: int) -> None:
     Manager.launch_step = launch_step
 
 
-def die_in_step(deadly: int) -> None:
-    """SIGKILL in the forward of that step."""
-    wrap_micro_batch(
-        lambda engine, step, compute: os.kill(os.getpid(), signal.SIGKILL) if step == deadly else compute()
-    )
+def die_in_step(deadly: int, awaited: list[str]) -> None:
+    """SIGKILL in the forward of that step, once the ``awaited`` files exist."""
+
+    def die(engine: Any, step: int, compute: Callable[[], torch.Tensor]) -> torch.Tensor:
+        if step == deadly:
+            deadline = time.monotonic() + 60
+            while not all(map(os.path.exists, awaited)):
+                assert time.monotonic() < deadline, f"the others did not begin step {step}"
+                time.sleep(0.005)
+            os.kill(os.getpid(), signal.SIGKILL)
+        return compute()
+
+    wrap_micro_batch(die)
+
+
+def mark_step(marked: int, path: Path) -> None:
+    """Create the file in the forward of that step."""
+
+    def mark(engine: Any, step: int, compute: Callable[[], torch.Tensor]) -> torch.Tensor:
+        if step == marked:
+            path.touch()
+        return compute()
+
+    wrap_micro_batch(mark)
 
 
 def slow_down(first_step: int) -> None:
@@ -304,7 +325,9 @@ if __name__ == "__main__":
     if sync := os.environ.get("TITAN_DIE_IN_SYNC"):
         die_in_sync(int(sync))
     if step := os.environ.get("TITAN_DIE_IN_STEP"):
-        die_in_step(int(step))
+        die_in_step(int(step), json.loads(os.environ.get("TITAN_DIE_AFTER", "[]")))
+    if step := os.environ.get("TITAN_MARK_STEP"):
+        mark_step(int(step), Path(os.environ["TITAN_RESULT"]).with_suffix(".mark"))
     if step := os.environ.get("TITAN_SLOW_FROM"):
         slow_down(int(step))
     if refused := os.environ.get("TITAN_REFUSE"):
