@@ -119,7 +119,7 @@ def test_torchs_watchdog_ends_no_process_for_a_timeout_of_ours(ours: bool) -> No
 
 def _opposite_orders(rank: Rank, max_ctas: str) -> bool:
     os.environ["TORCHFT_PLUS_NCCL_MAX_CTAS"] = max_ctas
-    ours, fake = _groups(rank, timeout_s=4), Fake()
+    ours, fake = _groups(rank, timeout_s=4 if max_ctas else 30), Fake()
     fake["multiprocessors"] = 108  # As an A100. A kernel without a limit takes 64.
     first, second = (ours, None) if rank.rank else (None, ours)
     works = {first: dist.all_reduce(torch.ones(1, device="cuda"), group=first, async_op=True)}
@@ -147,7 +147,8 @@ def _opposite_orders_on_rocm(rank: Rank, priority: str) -> bool:
     """FSDP2 runs its collectives on high-priority streams, which here have a single hardware queue."""
     os.environ.update(GPU_MAX_HW_QUEUES="1", TORCHFT_PLUS_NCCL_PRIORITY=priority)
     act_as_rocm()
-    ours, fake, fsdp = _groups(rank, timeout_s=3), Fake(), torch.cuda.Stream(priority=-1)
+    ours = _groups(rank, timeout_s=3 if priority else 30)
+    fake, fsdp = Fake(), torch.cuda.Stream(priority=-1)
     tensors, works = [torch.ones(1, device="cuda") for _ in range(2)], []
 
     def between_groups() -> None:
