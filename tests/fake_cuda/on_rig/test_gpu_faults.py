@@ -48,6 +48,8 @@ ROCM_LAYOUTS = {
     "RCCL, 2x2 FSDP": RunShape("ab", "b", ranks=2, revokes=False, fake='{"rocm": 1}', features=""),
     "RCCL, 3 with shrink": RunShape("abc", "b", revokes=False, fake='{"rocm": 1}', features="shrink"),
 }
+PATIENT_LIGHTHOUSE = {"TORCHFT_LIGHTHOUSE_HEARTBEAT_TIMEOUT_MS": "4000"}
+"""For tests that freeze nothing. By default, a stall of a twelfth of the timeout would evict a healthy group."""
 PHASES = {
     "build": "init",
     "first use": "connect",
@@ -93,6 +95,7 @@ def test_no_survivor_is_lost_or_doomed(make: MakeCluster, phase: str, fault: str
     variables = IMPATIENT_TORCH | (TORCH_DEFAULTS if "context_lock" in layout.fake else {})
     variables["TORCHFT_PLUS_NCCL_WITHOUT"] = "" if layout.revokes else "revoke"
     variables |= {"TORCHFT_PLUS_NCCL_WITH": layout.features} | (PRIMUS if layout.is_rocm else {})
+    variables |= PATIENT_LIGHTHOUSE if fault in ("kill", "error") else {}
     cluster = started(
         make, groups + [extra] * (phase == "rebuild"), layout.ranks, variables=variables, fake=layout.fake
     )
@@ -142,7 +145,7 @@ def test_no_survivor_is_lost_or_doomed(make: MakeCluster, phase: str, fault: str
 
 @pytest.mark.timeout(240)
 def test_plain_ranks_are_averaged_within_their_group_also_after_a_kill(make: MakeCluster) -> None:
-    cluster = started(make, ["a", "b"], 2, plain=1)
+    cluster = started(make, ["a", "b"], 2, plain=1, variables=PATIENT_LIGHTHOUSE)
     when = cluster.kill("b")
     cluster.start("b", 2)
     in_sync = cluster.until_event("b", "in_sync", timeout_s=120, after=when)
@@ -186,7 +189,7 @@ def test_a_killed_group_returns_by_shrink_and_grow(make: MakeCluster, ranks: int
 
 
 def test_a_sticky_error_ends_its_process_and_no_other(make: MakeCluster) -> None:
-    cluster = started(make, list("abc"))
+    cluster = started(make, list("abc"), variables=PATIENT_LIGHTHOUSE)
     cluster.order("b", {"kernel.poison": 700})
     assert cluster.wait("b", 10) != 0
     assert "illegal memory access" in cluster.events("b", "fatal")[-1]["reason"]
