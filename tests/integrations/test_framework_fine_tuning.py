@@ -16,7 +16,8 @@ def test_sft_trainer_with_lora_matches_its_ddp_and_survives_a_kill(tmp_path):
     torch.testing.assert_close(ours.weights(), stock.weights(), rtol=0, atol=1e-5)
 
     faults = {"replica_0": [[5, "SIGKILL"]]}
-    job = run(tmp_path / "kill", "trainer", sft=True, epochs=7, faults=faults, resume=True, tensorboard=True)
+    options = {"resume": True, "tensorboard": True, "wait_for_return_at": 6}
+    job = run(tmp_path / "kill", "trainer", sft=True, epochs=7, faults=faults, **options)
     ranks = job.ranks_by_step()
     assert (len(ranks), ranks[5], ranks[-1]) == (42, [1], [0, 1])
     loaded = peft.PeftModel.from_pretrained(make_model(), job.folder / "model")
