@@ -211,7 +211,10 @@ def test_jobs_do_not_see_one_another(members: list[FakeMember]) -> None:
 
 def test_health_service_and_event_log(members: list[FakeMember], tmp_path: Path) -> None:
     log = EventLog(tmp_path / "lighthouse.jsonl", "lighthouse")
-    with LighthouseServer(LOOPBACK, expected_replicas=1, events=log) as server:
+    # With these limits, a stall of this process is not logged as a pause. Deadlines wake the Lighthouse between ticks.
+    with LighthouseServer(
+        LOOPBACK, quorum_tick_ms=15_000, heartbeat_timeout_ms=60_000, expected_replicas=1, events=log
+    ) as server:
         start(members, server.address(), "a")
         with grpc.insecure_channel(target_of(server.address())) as channel:
             stub = health_pb2_grpc.HealthStub(channel)
