@@ -123,7 +123,10 @@ class SilentLighthouse:
                 self.heard.put(wire.decode_up(data))
 
 
-def test_a_member_is_silent_until_it_was_answered_and_then_beats_at_once(members: list[FakeMember]) -> None:
+def test_a_member_is_silent_until_it_was_answered_and_then_beats_at_once(
+    members: list[FakeMember], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lighthouse.client.MIN_SILENCE_MS", 60_000)  # The member must not reconnect.
     lighthouse = SilentLighthouse()
     try:
         members.append(FakeMember(lighthouse.address, "a"))
