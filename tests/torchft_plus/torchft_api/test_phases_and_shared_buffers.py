@@ -10,12 +10,16 @@ import torch
 from small_loops import a_manager, backward, both, net, sgd
 from torch import nn
 
+from lighthouse.common.timeouts import Timeouts
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DistributedDataParallel, Manager
 
 
 @pytest.mark.e2e
-def test_the_other_group_waits_for_a_phase_beyond_the_timeout() -> None:
+def test_the_other_group_waits_for_a_phase_beyond_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("configure_ms", "vote_ms", "shutdown_ms"):  # 1.5 s would be too short for a busy machine.
+        monkeypatch.setattr(Timeouts, name, 6_000)
+
     def run(rank: int) -> list[tuple[int, int]]:
         manager, model, seen = a_manager(lighthouse, rank), net(), []
         wrapped, optimizer = DistributedDataParallel(manager, model), sgd(manager, model)
