@@ -47,6 +47,13 @@ def expected(flipped: bool = False) -> str:
     return replica.registry.digest()
 
 
+@pytest.fixture
+def all_donors_are_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The grace period is then a quarter of ``transfer_stall_ms``, so a late donor still counts in the choice."""
+    monkeypatch.setattr("torchft_plus.state.joiner.fetch.CHOICE_GRACE_S", 60.0)
+
+
+@pytest.mark.usefixtures("all_donors_are_awaited")
 @pytest.mark.parametrize("bad", [0, 1, 2])
 def test_stripes_come_from_the_largest_set_of_equal_donors(
     bad: int, caplog: pytest.LogCaptureFixture
@@ -56,7 +63,11 @@ def test_stripes_come_from_the_largest_set_of_equal_donors(
         addresses = [server.address for server in servers]
         # The fetch must not end before the odd donor was turned down.
         report = fetch(
-            joiner.registry, HEAD, *addresses, on_progress=lambda *_: until(lambda: "differs" in caplog.text)
+            joiner.registry,
+            HEAD,
+            *addresses,
+            transfer_stall_ms=60_000,
+            on_progress=lambda *_: until(lambda: "differs" in caplog.text),
         )
         apply(joiner.registry, report)
     assert joiner.registry.digest() == expected()
@@ -65,11 +76,14 @@ def test_stripes_come_from_the_largest_set_of_equal_donors(
     assert any(addresses[bad] in note and f"differs from that of {good}" in note for note in report.notes)
 
 
+@pytest.mark.usefixtures("all_donors_are_awaited")
 def test_of_equal_sets_that_with_the_lowest_rank() -> None:
     for flipped in (0, 1):
         joiner = make_replica(9)
         with donors(1, 1, flipped=(flipped,)) as servers:
-            report = fetch(joiner.registry, HEAD, *(server.address for server in servers))
+            report = fetch(
+                joiner.registry, HEAD, *(server.address for server in servers), transfer_stall_ms=60_000
+            )
             assert report.donors == (servers[0].address,)
             apply(joiner.registry, report)
         assert joiner.registry.digest() == expected(flipped=flipped == 0)
