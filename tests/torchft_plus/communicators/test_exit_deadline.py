@@ -15,8 +15,8 @@ SCRIPT = """
 import contextlib, ctypes, sys, threading
 import deadline
 
-deadline._DESTRUCTORS_S = 1
 if sys.argv[1] == "terminate":
+    deadline._DESTRUCTORS_S = 1
     ctypes.CDLL(None)["__cxa_atexit"](ctypes.CDLL("libstdc++.so.6")["_ZSt9terminatev"], None, None)
 with contextlib.suppress(deadline.DeadlineExceeded):
     deadline.call_within(1, threading.Event().wait, "hangs")
