@@ -12,7 +12,7 @@ from statistics import mean
 from typing import Any
 
 from benchmarks.harness.bench import Result, Table, option
-from benchmarks.harness.children import wait_until
+from benchmarks.harness.children import ChildFailed, wait_until
 from benchmarks.harness.figures import quantile
 from benchmarks.harness.machine import OtherLoad, process_s
 from benchmarks.harness.report import counted, progress
@@ -122,9 +122,13 @@ def _measure_steps(options: Namespace) -> Result:
     with Stage(options, "steps") as stage:
         tap = LighthouseTap(stage.lighthouse(2, 2)[1])
         stage.callback(tap.close)
-        pair = Pair(stage, "model16", {PLUS: tap.address})
+        pair = Pair(stage, "model16", PLUS, {PLUS: tap.address})
         pair.run_block(PLUS, 4)
         before = tap.counts()
+        if not all(before):
+            raise ChildFailed(
+                "the Managers train without connecting through the tap, so nothing would be counted"
+            )
         wall_ms = pair.run_block(PLUS, STEPS)["wall_ms"]
         up, down = (dict(after - was) for after, was in zip(tap.counts(), before, strict=True))
     return {"steps": STEPS, "wall_s": wall_ms * STEPS / 1000, "up": up, "down": down}

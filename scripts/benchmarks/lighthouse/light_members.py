@@ -40,6 +40,8 @@ SLOTS = 100
 """Heartbeats are spread over this many slots per interval."""
 DEADLINE_S = 180.0
 PONG_FRAME = message_frame(wire.encode_up(wire.Pong()))
+HANDSHAKE_FRAME = message_frame(wire.encode_up(Heartbeat(Progress(), quiet=True)))
+"""A member confirms the first answer. Until then, a broken stream does not count as a death."""
 START = Position(0, Head(0, 0, "d0"), in_sync=True)
 
 
@@ -88,6 +90,8 @@ class Member:
     def _on_message(self, data: bytes) -> None:
         kind = data[:1]
         if kind == HEARTBEAT:
+            if not self._known.is_set():
+                self.send(HANDSHAKE_FRAME)
             self._known.set()
         elif kind == QUORUM_FORMED:
             self._crowd.formed(self, data)

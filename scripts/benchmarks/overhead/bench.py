@@ -50,10 +50,15 @@ Blocks = list[dict[str, float]]
 
 
 class Pair:
-    """Two processes of one system that step together. ``system`` names them in the results."""
+    """Two processes of one system that step together. ``system`` names them in the results.
 
-    def __init__(self, stage: Stage, workload: str, system: str) -> None:
-        addresses = _start_lighthouses(stage, 1 if workload in ONLY_DEFAULTS else 2)
+    ``addresses`` maps each mode to its Lighthouse. By default, new ones are started.
+    """
+
+    def __init__(
+        self, stage: Stage, workload: str, system: str, addresses: dict[str, str] | None = None
+    ) -> None:
+        addresses = addresses or _start_lighthouses(stage, 1 if workload in ONLY_DEFAULTS else 2)
         self.system, self.modes = system, (*PLAIN_MODES, *addresses)
         self.workers = [stage.worker(f"rank-{rank}", "overhead.worker", **WARM_MALLOC) for rank in (0, 1)]
         setup = {"workload": workload, "lighthouses": addresses}
