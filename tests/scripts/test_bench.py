@@ -226,9 +226,9 @@ def test_steps_are_those_between_the_joiners_first_step_and_its_being_in_sync() 
     assert entry["during_ms"][2] == pytest.approx(80)
     _, header, (row,) = state_steps.table([entry])
     cells = dict(zip(header, row, strict=True))
-    assert (cells["compute"], cells["link"], cells["steps meanwhile"]) == ("device", "throttled", "3 x 1")
-    assert cells["p50, p95 of two"] == "1.25 x, 1.88 x"
-    assert cells["p50, p95 of three"] == "1.00 x, 1.50 x"
+    assert (cells["compute"], cells["link"], cells["joins x steps"]) == ("device", "throttled", "3 x 1")
+    assert cells["relative to before"] == "1.25 x, 1.88 x"
+    assert cells["relative to after"] == "1.00 x, 1.50 x"
     assert cells["worst step of a join ms, median"] == "60"
 
 

@@ -222,7 +222,7 @@ def test_the_summary_is_computed_and_says_what_is_missing(tmp_path: Path) -> Non
     assert _row(text, "Quorum round with 128 groups, ms")[4] == "0.400 x [0.333..0.500]"
     assert _row(text, "Quorum round with 1024 groups, ms")[:2] == ["99.0", "not measured"]
     assert _row(text, "Transfer of 64 MB of state, GB/s")[4] == "0.750 x"
-    joining = "during a join, a slow link, compute: device, relative to the normal"
+    joining = "during a join over a slow link, relative to the normal"
     assert _row(text, f"Survivors' p95 step {joining} p95")[:2] == ["1.25", "not measured"]
     assert _row(text, f"Survivors' worst step {joining} median")[0] == "10.0"
     assert _row(text, "Step time without failures, relative to DDP")[0] == "not measured"

@@ -78,14 +78,14 @@ def tables(result: Result) -> list[Table]:
             "absence": one["what"],
             "at position": one["position"],
             "batches read": one["reads"] if one["what"] == "return" else "-",
-            "steps meanwhile": one["steps"],
+            "steps": one["steps"],
             "normal s": f"{one['normal_s']:.3f}",
             "longest / normal": f"{one['longest_s'] / one['normal_s']:.3f}",
             "evicted": one["evicted"],
         }
         for one in result["absences"]
     ]
-    title = "steps of the healthy group, from the kill or the save until the other has contributed twice"
+    title = "The healthy group's steps, from the kill or save until the other group has contributed twice"
     return [table_of(title, rows)]
 
 

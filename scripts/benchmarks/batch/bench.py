@@ -46,7 +46,7 @@ def _kill_one(options: Namespace, spares: int) -> Result:
 
 def tables(result: Result) -> list[Table]:
     rows = [{name: round(value, 3) for name, value in row.items()} for row in result["rows"]]
-    return [table_of("steps as multiples of a normal one", rows)]
+    return [table_of("Step times, as multiples of a normal step", rows)]
 
 
 def failures(result: Result) -> list[str]:

@@ -192,7 +192,7 @@ class _Job:
 def tables(result: Result) -> list[Table]:
     seeds = len({run["seed"] for run in result["runs"]})
     rows = [_row(name, runs) for name, runs in _by_mode(result).items()]
-    return [table_of(f"loss on held-out text after the same tokens, {seeds} seeds", rows)]
+    return [table_of(f"Loss on held-out text after the same number of tokens, {seeds} seeds", rows)]
 
 
 def _row(name: str, runs: list[Result]) -> dict[str, object]:
@@ -200,7 +200,7 @@ def _row(name: str, runs: list[Result]) -> dict[str, object]:
     return {
         "mode": MODES[name].title,
         "loss, mean": f"{mean(finals):.4f}",
-        "least to most": f"{min(finals):.4f} to {max(finals):.4f}",
+        "range": f"{min(finals):.4f} to {max(finals):.4f}",
         "tokens": f"{mean(run['batches'] for run in runs) * TOKENS_PER_BATCH / 1e6:.2f} M",
         "commits": ", ".join(str(run["commits"]) for run in runs),
         "kills": ", ".join(str(run["kills"]) for run in runs),

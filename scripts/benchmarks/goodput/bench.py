@@ -181,7 +181,7 @@ def tables(result: Result) -> list[Table]:
 
 def _cells(row: dict[str, Any], rows: list[dict[str, Any]]) -> dict[str, object]:
     if row["ended_early"]:
-        return {"row": row["name"], "undisturbed tokens/s": row["ended_early"]}
+        return {"system": row["name"], "undisturbed tokens/s": row["ended_early"]}
     ours = next((one for one in rows if one["name"] == "torchft_plus" and not one["ended_early"]), None)
     waits = {
         until: [one[until] - one["killed"] for one in row["absences"] if one[until] is not None]
@@ -189,7 +189,7 @@ def _cells(row: dict[str, Any], rows: list[dict[str, Any]]) -> dict[str, object]
     }
     compared = row["digests_compared"]
     return {
-        "row": row["name"],
+        "system": row["name"],
         "undisturbed tokens/s": f"{row['undisturbed_tokens_per_s']:.0f}",
         "tokens/s": f"{row['tokens_per_s']:.0f}",
         "of ours": f"{row['tokens_per_s'] / ours['tokens_per_s']:.2f}"
@@ -204,8 +204,8 @@ def _cells(row: dict[str, Any], rows: list[dict[str, Any]]) -> dict[str, object]
             for until, s in waits.items()
         },
         "batches lost": row["steps_lost"],
-        "own deaths": row["own_deaths"],
-        "all lost": row["total_losses"],
+        "other exits": row["own_deaths"],
+        "total losses": row["total_losses"],
         "digests that differ": f"{row['digests_differ']} of {compared}" if compared is not None else "-",
         "CPU ms a batch": _cpu_ms(row),
         "others' cores": " / ".join(f"{cores:.2f}" for cores in row["others_cores"]),
@@ -257,9 +257,9 @@ NOTES = [
     "Both corrections excuse a system's own slow restarts, so rank the systems by raw tokens/s.",
     "batches lost: batches that training groups computed but never committed; for checkpoint-restart, those that were "
     "rolled back. The batch in progress in a killed or terminated process is not counted.",
-    "own deaths: processes that exited without being killed by the benchmark. They are restarted immediately. By design, "
+    "other exits: processes that exited without being killed by the benchmark. They are restarted immediately. By design, "
     "torchrun restarts the healthy ranks after every kill.",
-    "all lost: no remaining group had the state. torchft then restarts from step 0. Its earlier commits still count, as "
+    "total losses: no remaining group had the state. torchft then restarts from step 0. Its earlier commits still count, as "
     "if restored from a free checkpoint, which favours torchft.",
     "The benchmark restarts a killed process immediately, and reports the exit to our Lighthouse as our launcher does "
     "(torchft has no such report). In checkpoint-restart, torchrun restarts it (monitor interval 0.1 s).",

@@ -187,12 +187,10 @@ class _Play:
 
 
 def table(outcomes: list[dict[str, Any]]) -> Table:
-    header = ["fault", "system", "steps after it", "of undisturbed", "longest gap s", "batches lost"]
-    header += ["survivors that died", "outcome"]
+    header = ["fault", "system", "steps", "relative to no fault", "longest gap s", "batches lost"]
+    header += ["survivors crashed", "outcome"]
     window_s = max(one["window_s"] for one in outcomes)
-    title = (
-        f"one fault, and the steps that the groups that it did not hit commit in the {window_s:g} s after it"
-    )
+    title = f"Steps that the unaffected groups commit in the {window_s:g} s after a single fault"
     return title, header, [_cells(one) for one in outcomes]
 
 
@@ -216,9 +214,9 @@ def _cells(outcome: dict[str, Any]) -> list[str]:
 def _ending(outcome: dict[str, Any]) -> str:
     if outcome["ended_s"] is not None:
         return f"ended after {outcome['ended_s']:.1f} s"
-    text = "went on" if outcome["went_on"] else "did not go on while it was watched"
+    text = "continued" if outcome["went_on"] else "did not continue"
     if outcome["victim_back_s"] is not None:
-        text += f"; the group that was hit commits again after {outcome['victim_back_s']:.1f} s"
+        text += f"; the affected group committed again after {outcome['victim_back_s']:.1f} s"
     return text
 
 

@@ -136,22 +136,26 @@ def _measure_steps(options: Namespace) -> Result:
 
 def tables(result: Result) -> list[Table]:
     loads = result["loads"]
-    rest = ["Lighthouse", "groups", "connect all, s", "CPU s", "at rest, % of a core", "client, %"]
+    rest = ["Lighthouse", "groups", "connect all, s", "CPU s", "idle, % of a core", "client, %"]
     rounds = ["Lighthouse", "groups", "round ms, median", "p99", "rounds", "server CPU ms", "client CPU ms"]
-    rounds += [f"with {WATCHERS} watchers, median", "p99"]
-    losses = ["Lighthouse", "groups", "exit reported: ms, median", "p99", "stream broken only: ms, median"]
-    losses += ["p99", "losses of each", "join ms, median"]
+    rounds += [f"with {WATCHERS} dashboards, median", "p99"]
+    losses = ["Lighthouse", "groups", "exit reported: ms, median", "p99", "not reported: ms, median"]
+    losses += ["p99", "deaths of each kind", "join ms, median"]
     load = max((one["other_load_cores"] for one in loads), default=0.0)
     out = [
-        (f"At rest; others used up to {load:.2f} cores", rest, [_rest(x) for x in loads]),
-        ("A full round: all ask at once, until everybody has the quorum", rounds, [_round(x) for x in loads]),
+        (f"Idle (other processes used up to {load:.2f} cores)", rest, [_rest(x) for x in loads]),
+        (
+            "A quorum round: all groups ask at once, until all have the quorum",
+            rounds,
+            [_round(x) for x in loads],
+        ),
         ("From a member's death until all others have the next quorum", losses, [_loss(x) for x in loads]),
     ]
     steps = result["steps"]
     if steps is not None:
-        title = f"What two Managers and the Lighthouse said during {steps['steps']} steps ({steps['wall_s']:.1f} s)"
+        title = f"Messages from (up) and to (down) two Managers during {steps['steps']} steps ({steps['wall_s']:.1f} s)"
         lines = [[way, _counts(steps[way])] for way in ("up", "down")]
-        out.append((title, ["way", "messages"], lines))
+        out.append((title, ["direction", "messages"], lines))
     return out
 
 
@@ -198,13 +202,13 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    f"at rest: every member sends a heartbeat at the default interval, {Timeouts().heartbeat_interval_ms} ms (torchft: "
+    f"idle: every member sends a heartbeat at the default interval, {Timeouts().heartbeat_interval_ms} ms (torchft: "
     "100 ms). Each of ours carries a new step, phase and counter.",
     "Our members run in one process, with one connection each and a minimal HTTP/2 client. Of the Lighthouse's messages, "
     "they parse only the first copy of each quorum.",
     "torchft's members use its LighthouseClient, with two connections and threads each. Its round time includes the cost "
     "of this Python client (client CPU), but its server CPU does not.",
-    "loss, exit reported: the stream breaks, and a launcher's report follows immediately. stream broken only: includes "
+    "loss, exit reported: the stream breaks, and a launcher's report follows immediately. not reported: includes "
     "reconnect_grace (100 ms). torchft: the heartbeats stop, which is its only way to detect a loss.",
     "join: from the replacement's connection until all members have the quorum that includes it. All members request the "
     "quorum at once.",

@@ -105,7 +105,11 @@ def _kill(groups: Groups, chance: random.Random) -> Kill:
 
 
 def tables(result: Result) -> list[Table]:
-    return [table_of("gap of the survivors minus a normal step", list(map(_line, result["variants"])))]
+    return [
+        table_of(
+            "One of three groups is killed: median [minimum..maximum]", list(map(_line, result["variants"]))
+        )
+    ]
 
 
 def failures(result: Result) -> list[str]:
@@ -120,7 +124,7 @@ def _line(result: Result) -> dict[str, object]:
         "variant": result["title"],
         "kills": len(kills),
         "stall s": _span([kill["stall_s"] for kill in kills]),
-        "survivors died": f"in {died} of {len(kills)} kills",
+        "survivors crashed": f"in {died} of {len(kills)} kills",
         "steps lost": sum(kill["steps_lost"] for kill in kills),
         "rejoin stall s": _span([kill["rejoin_stall_s"] for kill in kills]),
         "start to commit s": _span([kill["restart_to_commit_s"] for kill in kills]),

@@ -44,12 +44,12 @@ def tables(result: Result) -> list[Table]:
     ]
     return [
         (
-            "one of three groups is killed, ms",
+            "One of three groups is killed, ms",
             ["backend", "kills", "kill to next commit", "worst", "beyond a normal step", "worst"],
             gaps,
         ),
         (
-            "the training thread in a step of 200 buckets, 800 parameters",
+            "The training thread in a step with 200 buckets and 800 parameters",
             ["", "CPU ms", "waits for the device", "launches"],
             steps,
         ),

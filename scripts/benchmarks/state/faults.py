@@ -77,15 +77,15 @@ def table(result: Result) -> Table:
         ["one of two donors killed at 50 %", f"{_right(kills)}; fetched twice: at most {100 * again:.1f} %"],
         [
             "one flipped bit, anywhere in the data",
-            f"{_right(flips)}, found and told {sum(any('corrupted' in n for n in one['notes']) for one in flips)} times",
+            f"{_right(flips)}, detected and logged {sum(any('corrupted' in n for n in one['notes']) for one in flips)} times",
         ],
         [
             f"reader that stops for {result['stopped_s']:g} s",
             f"donor's step p50 {_ratio(normal, meanwhile, 0.5)}, p95 {_ratio(normal, meanwhile, 0.95)} ({len(meanwhile)} steps)",
         ],
         [
-            "copy on commit, nothing sent yet",
-            f"once {1000 * read['copy_s']:.0f} ms ({read['copied_bytes'] / max(read['copy_s'], 1e-9) / 1e9:.1f} GB/s), "
+            "the donor commits before anything is sent",
+            f"one copy of {1000 * read['copy_s']:.0f} ms ({read['copied_bytes'] / max(read['copy_s'], 1e-9) / 1e9:.1f} GB/s), "
             f"memory {read['extra_bytes'] / size_bytes:.2f} x the state",
         ],
     ]

@@ -47,20 +47,20 @@ def lines(result: Result) -> list[Line]:
 
 
 def _steps(entries: Sequence[Mapping[str, Any]]) -> list[Line]:
-    """Survivors' steps during a download, relative to normal."""
+    """Survivors' steps during a download, relative to normal, with a sleep in place of the device."""
 
-    def cell(system: str, compute: str, throttled: bool, place: int, base: int) -> Cell:
-        entry = find(entries, system=system, compute=compute, throttled=throttled)
+    def cell(system: str, throttled: bool, place: int, base: int) -> Cell:
+        entry = find(entries, system=system, compute="device", throttled=throttled)
         return exact(entry["during_ms"][place] / entry["normal_ms"][base] if entry else None)
 
-    links, computes = ((True, "a slow link"), (False, "a fast link")), ("device", "cpu")
+    links = ((True, "a slow link"), (False, "a fast link"))
     kinds = (("p95 step", 1, 1, "p95"), ("worst step", 2, 0, "median"))
     return [
         Line(
-            f"Survivors' {what} during a join, {link}, compute: {compute}, relative to the normal {of}",
-            *(cell(system, compute, throttled, place, base) for system in ("torchft_plus", "torchft")),
+            f"Survivors' {what} during a join over {link}, relative to the normal {of}",
+            *(cell(system, throttled, place, base) for system in ("torchft_plus", "torchft")),
         )
-        for (throttled, link), (what, place, base, of), compute in product(links, kinds, computes)
+        for (throttled, link), (what, place, base, of) in product(links, kinds)
     ]
 
 

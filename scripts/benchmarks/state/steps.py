@@ -149,9 +149,14 @@ def _entry(variant: Variant, runs: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def table(entries: list[dict[str, Any]]) -> Table:
-    header = ["compute", "link", "system", "state MB", "steps meanwhile"]
-    header += ["two groups p50/p95 ms", "meanwhile p50/p95 ms", "three groups p50/p95 ms"]
-    header += ["p50, p95 of two", "p50, p95 of three", "worst step of a join ms, median", "differ"]
+    header = ["compute", "link", "system", "state MB", "joins x steps"]
+    header += ["before: p50 / p95, ms", "during", "after"]
+    header += [
+        "relative to before",
+        "relative to after",
+        "worst step of a join ms, median",
+        "steps that differ",
+    ]
     rows = [
         [
             entry["compute"],
@@ -169,7 +174,7 @@ def table(entries: list[dict[str, Any]]) -> Table:
         ]
         for entry in entries
     ]
-    title = "Survivors' steps while a third group joins and fetches; a device of each group's own is emulated by a wait"
+    title = "Survivors' steps while a third group joins"
     return title, header, rows
 
 

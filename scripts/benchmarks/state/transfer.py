@@ -117,4 +117,4 @@ def table(entries: list[dict[str, Any]]) -> Table:
             ]
         )
     load = max((entry["other_load_cores"] for entry in entries), default=0.0)
-    return f"Transfer into warm tensors; others used up to {load:.2f} cores", header, rows
+    return f"Transfer into preallocated tensors (other processes used up to {load:.2f} cores)", header, rows

@@ -63,8 +63,8 @@ def _run(options: Namespace, system: str, number: int) -> Kill:
 
 
 def tables(result: Result) -> list[Table]:
-    header = ["system", "kills", "survivor died", "inner steps lost", "of a window", "stall s, median"]
-    title = "one of two DiLoCo groups is killed in a sync: what the other one loses"
+    header = ["system", "kills", "survivor crashed", "inner steps lost", "window length", "stall s, median"]
+    title = "One of two DiLoCo groups is killed during a sync"
     return [(title, header, [_row(one) for one in result["systems"]])]
 
 
