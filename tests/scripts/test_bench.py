@@ -265,3 +265,11 @@ def test_compressed_syncs_take_fewer_bytes_and_are_equal_everywhere(tmp_path: Pa
     assert error["fp32"] < 1e-6 < error["bf16"] < error["int8"] < error["fp8"] < 0.1
     result["groups"]["2"][1]["int8"]["digest"] = "another"
     assert compression.failures(result) == ["int8 with 2 groups: the members' results differ"]
+
+
+@pytest.mark.long
+def test_the_lighthouse_bench_counts_the_messages_of_real_managers(tmp_path: Path) -> None:
+    sizes = ["--groups", "4", "--rest", "0.1", "--rounds", "5", "--losses", "5"]
+    assert bench(["lighthouse", "--systems", "torchft_plus", *sizes, "--out", str(tmp_path)]) == 0
+    steps = json.loads((tmp_path / "lighthouse.json").read_text())["steps"]
+    assert 0 < steps["up"]["heartbeat"] < steps["steps"] / 4

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 
 from lighthouse.pb import lighthouse_pb2 as pb
-from lighthouse.rpc import CHANNEL_OPTIONS, SERVER_OPTIONS, SERVICE, SESSION
+from lighthouse.rpc import CHALLENGE, CHANNEL_OPTIONS, SERVER_OPTIONS, SERVICE, SESSION
 
 MAX_STREAMS = 8
 STOP_GRACE_S = 1.0
@@ -28,7 +28,10 @@ class LighthouseTap:
         self._down: Counter[str] = Counter()
         self._channel = grpc.insecure_channel(address, options=CHANNEL_OPTIONS)
         self._server = grpc.server(ThreadPoolExecutor(MAX_STREAMS), options=SERVER_OPTIONS)
-        handlers = {"Session": grpc.stream_stream_rpc_method_handler(self._session)}
+        handlers = {
+            "Challenge": grpc.unary_unary_rpc_method_handler(self._challenge),
+            "Session": grpc.stream_stream_rpc_method_handler(self._session),
+        }
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
         self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
         self._server.start()
@@ -41,6 +44,9 @@ class LighthouseTap:
         """End the streams."""
         self._server.stop(STOP_GRACE_S).wait()
         self._channel.close()
+
+    def _challenge(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+        return self._channel.unary_unary(CHALLENGE)(request, timeout=context.time_remaining())
 
     def _session(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         call: Any = self._channel.stream_stream(SESSION)(_counted(requests, pb.SessionUp, self._up))
