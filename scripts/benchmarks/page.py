@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -47,7 +46,8 @@ def write(folder: Path, docs: Path) -> list[str]:
                 failed.append(f"{name}.json has the format of another version ({error!r}): measure it again")
                 continue
             if name in new and folder.resolve() != stored.resolve():
-                shutil.copyfile(folder / f"{name}.json", stored / f"{name}.json")
+                raw = (folder / f"{name}.json").read_text(encoding="utf-8")
+                (stored / f"{name}.json").write_text(without_places(raw), encoding="utf-8")
         if (path := report.failure_file(folder, name)).exists():
             failure = json.loads(path.read_text(encoding="utf-8"))
             failed.append(f"`{failure['command']}` gave no results at {failure['time']}: {failure['reason']}")

@@ -286,6 +286,7 @@ def test_goodput_in_the_summary_takes_each_system_at_its_best(tmp_path: Path) ->
     assert "| 1.00 | 0, all ended after 60.1 s | failed, see below | - | - |" in fault
     assert "/scratch/" not in text
     assert "**Failed:** torchft default: it does not train, see y.log" in text
+    assert "it does not train, see y.log" in (tmp_path / "docs" / page.PICTURES / "goodput.json").read_text()
     assert "not measured" in next(line for line in text.splitlines() if line.startswith("| a group frozen"))
 
 

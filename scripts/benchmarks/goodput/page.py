@@ -17,6 +17,7 @@ ROW_COLOURS = {
     "torchft tuned": COLOURS["torchft tuned"],
     "torchft tuned, allreduce": COLOURS["torchft tuned"],
     "checkpoint-restart": COLOURS["plain torch"],
+    "launcher, zygote": "C4",
 }
 
 

@@ -9,7 +9,7 @@ from benchmarks.harness.figures import summarize
 from benchmarks.harness.plots import COLOURS, figure, logarithmic
 from benchmarks.harness.summary import Cell, Line, find, series
 
-ROUNDS = (128, 512, 1024)
+ROUNDS = (16, 128, 512, 1024)
 """The group counts shown in the summary rows."""
 
 
