@@ -144,7 +144,7 @@ def test_tables_tell_ratios_and_how_it_ended() -> None:
     assert above[2][0][above[1].index("CPU ms a batch")] == "40 / 80"
     assert above[2][2][:2] == ["torchft tuned", "it does not train"]
     assert all(len(cells) == len(below[1]) for cells in below[2])
-    assert below[2][0][-1] == "went on; the group that was hit commits again after 12.0 s"
+    assert below[2][0][-1] == "continued; the affected group committed again after 12.0 s"
     assert below[2][1][-1] == "ended after 60.2 s"
 
 
