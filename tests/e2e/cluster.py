@@ -238,15 +238,15 @@ class Cluster:
         self, replicas: list[str], ranks: int = 1, at_least: int = 1, since: int = 0
     ) -> int:
         """Every (step, quorum_id) from step ``since`` on has one digest over all replicas, for each group rank; returns how
-        many were compared."""
+        many were compared. A group that ends digests its whole state, even where the others digest one slice."""
         compared = 0
         for rank in range(ranks):
-            seen: dict[tuple[int, int], dict[str, set[str]]] = {}
+            seen: dict[tuple[int, int, int], dict[str, set[str]]] = {}
             for replica in replicas:
                 for event in self.events(replica, "digest", rank):
-                    key = (event["step"], event["quorum_id"])
+                    key = (event["step"], event["quorum_id"], event.get("slices", 1))
                     seen.setdefault(key, {}).setdefault(event["digest"], set()).add(replica)
-            for (step, quorum_id), digests in sorted(seen.items()):
+            for (step, quorum_id, _), digests in sorted(seen.items()):
                 if step < since:
                     continue
                 assert len(digests) == 1, f"rank {rank}, step {step}, quorum {quorum_id}: {digests}"
