@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import os
+import select
 import signal
-import subprocess
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -46,10 +45,12 @@ def run(name: str, command: Sequence[str], env: Mapping[str, str], log: Path, de
     began = time.monotonic()
     log.unlink(missing_ok=True)
     child = Child(name, command, env, log)
+    exited = os.pidfd_open(child.process.pid)
     try:
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            child.process.wait(deadline_s)
+        # Not Popen.wait: a signal handler that raises there can leave its lock held, and the next wait then never ends.
+        select.select([exited], [], [], deadline_s)
     finally:
+        os.close(exited)
         timed_out = child.alive
         # As after Ctrl-C, it stops its children, and its traceback shows where it was.
         child.process.send_signal(signal.SIGINT)
