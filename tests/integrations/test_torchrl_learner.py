@@ -204,6 +204,8 @@ def test_each_loop_over_a_list_continues_after_the_last(manager, first_step, exp
             for batch in round.batches(2):
                 learner.update(batch)
     assert (counts, manager.current_step()) == (expected, 18)
+    with pytest.raises(SettingsError, match="count stop from the start of the run"):
+        next(learner.rounds([transitions(0)], updates=2, stop=6))
 
 
 def test_stop_is_needed_after_a_loop_that_was_left_early(manager):

@@ -175,7 +175,8 @@ class Learner:
                 the step. Groups then see different episodes, and a restarted group does not repeat its own.
 
         Raises:
-            SettingsError: ``stop`` is needed, because an earlier call had none or was left early.
+            SettingsError: ``stop`` does not exceed an earlier call's, or is missing after a call that had none or was
+                left early.
             UnsupportedLoopError: The loop did not take all updates of a round.
         """
         if type(updates) is not int or updates < 1:
@@ -188,6 +189,11 @@ class Learner:
                 )
             # A restarted group's source begins again, and would outlast the others'.
             stop = self._last_stop + length * updates
+        elif stop is not None and self._last_stop and stop <= self._last_stop:
+            raise SettingsError(
+                f"stop is {stop}, but an earlier loop over rounds() had stop={self._last_stop}, so this one would "
+                "train nothing: count stop from the start of the run"
+            )
         self._last_stop, self._round_updates = None, updates
         yield from self._rounds(source, updates, stop, reseed)
         self._last_stop = stop
