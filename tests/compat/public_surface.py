@@ -182,6 +182,16 @@ def python_breaks(old):
             yield from (f"{path}: {reason}" for reason in form_breaks(form, new))
 
 
+def undocumented(snapshots):
+    """Return the public Python names that none of ``snapshots`` has, and that the API reference does not mention."""
+    released = {path.rpartition(":")[2] for old in snapshots for path in old["python"]}
+    reference = read("docs/api.md")
+    mentioned = set(re.findall(r"\w+", " ".join(re.findall(r"`[^`]+`|^::: .*", reference, re.M))))
+    with warnings.catch_warnings(action="ignore"):
+        names = {path.rpartition(":")[2] for path in python_names()}
+    return sorted(name for name in names - released if name.rpartition(".")[2] not in mentioned)
+
+
 # --- commands ----------------------------------------------------------------------------------------------------------
 
 

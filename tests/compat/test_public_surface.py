@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
-from public_surface import breaks, form_breaks, snapshot
+from public_surface import breaks, form_breaks, snapshot, undocumented
 from releases import STORED_RELEASES
 
 import torchft_plus
@@ -20,6 +20,22 @@ SNAPSHOTS = Path(__file__).with_name("snapshots")
 @pytest.mark.parametrize("release", STORED_RELEASES)
 def test_nothing_of_a_release_is_gone(release):
     assert breaks(json.loads((SNAPSHOTS / f"{release}.json").read_text())) == []
+
+
+def released():
+    return [json.loads(path.read_text()) for path in SNAPSHOTS.glob("*.json")]
+
+
+def test_every_new_public_name_is_in_the_api_reference():
+    """The next release freezes these names. Document them, or give them an underscore."""
+    assert undocumented(released()) == []
+
+
+def test_an_undocumented_member_is_found(monkeypatch):
+    before = undocumented(released())
+    monkeypatch.setattr(torchft_plus.Manager, "planted", lambda self: None, raising=False)
+    monkeypatch.setattr(torchft_plus.Manager, "_private", lambda self: None, raising=False)
+    assert set(undocumented(released())) - set(before) == {"Manager.planted"}
 
 
 def test_planted_breaks_are_found(monkeypatch):
