@@ -23,7 +23,7 @@ FLOORS = [
     "reduce sentinel weights",
     "manager",
     "semi_sync data",
-    "titan simulator",
+    "script titan simulator",
     "launch goodput render",
     "commands",
     "cli torchft_api preload",

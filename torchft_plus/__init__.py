@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from torchft_plus.manager.training.outcome import Left as Left
     from torchft_plus.manager.training.outcome import ManagerError as ManagerError
     from torchft_plus.manager.training.outcome import RegistrationError as RegistrationError
+    from torchft_plus.manager.training.outcome import UnsupportedLoopError as UnsupportedLoopError
     from torchft_plus.state.errors import StateError as StateError
     from torchft_plus.state.errors import UnsupportedStateError as UnsupportedStateError
     from torchft_plus.torchft_api.checkpointing import HTTPTransport as HTTPTransport
@@ -54,7 +55,6 @@ if TYPE_CHECKING:
     from torchft_plus.torchft_api.process_group import ProcessGroupGloo as ProcessGroupGloo
     from torchft_plus.torchft_api.process_group import ProcessGroupNCCL as ProcessGroupNCCL
     from torchft_plus.torchft_api.process_group import ProcessGroupXCCL as ProcessGroupXCCL
-    from torchft_plus.torchft_api.step_notes import UnsupportedLoopError as UnsupportedLoopError
     from torchft_plus.weights import WeightMismatchError as WeightMismatchError
     from torchft_plus.weights import WeightReader as WeightReader
 else:

@@ -39,7 +39,7 @@ HOMES = {
     "RegistrationError": "manager.training.outcome",
     "SettingsError": "manager.settings",
     "StateError": "state.errors",
-    "UnsupportedLoopError": "torchft_api.step_notes",
+    "UnsupportedLoopError": "manager.training.outcome",
     "UnsupportedStateError": "state.errors",
     "WeightMismatchError": "weights",
     "WeightReader": "weights",

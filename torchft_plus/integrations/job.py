@@ -18,8 +18,8 @@ from torchft_plus.data.held_values import HeldValues
 from torchft_plus.integrations.sharding import ShardedModel
 from torchft_plus.integrations.support import refuse
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.script.schedulers import schedulers_of
 from torchft_plus.state.joiner.fsdp import reshard_all
-from torchft_plus.state.model.schedulers import schedulers_of
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 from torchft_plus.torchft_api.optim import Optimizer

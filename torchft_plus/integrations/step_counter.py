@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 
+from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.torchft_api.manager import Manager
-from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
 
 logger = logging.getLogger(__name__)
 

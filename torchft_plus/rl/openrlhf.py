@@ -16,8 +16,8 @@ from torch import nn
 from lighthouse.common.messages import Head
 from torchft_plus.integrations.support import check_version
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.torchft_api.manager import Manager
-from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
 from torchft_plus.weights.reader import WeightReader
 
 WEIGHTS = "actor"

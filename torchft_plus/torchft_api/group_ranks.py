@@ -32,13 +32,13 @@ from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import Ended, ManagerError, StepOutcome
 from torchft_plus.process.heap import instances_of
-from torchft_plus.reduce import rank_layout
-from torchft_plus.reduce.exchange_watch import ExchangeWatch
 from torchft_plus.reduce.local_tensors import gradient_entry, local_gradient, local_part
 from torchft_plus.reduce.model_buffers import BufferPlace, persistent_buffers
-from torchft_plus.reduce.rank_layout import Held, RankReport, Start
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.within_group import WithinGroup
+from torchft_plus.script import rank_layout
+from torchft_plus.script.exchange_watch import ExchangeWatch
+from torchft_plus.script.rank_layout import Held, RankReport, Start
 from torchft_plus.sentinel.pending import part_digest
 from torchft_plus.sentinel.ranks import (
     Copy,

@@ -13,6 +13,7 @@ from torch import nn
 from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.reduce.codec import codec as codec_of
 from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.script.schedulers import schedulers_of
 from torchft_plus.semi_sync.fragment import Fragment
 from torchft_plus.semi_sync.outer_loop import OuterLoop
 from torchft_plus.semi_sync.parts import register_rest, trainable_parameters
@@ -20,7 +21,6 @@ from torchft_plus.semi_sync.rate_schedule import OuterRateSchedule, RateCheck, R
 from torchft_plus.semi_sync.schedule import Schedule, timed_window
 from torchft_plus.state.formats import check_version, versioned
 from torchft_plus.state.model.ownership import refers_to
-from torchft_plus.state.model.schedulers import schedulers_of
 from torchft_plus.torchft_api.manager import Manager
 from torchft_plus.torchft_api.optim import Optimizer as FaultTolerantOptimizer
 from torchft_plus.torchft_api.stock_titan import keep_loaded_step

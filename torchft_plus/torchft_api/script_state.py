@@ -18,8 +18,8 @@ from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.process.heap import instances_of
 from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.script.schedulers import register_schedulers
 from torchft_plus.state.joiner.fsdp import reshard_all
-from torchft_plus.state.model.schedulers import register_schedulers
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ import xxhash
 
 from lighthouse.common.messages import Head
 from torchft_plus.manager.manager import Manager
-from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
+from torchft_plus.manager.training.outcome import UnsupportedLoopError
 
 
 def iterate_steps(manager: Manager, stop: int | None, start: int, reseed: bool) -> Iterator[int]:

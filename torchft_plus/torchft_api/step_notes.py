@@ -9,16 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from torchft_plus.manager.core.control_blocks import NOTE_PREFIX, script_scalars
-from torchft_plus.manager.training.outcome import RegistrationError
+from torchft_plus.manager.training.outcome import UnsupportedLoopError as UnsupportedLoopError
 
 IN_BACKWARD = (
     "in a gradient hook, where the gradient is not averaged yet and the step may still be refused: remove the hook "
     "(register_post_accumulate_grad_hook), and call optimizer.step() after loss.backward()"
 )
-
-
-class UnsupportedLoopError(RegistrationError):
-    """The script would not train what it appears to. A restart cannot help, so the process exits with status 2."""
 
 
 def with_notes(scalars: Mapping[str, float], notes: Mapping[str, float]) -> dict[str, float]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.process.heap import instances_of
-from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
 
 _MODULE = "torchtitan.experiments.torchft.trainer"
 

@@ -22,12 +22,11 @@ from torch import nn
 from torch.optim import Optimizer
 
 from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
+from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan, UnsupportedLoopError
 from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.recorded import RecordedOperations
-from torchft_plus.torchft_api.coverage import Coverage
+from torchft_plus.script.coverage import Coverage
 from torchft_plus.torchft_api.loop_checks import UpdatesInBackward
-from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
 from torchft_plus.torchft_api.step_votes import OpenedBy, StepVotes
 
 

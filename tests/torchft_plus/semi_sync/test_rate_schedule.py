@@ -16,9 +16,9 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DiLoCo, Manager, ProcessGroupGloo
 from torchft_plus.manager.agent.system import System
 from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.script.schedulers import schedulers_of
 from torchft_plus.semi_sync.rate_schedule import RateSchedule
 from torchft_plus.state import StateRegistry
-from torchft_plus.state.model.schedulers import schedulers_of
 
 WINDOW, LATER = 4, 6
 

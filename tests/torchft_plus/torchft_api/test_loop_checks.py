@@ -10,10 +10,9 @@ from small_loops import backward, both, net, sgd, wrap
 from torch import nn
 
 from torchft_plus import Optimizer
-from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.manager.training.outcome import ManagerError, UnsupportedLoopError
 from torchft_plus.state.errors import UnsupportedStateError
 from torchft_plus.torchft_api import loop_checks
-from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
 
 
 def rows(step, group):

@@ -7,7 +7,7 @@ import itertools
 import torch
 from torch import nn
 
-from torchft_plus.torchft_api.coverage import Coverage
+from torchft_plus.script.coverage import Coverage
 from torchft_plus.torchft_api.step_votes import OpenedBy, StepVotes
 
 

@@ -88,6 +88,10 @@ class RegistrationError(ManagerError):
     """Raised when the registered state is not sufficient to recover a restarted group."""
 
 
+class UnsupportedLoopError(RegistrationError):
+    """The script would not train what it appears to. A restart cannot help, so the process exits with status 2."""
+
+
 class Left(SystemExit):
     """Raised on the training thread when this group has left gracefully. Exits the process with status 0."""
 

@@ -19,11 +19,11 @@ from torchrl.objectives import HardUpdate, LossModule
 from torchrl.objectives.utils import TargetNetUpdater
 
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.rl.torchrl.moments import moments_in
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.manager import Manager
 from torchft_plus.torchft_api.optim import Optimizer
-from torchft_plus.torchft_api.step_notes import UnsupportedLoopError
 
 AVERAGED_BUFFERS = ("*running_mean", "*running_var", "*num_batches_tracked", "beta")
 """Buffers that a forward changes: those of batch normalisation, and the coefficient of ``KLPENPPOLoss``."""

@@ -1,0 +1,79 @@
+"""Automatic registration of the learning-rate schedulers of registered optimizers.
+
+Schedulers are found by scanning all objects of the interpreter once, before the first step, which takes a fraction
+of a second. It therefore does not matter when a scheduler was created, from which optimizer object or by which
+factory, nor whether its class calls ``LRScheduler.__init__`` (torch's own ``SequentialLR``, ``ChainedScheduler``
+and ``ReduceLROnPlateau`` do not). A hook on that method would have to patch a torch class, and would miss
+schedulers created before it was installed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from torchft_plus.process.heap import instances_of
+from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.schedulers import children_of, refuse_what_is_not_plain
+
+
+def schedulers_of(optimizers: Collection[Optimizer]) -> list[LRScheduler]:
+    """Return the schedulers of ``optimizers``, without those that are part of another scheduler.
+
+    A scheduler counts if it writes to one of their parameter groups, so any library's optimizer wrapper may be in between.
+    They are ordered by optimizer, then by class and settings, which is the same in every process of a script.
+
+    Args:
+        optimizers: registered ones and their wrappers.
+    """
+    places: dict[int, int] = {}
+    for index, optimizer in enumerate(optimizers):
+        for one in _with_groups(optimizer):
+            places.setdefault(id(one), index)
+
+    def place(scheduler: LRScheduler) -> int:
+        held = _with_groups(vars(scheduler).get("optimizer"))
+        return min((places[id(one)] for one in held if id(one) in places), default=-1)
+
+    found = [one for one in instances_of(LRScheduler) if place(one) >= 0]
+    owned = {id(child) for one in found for child in children_of(one)}
+    own = [one for one in found if id(one) not in owned]
+    return sorted(own, key=lambda one: (place(one), *_identity(one)))
+
+
+def _with_groups(optimizer: object) -> list[object]:
+    return [optimizer, *getattr(optimizer, "param_groups", ())]
+
+
+def _identity(scheduler: LRScheduler) -> tuple[str, str, str]:
+    """Return a key that distinguishes an optimizer's schedulers by class, settings and the code of their functions."""
+    plain = (int, float, str, list, tuple)
+    settings = {key: repr(value) for key, value in vars(scheduler).items() if isinstance(value, plain)}
+    codes = [getattr(function, "__code__", None) for function in vars(scheduler).get("lr_lambdas", ())]
+    parts = [(code.co_firstlineno, code.co_code, code.co_consts) for code in codes if code is not None]
+    return (
+        type(scheduler).__qualname__,
+        repr(sorted((key, text) for key, text in settings.items() if " at 0x" not in text)),
+        re.sub(r" at 0x[0-9a-f]+", "", repr(parts)),
+    )
+
+
+def register_schedulers(registry: StateRegistry, optimizers: Collection[Optimizer]) -> None:
+    """Register the schedulers of ``optimizers`` that the script has not registered itself.
+
+    Args:
+        registry: The registry to add them to.
+        optimizers: The registered optimizers and their wrappers.
+
+    Raises:
+        StateError: A scheduler holds something that is not a plain value.
+    """
+    for index, scheduler in enumerate(schedulers_of(optimizers)):
+        if registry.holds(scheduler):
+            continue
+        name = f"scheduler_{index}"
+        refuse_what_is_not_plain(scheduler)
+        registry.register_values(name, scheduler.state_dict, scheduler.load_state_dict)
