@@ -22,6 +22,7 @@ ACT = f"/{SERVICE}/Act"
 TELL = f"/{SERVICE}/Tell"
 REPORT = f"/{SERVICE}/Report"
 WEIGHTS = f"/{SERVICE}/Weights"
+BOARD = f"/{SERVICE}/Board"
 CHALLENGE = f"/{SERVICE}/Challenge"
 DEFAULT_PORT = 29510
 

@@ -488,3 +488,47 @@ class ReaderStatus(_message.Message):
     steps_behind: int
     silent_ms: int
     def __init__(self, worker: _Optional[str] = ..., name: _Optional[str] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., digest: _Optional[str] = ..., age_ms: _Optional[int] = ..., steps_behind: _Optional[int] = ..., silent_ms: _Optional[int] = ...) -> None: ...
+
+class BoardRequest(_message.Message):
+    __slots__ = ("job_id", "process", "head", "committed", "writer", "term", "members", "barriers", "reached", "written", "failed", "waits_for")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
+    HEAD_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    WRITER_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    BARRIERS_FIELD_NUMBER: _ClassVar[int]
+    REACHED_FIELD_NUMBER: _ClassVar[int]
+    WRITTEN_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    process: Process
+    head: Head
+    committed: bool
+    writer: str
+    term: int
+    members: _containers.RepeatedScalarFieldContainer[str]
+    barriers: int
+    reached: _containers.RepeatedScalarFieldContainer[str]
+    written: _containers.RepeatedScalarFieldContainer[str]
+    failed: _containers.RepeatedScalarFieldContainer[str]
+    waits_for: str
+    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., committed: bool = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., members: _Optional[_Iterable[str]] = ..., barriers: _Optional[int] = ..., reached: _Optional[_Iterable[str]] = ..., written: _Optional[_Iterable[str]] = ..., failed: _Optional[_Iterable[str]] = ..., waits_for: _Optional[str] = ...) -> None: ...
+
+class BoardReply(_message.Message):
+    __slots__ = ("verdict", "writer", "term", "previous", "complete", "awaited")
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    WRITER_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_FIELD_NUMBER: _ClassVar[int]
+    verdict: str
+    writer: str
+    term: int
+    previous: str
+    complete: bool
+    awaited: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, verdict: _Optional[str] = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., previous: _Optional[str] = ..., complete: bool = ..., awaited: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -29,6 +29,7 @@ from lighthouse.core.interface import (
     CoreConfig,
     Disconnected,
     ExitSeen,
+    JobView,
     Ponged,
     Received,
     Record,
@@ -38,6 +39,7 @@ from lighthouse.core.quorum_core import QuorumCore
 from lighthouse.history.report import report_of
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVER_OPTIONS, SERVICE, is_loopback, server_credentials
+from lighthouse.server.board import BoardService
 from lighthouse.server.guard import TokenGuard
 from lighthouse.server.histories import fold_forever
 from lighthouse.server.job import Job, Session, Superseded
@@ -109,6 +111,7 @@ class LighthouseDaemon:
         self._jobs: dict[str, Job] = {}
         self._legacy = LegacyTrainers()
         self._weights = WeightsService(self._now_ms)
+        self._board = BoardService(config.timeouts, self._now_ms, self._view)
         heartbeat_ms = config.timeouts.heartbeat_timeout_ms
         self._tick_ms, gap_ms = tick_and_gap_ms(heartbeat_ms, tick_ms)
         self._clock = RunningClock(gap_ms)
@@ -142,6 +145,7 @@ class LighthouseDaemon:
             "Act": grpc.unary_unary_rpc_method_handler(guard.protect(self._act)),
             "Tell": grpc.unary_unary_rpc_method_handler(guard.protect(self._tell)),
             "Report": grpc.unary_unary_rpc_method_handler(guard.protect(self._report)),
+            "Board": grpc.stream_stream_rpc_method_handler(guard.protect(self._board.call)),
             "Weights": grpc.unary_unary_rpc_method_handler(
                 guard.protect(self._weights.call, for_readers=partial(self._weights.call, read_only=True))
             ),
@@ -252,6 +256,9 @@ class LighthouseDaemon:
                 f"the Lighthouse knows {len(jobs) or 'no'} {'such job' if job_id else 'jobs'}: {known}"
             )
         return jobs[0]
+
+    def _view(self, job_id: str) -> JobView | None:
+        return self._jobs[job_id].core.view(self._now_ms()) if job_id in self._jobs else None
 
     # --- time -------------------------------------------------------------------------------------------------
 
@@ -489,6 +496,7 @@ class LighthouseDaemon:
             process = wire.process_in(request.process, any_incarnation=True)
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+        self._board.exited(job_id, process)
         try:
             if job_id not in self._jobs and self._storage.load(job_id) is None:
                 return pb.ReportExitReply(known=False).SerializeToString()

@@ -1,0 +1,260 @@
+"""Where the groups of a job meet outside their steps: barriers, and the succession of the writer. Pure.
+
+Groups have no quorum before the first step and after the last one. There each group reports its whole ``Attendance``,
+and is told whether to wait, to continue or to write. The board stores nothing on disk: after a restart of the
+Lighthouse, the reports restore it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from lighthouse.common.messages import Head, Process
+from lighthouse.common.timeouts import Timeouts
+from lighthouse.core.interface import JobView
+
+BARRIER = "barrier"
+WRITER_BARRIER = "writer"
+"""Values of ``Attendance.waits_for``: a barrier of all groups, and one that waits only for the writer."""
+SCRIPT_ENDED = 2**62
+"""The value of ``Attendance.barriers`` of a group that makes no further calls."""
+REPORT_EVERY_MS = 1_000
+MIN_ABSENCE_MS = 2_000
+"""A group has at least this long to reconnect."""
+WRITER_SILENCES = 5
+"""A connected writer may be silent for this many ``timeout_ms``, because a serializer can hold the GIL for a whole file."""
+_KEPT_MEETINGS = 8
+
+
+class Verdict(StrEnum):
+    """What a group should do about the barrier or save for which it waits."""
+
+    WAIT = "wait"
+    CONTINUE = "continue"
+    WRITE = "write"
+    FAILED = "failed"
+    """Every group that could write the save has failed."""
+    NO_WRITER = "no writer"
+    """Before the first step, the writer has not appeared for ``timeout_ms``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Attendance:
+    """The state of one group. Only groups that hold the state of ``head`` report it."""
+
+    process: Process
+    head: Head | None = None
+    """The group's last commit, or None before its first step. Groups meet those with the same head."""
+    committed: bool = False
+    """This process committed ``head`` itself, instead of loading or fetching it."""
+    writer: str = ""
+    """The writer, as far as the group knows. Before the first step, only the writer itself names one."""
+    term: int = 0
+    """How often the role has moved since ``head``. The report with the highest term names the writer."""
+    members: tuple[str, ...] = ()
+    """The groups of the last quorum."""
+    barriers: int = 0
+    """How many barriers the group has reached since ``head``."""
+    reached: frozenset[str] = frozenset()
+    """The saves that the group has reached. Invariant: it includes ``written`` and ``failed``."""
+    written: frozenset[str] = frozenset()
+    failed: frozenset[str] = frozenset()
+    waits_for: str = ""
+    """A barrier, one of ``reached``, or empty."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """The reply to an ``Attendance``."""
+
+    verdict: Verdict
+    writer: str = ""
+    term: int = 0
+    previous: str = ""
+    """The writer of the term before."""
+    complete: bool = True
+    """Every earlier writer had reached the call in which it was replaced."""
+    awaited: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class _Meeting:
+    """The groups at one head."""
+
+    writer: str = ""
+    term: int = 0
+    previous: str = ""
+    complete: bool = True
+    reports: dict[str, Attendance] = field(default_factory=dict[str, Attendance])
+    """The newest report of each group, kept after the group has gone."""
+    written: set[str] = field(default_factory=set[str])
+    absent_since_ms: dict[str, int] = field(default_factory=dict[str, int])
+
+
+@dataclass(slots=True)
+class _Connection:
+    stream: object
+    report: Attendance
+    heard_ms: int
+
+
+class Board:
+    """The meetings of one job. ``timeouts`` are the Lighthouse's."""
+
+    def __init__(self, timeouts: Timeouts) -> None:
+        self._timeouts = timeouts
+        self._connections: dict[str, _Connection] = {}
+        self._meetings: OrderedDict[Head | None, _Meeting] = OrderedDict()
+
+    def report(self, stream: object, report: Attendance, now_ms: int) -> None:
+        """Record a report that arrived on ``stream``, which identifies the connection."""
+        name, meeting = report.process.replica_id, self._meetings.get(report.head)
+        if meeting is None or self._belongs_to_earlier_run(meeting, report):
+            meeting = self._meetings[report.head] = _Meeting()
+        self._meetings.move_to_end(report.head)
+        if len(self._meetings) > _KEPT_MEETINGS:
+            self._meetings.popitem(last=False)
+        self._connections[name] = _Connection(stream, report, now_ms)
+        meeting.reports[name] = report
+        meeting.written |= report.written
+        meeting.absent_since_ms.pop(name, None)
+        if report.term > meeting.term or not meeting.writer:
+            meeting.writer, meeting.term = report.writer, report.term
+
+    def closed(self, stream: object) -> None:
+        """Record that a stream has ended."""
+        self._connections = {name: one for name, one in self._connections.items() if one.stream is not stream}
+
+    def exited(self, process: Process) -> None:
+        """Record that a process is dead, although its stream may look open. An empty incarnation matches any."""
+        connection = self._connections.get(process.replica_id)
+        if connection is not None and process.incarnation in ("", connection.report.process.incarnation):
+            del self._connections[process.replica_id]
+
+    def answer(self, report: Attendance, view: JobView | None, now_ms: int) -> Answer:
+        """Decide on a report that ``report`` has just recorded. ``view`` is the job's, and is needed only if it waits."""
+        meeting = self._meetings[report.head]
+        verdict, awaited = Verdict.CONTINUE, ()
+        if report.waits_for and report.head is None:
+            verdict, awaited = self._before_first_step(meeting, report, view, now_ms)
+        elif report.waits_for and report.head is not None:
+            training = _training(view, report.head)
+            names = dict.fromkeys((meeting.writer, *report.members, *meeting.reports))
+            if not self._run_continues(report.head, training):
+                present = [name for name in names if self._is_present(meeting, name, training, now_ms)]
+                decide = _at_barrier if report.waits_for in (BARRIER, WRITER_BARRIER) else _at_save
+                verdict, awaited = decide(meeting, report, present)
+        return Answer(verdict, meeting.writer, meeting.term, meeting.previous, meeting.complete, awaited)
+
+    def _belongs_to_earlier_run(self, meeting: _Meeting, report: Attendance) -> bool:
+        """A job that is launched again from its last checkpoint has the same head, and must write its output again."""
+        known = meeting.reports.get(report.process.replica_id)
+        if report.committed or (known is not None and known.process == report.process):
+            return False
+        return not any(one.report.head == report.head for one in self._connections.values())
+
+    def _before_first_step(
+        self, meeting: _Meeting, report: Attendance, view: JobView | None, now_ms: int
+    ) -> tuple[Verdict, tuple[str, ...]]:
+        """Wait for the writer, and for the groups that have started. The role cannot move: others have skipped its work."""
+        # A group that has reached its first step has passed all these barriers, and so has the writer.
+        if view is not None and any(peer.connected and peer.state != "lost" for peer in view.peers):
+            return Verdict.CONTINUE, ()
+        starting = {
+            name: one.report
+            for name, one in self._connections.items()
+            if one.report.head is None and self._is_heard(meeting, name, now_ms)
+        }
+        if meeting.writer not in starting:
+            since_ms = meeting.absent_since_ms.setdefault(meeting.writer, now_ms)
+            overdue = now_ms - since_ms >= self._timeouts.timeout_ms
+            return (Verdict.NO_WRITER if overdue else Verdict.WAIT), (meeting.writer or "the writer",)
+        awaited = tuple(name for name, other in starting.items() if other.barriers < report.barriers)
+        return (Verdict.WAIT if awaited else Verdict.CONTINUE), awaited
+
+    def _run_continues(self, head: Head, training: Mapping[str, int]) -> bool:
+        """Whether others have taken further steps, so that the asking group merely leaves early."""
+        return any(step > head.step for step in training.values())
+
+    def _is_heard(self, meeting: _Meeting, name: str, now_ms: int) -> bool:
+        connection = self._connections.get(name)
+        limit_ms = max(self._timeouts.timeout_ms, MIN_ABSENCE_MS) * (
+            WRITER_SILENCES if name == meeting.writer else 1
+        )
+        return connection is not None and now_ms - connection.heard_ms < limit_ms
+
+    def _is_present(self, meeting: _Meeting, name: str, training: Mapping[str, int], now_ms: int) -> bool:
+        """Whether a group that holds the state is alive, or has been absent too briefly to tell."""
+        connection, report = self._connections.get(name), meeting.reports.get(name)
+        attends = (
+            connection is not None and connection.report is report and self._is_heard(meeting, name, now_ms)
+        )
+        if attends or name in training:
+            meeting.absent_since_ms.pop(name, None)
+            return True
+        since_ms = meeting.absent_since_ms.setdefault(name, now_ms)
+        return now_ms - since_ms < max(self._timeouts.heartbeat_timeout_ms, MIN_ABSENCE_MS)
+
+
+def _training(view: JobView | None, head: Head) -> dict[str, int]:
+    """Return the step of each connected group that may hold ``head``. A restarted one that is still fetching does not."""
+    if view is None:
+        return {}
+    quorum = view.quorum
+    members = () if quorum is None else quorum.members
+    holders = {one.process for one in members if one.contributor or (quorum and quorum.id == head.quorum_id)}
+    return {
+        peer.process.replica_id: peer.position.progress.step
+        for peer in view.peers
+        if peer.connected
+        and peer.state != "lost"
+        and peer.position is not None
+        and (peer.position.in_sync or peer.process in holders)
+    }
+
+
+def _barriers(meeting: _Meeting, name: str) -> int:
+    return meeting.reports[name].barriers if name in meeting.reports else 0
+
+
+def _take_over(meeting: _Meeting, name: str, complete: bool) -> None:
+    meeting.previous, meeting.writer = meeting.writer, name
+    meeting.term += 1
+    meeting.complete &= complete
+
+
+def _at_barrier(meeting: _Meeting, report: Attendance, present: list[str]) -> tuple[Verdict, tuple[str, ...]]:
+    # A writer that has passed the barrier may have finished its script.
+    if meeting.writer not in present and _barriers(meeting, meeting.writer) < report.barriers:
+        _take_over(meeting, report.process.replica_id, complete=False)
+    if report.waits_for == WRITER_BARRIER:
+        present = [meeting.writer]
+    awaited = tuple(name for name in present if _barriers(meeting, name) < report.barriers)
+    return (Verdict.WAIT if awaited else Verdict.CONTINUE), awaited
+
+
+def _at_save(meeting: _Meeting, report: Attendance, present: list[str]) -> tuple[Verdict, tuple[str, ...]]:
+    name, key, writer = report.process.replica_id, report.waits_for, meeting.writer
+    if key in meeting.written:
+        return Verdict.CONTINUE, ()
+
+    def may_write(group: str) -> bool:
+        other = meeting.reports.get(group)
+        if other is None:
+            return True
+        # A group in a later barrier has not made this call, and waits for the asking one.
+        return key not in other.failed and (key in other.reached or other.barriers <= report.barriers)
+
+    candidates = tuple(filter(may_write, present))
+    if writer in candidates:
+        return (Verdict.WRITE, ()) if writer == name else (Verdict.WAIT, (writer,))
+    reached = writer in meeting.reports and key in meeting.reports[writer].reached
+    if name not in candidates:
+        return (Verdict.WAIT if candidates else Verdict.FAILED), candidates
+    if not reached and _barriers(meeting, writer) > report.barriers:
+        return Verdict.CONTINUE, ()
+    _take_over(meeting, name, complete=reached)
+    return Verdict.WRITE, ()

@@ -1,0 +1,85 @@
+"""The ``Board`` call: validates the groups' reports, and answers each from its job's ``Board``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+
+import grpc
+
+from lighthouse.common import wire
+from lighthouse.common.messages import Head, Process
+from lighthouse.common.timeouts import Timeouts
+from lighthouse.core.board import Attendance, Board
+from lighthouse.core.interface import JobView
+from lighthouse.pb import lighthouse_pb2 as pb
+from lighthouse.server.guard import Context
+
+
+class BoardService:
+    """Serves one ``Board`` for each job.
+
+    Args:
+        timeouts: The Lighthouse's timeouts.
+        now_ms: The Lighthouse's clock.
+        view: Returns the view of a job, or None if no group of it has connected.
+    """
+
+    def __init__(
+        self, timeouts: Timeouts, now_ms: Callable[[], int], view: Callable[[str], JobView | None]
+    ) -> None:
+        self._timeouts, self._now_ms, self._view = timeouts, now_ms, view
+        self._boards: dict[str, Board] = {}
+
+    async def call(self, _requests: object, context: Context) -> None:
+        """Handle one stream."""
+        stream, used = object(), set[Board]()
+        try:
+            while isinstance(data := await context.read(), bytes):
+                try:
+                    request = pb.BoardRequest.FromString(data)
+                    job_id, report = wire.job_id_in(request.job_id), _attendance(request)
+                except (wire.DecodeError, ValueError) as error:
+                    return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+                board = self._boards.setdefault(job_id, Board(self._timeouts))
+                used.add(board)
+                board.report(stream, report, self._now_ms())
+                answer = board.answer(
+                    report, self._view(job_id) if report.waits_for else None, self._now_ms()
+                )
+                await context.write(pb.BoardReply(**asdict(answer)).SerializeToString())
+        finally:
+            for board in used:
+                board.closed(stream)
+        return None
+
+    def exited(self, job_id: str, process: Process) -> None:
+        """Record that a launcher has seen ``process`` exit."""
+        if job_id in self._boards:
+            self._boards[job_id].exited(process)
+
+
+def _attendance(request: pb.BoardRequest) -> Attendance:
+    head = Head(
+        wire.number_in(request.head.step, "head.step"),
+        wire.number_in(request.head.quorum_id, "head.quorum_id"),
+    )
+    return Attendance(
+        wire.process_in(request.process),
+        head if request.HasField("head") else None,
+        request.committed,
+        request.writer and wire.name_in(request.writer, "writer"),
+        wire.number_in(request.term, "term"),
+        _names(request.members, "members"),
+        wire.number_in(request.barriers, "barriers"),
+        frozenset(_names(request.reached, "reached")),
+        frozenset(_names(request.written, "written")),
+        frozenset(_names(request.failed, "failed")),
+        request.waits_for and wire.name_in(request.waits_for, "waits_for"),
+    )
+
+
+def _names(values: Sequence[str], field: str) -> tuple[str, ...]:
+    if len(values) > wire.MAX_MEMBERS:
+        raise wire.WireError(f"{field} has {len(values)} entries, more than {wire.MAX_MEMBERS}")
+    return tuple(wire.name_in(value, field) for value in values)

@@ -1,0 +1,175 @@
+"""The board's decisions on barriers and on the succession of the writer."""
+
+from dataclasses import replace
+
+import pytest
+
+from lighthouse.common.messages import Head, Member, Position, Process, Progress, Quorum
+from lighthouse.common.timeouts import Timeouts
+from lighthouse.core.board import BARRIER, SCRIPT_ENDED, WRITER_BARRIER, Attendance, Board, Verdict
+from lighthouse.core.interface import JobView, PeerView
+
+HEAD = Head(10, 3)
+TIMEOUTS = Timeouts(60_000)
+GONE_MS = TIMEOUTS.heartbeat_timeout_ms
+SAVE = frozenset({"save"})
+
+
+class Groups:
+    """Groups a, b and c, of which a is the writer."""
+
+    def __init__(self, head=HEAD):
+        self.board, self.now_ms, self.view = Board(TIMEOUTS), 0, None
+        self.reports = {
+            name: Attendance(
+                Process(name, "1"), head, True, "a" if head or name == "a" else "", members=tuple("abc")
+            )
+            for name in "abc"
+        }
+
+    def ask(self, name, **changes):
+        report = self.reports[name] = replace(self.reports[name], **changes)
+        self.board.report(name, report, self.now_ms)
+        return self.board.answer(report, self.view, self.now_ms)
+
+    def save(self, name, **changes):
+        return self.ask(name, reached=SAVE, waits_for="save", **changes)
+
+    def barrier(self, name, count=1):
+        return self.ask(name, barriers=count, waits_for=BARRIER)
+
+    def training(self, name, step=HEAD.step, incarnation="1", in_sync=True):
+        position = Position(0, HEAD, in_sync=in_sync, progress=Progress(step))
+        peer = PeerView(Process(name, incarnation), True, False, "member", position, "", 0)
+        quorum = Quorum(HEAD.quorum_id, (Member(Process(name, "1"), "", True),), Head())
+        self.view = JobView(1, quorum, "", "", (peer,), ())
+
+
+def test_the_others_wait_until_the_writer_has_written():
+    groups = Groups()
+    assert groups.save("a").verdict is Verdict.WRITE
+    assert groups.save("b").awaited == ("a",)
+    groups.now_ms += 4 * TIMEOUTS.timeout_ms
+    assert groups.save("b").verdict is Verdict.WAIT
+    groups.save("a", written=SAVE)
+    groups.board.closed("a")
+    assert groups.save("b").verdict is Verdict.CONTINUE
+
+
+@pytest.mark.parametrize("reached", [False, True])
+@pytest.mark.parametrize("how", ["closed", "exited", "silent"])
+def test_exactly_one_group_takes_over_from_a_dead_writer(how, reached):
+    groups = Groups()
+    groups.save("a") if reached else groups.ask("a")
+    if how == "silent":
+        groups.now_ms += 5 * TIMEOUTS.timeout_ms
+    else:
+        groups.board.closed("a") if how == "closed" else groups.board.exited(Process("a", ""))
+    assert groups.save("c").verdict is Verdict.WAIT  # It may reconnect.
+    groups.now_ms += GONE_MS
+    answer = groups.save("c")
+    assert (answer.verdict, answer.writer, answer.previous, answer.complete) == (
+        Verdict.WRITE,
+        "c",
+        "a",
+        reached,
+    )
+    assert groups.save("b").awaited == ("c",)
+    assert groups.save("a").verdict is Verdict.WAIT
+
+
+@pytest.mark.parametrize(("incarnation", "verdict"), [("1", Verdict.WAIT), ("2", Verdict.WRITE)])
+def test_a_writer_that_is_still_in_the_quorum_is_awaited_but_not_its_restarted_process(incarnation, verdict):
+    groups = Groups()
+    groups.training("a", incarnation=incarnation, in_sync=False)
+    groups.save("b")
+    groups.now_ms += 10 * GONE_MS
+    assert groups.save("b").verdict is verdict
+
+
+def test_a_group_that_leaves_early_does_not_wait_for_a_writer_that_trains_on():
+    groups = Groups()
+    groups.training("a", step=HEAD.step + 1)
+    assert groups.save("b").verdict is Verdict.CONTINUE
+
+
+@pytest.mark.parametrize("barriers", [1, SCRIPT_ENDED])
+def test_a_save_that_the_writer_has_passed_is_not_awaited(barriers):
+    groups = Groups()
+    groups.ask("a", barriers=barriers)
+    assert groups.save("b").verdict is Verdict.CONTINUE
+
+
+def test_each_group_tries_a_failing_save_once():
+    groups = Groups()
+    assert groups.save("a", failed=SAVE).awaited == ("b", "c")
+    for name in "bc":
+        assert groups.save(name).verdict is Verdict.WRITE
+        groups.save(name, failed=SAVE)
+    assert {(answer.verdict, answer.writer) for answer in map(groups.save, "abc")} == {(Verdict.FAILED, "c")}
+
+
+def test_a_restarted_lighthouse_learns_of_a_takeover_from_the_reports():
+    groups = Groups()
+    groups.save("b")
+    groups.save("c", writer="c", term=1)
+    assert groups.save("b").awaited == ("c",)
+
+
+def test_a_job_that_is_launched_again_writes_its_output_again():
+    groups = Groups()
+    groups.save("a", written=SAVE)
+    groups.board.closed("a")
+    again = groups.save("a", process=Process("a", "2"), committed=False, written=frozenset())
+    assert again.verdict is Verdict.WRITE
+
+
+def test_a_barrier_after_the_last_step_waits_for_all_live_groups():
+    groups = Groups()
+    groups.ask("c")
+    assert groups.barrier("a").awaited == ("b", "c")
+    groups.now_ms += GONE_MS
+    assert groups.barrier("a").awaited == ("c",)
+    assert groups.barrier("c").verdict is groups.barrier("a").verdict is Verdict.CONTINUE
+    assert groups.barrier("c", 2).awaited == ("a",)
+
+
+@pytest.mark.parametrize(("passed", "writer"), [(0, "b"), (1, "a")])
+def test_the_role_moves_in_a_barrier_unless_the_writer_has_passed_it(passed, writer):
+    groups = Groups()
+    groups.barrier("a", passed)
+    groups.board.closed("a")
+    groups.barrier("b")
+    groups.now_ms += GONE_MS
+    answer = groups.barrier("b")
+    assert (answer.verdict, answer.writer) == (Verdict.CONTINUE, writer)
+
+
+def test_a_barrier_between_steps_waits_only_for_the_writer():
+    groups = Groups()
+    assert groups.ask("b", barriers=1, waits_for=WRITER_BARRIER).awaited == ("a",)
+    groups.ask("a", barriers=1)
+    assert groups.ask("b").verdict is Verdict.CONTINUE
+
+
+def test_before_the_first_step_a_live_writer_is_awaited_and_never_replaced():
+    groups = Groups(head=None)
+    assert groups.barrier("b").verdict is Verdict.WAIT
+    for _ in range(3):
+        groups.ask("a")
+        groups.now_ms += TIMEOUTS.timeout_ms
+        assert groups.barrier("b").awaited == ("a",)
+    assert groups.barrier("a").verdict is groups.barrier("b").verdict is Verdict.CONTINUE
+
+
+def test_before_the_first_step_an_absent_writer_is_reported():
+    groups = Groups(head=None)
+    groups.barrier("b")
+    groups.now_ms += TIMEOUTS.timeout_ms
+    assert groups.barrier("b").verdict is Verdict.NO_WRITER
+
+
+def test_a_restarted_group_passes_the_first_barriers_at_once():
+    groups = Groups(head=None)
+    groups.training("a")
+    assert groups.barrier("b").verdict is Verdict.CONTINUE
