@@ -17,6 +17,7 @@ FORMAT = 2
 Fields = Mapping[str, type | UnionType]
 _NUMBER = int | float
 _LIST = cast("type[object]", list)
+_SAVE: Fields = {"step": int, "last": bool, "name": str | None, "commit": int | None}
 
 RANK_EVENTS: Mapping[str, Fields] = {
     "start": {
@@ -87,12 +88,14 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "busy": {"step": int, "activity": str},
     "phase": {"step": int, "name": str},
     "away": {"step": int, "activity": str},
-    "saving": {"step": int, "last": bool},
-    "saved": {"step": int, "last": bool},
-    "not_saved": {"step": int, "last": bool, "text": str},
+    "save_due": {**_SAVE, "writer": str},
+    "saving": _SAVE,
+    "saved": _SAVE,
+    "not_saved": {**_SAVE, "text": str},
+    "took_over": {"step": int, "previous": str, "complete": bool},
     "warning": {"text": str},
     "dropped": {"lines": int, "unseen": int},
-    "end": {"step": int, "done": bool},
+    "end": {"step": int, "done": bool, "writer": str | None},
     "crashed": {"status": int, "reason": str},
     "announce": {"text": str},
     "loss": {"value": _NUMBER},

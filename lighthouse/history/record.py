@@ -9,6 +9,7 @@ from lighthouse.history.absences import KEPT, Absences
 from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind, is_crash_while_leaving
+from lighthouse.history.saves import Saves
 from lighthouse.history.shares import OwnShares
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.workers import WorkerRecords
@@ -50,6 +51,7 @@ class RunRecord:
         self.digests = Digests()
         self.workers = WorkerRecords()
         self.shares = OwnShares()
+        self.saves = Saves()
         self.incidents: dict[str, Incident] = {}
         self.groups: set[str] = set()
         self.step = 0
@@ -67,8 +69,6 @@ class RunRecord:
         """How often each ``[[chaos]]`` entry has fired, by its index."""
         self.fatal_messages: dict[int, str] = {}
         """The last error message that a trainer logged for each exit status."""
-        self.unsaved = False
-        """True if the final checkpoint was started but not completed."""
         self.unseen_events = 0
         self._began: float | None = None
         self._open_loss: tuple[int, int] | None = None
@@ -84,6 +84,11 @@ class RunRecord:
     def has_launcher(self) -> bool:
         """Whether any event came from a launcher."""
         return "launcher" in self._writers
+
+    @property
+    def unsaved(self) -> bool:
+        """Whether a final save was requested, and no group has completed it."""
+        return self.saves.final_is_missing(self.step)
 
     def set_steps_per_commit(self, steps_per_commit: int) -> None:
         """Set the number of training steps per committed step."""
@@ -101,6 +106,7 @@ class RunRecord:
             self.absences.add(event)
         self.digests.add(event)
         self.shares.add(event)
+        self.saves.add(event)
         self._follow_survivors(event)
         self._follow_leavers(event)
         if event.kind == "chaos":
@@ -121,8 +127,10 @@ class RunRecord:
                 self._resume(event.integer("base_step"))
             case "fatal":
                 self.fatal_messages[event.integer("status")] = event.text("reason")
-            case "saving" | "saved" | "not_saved" if event.fields.get("last"):
-                self.unsaved = event.kind != "saved"
+            case "took_over":
+                self._count(
+                    event, f"{event.replica_id} took over as the writer from {event.text('previous')}"
+                )
             case "dropped":
                 self.unseen_events += event.integer("unseen")
                 self._count(event, "a line could not be written to the event logs", event.integer("lines"))

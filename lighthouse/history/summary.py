@@ -41,7 +41,6 @@ BY_TRAINER = {
 _RESERVATIONS = {
     "skip": "steps were skipped",
     "nonfinite": "batches were lost",
-    "not_saved": "checkpoints were not written",
     "not_compared": "not all of the state was compared",
     "samples_lost": "samples may have been lost or repeated",
     "crashed": "ranks crashed while leaving",
@@ -174,7 +173,7 @@ def _with_cause(stall: Stall, stragglers: Stragglers) -> Stall:
 
 def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     kinds = {incident.kind for incident in summary.incidents}
-    found = [text for kind, text in _RESERVATIONS.items() if kind in kinds]
+    found = [text for kind, text in _RESERVATIONS.items() if kind in kinds] + record.saves.reservations()
     if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
         found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was detected")
     found += [f"{name} kept the others waiting for {s:.1f} s" for name, s in summary.stragglers.items()]

@@ -1,0 +1,84 @@
+"""Which of the saves that a run requested were never written. Pure, with bounded memory."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass
+
+from lighthouse.history.absences import KEPT
+from lighthouse.history.event import Event
+
+_SHOWN = 5
+
+
+@dataclass(slots=True)
+class _Save:
+    commit: int
+    """The committed step that it holds, or -1 if the log does not say."""
+    last: bool = False
+    written: bool = False
+    begun: bool = False
+    """Some group has started to write it."""
+    writer: str = ""
+    """The group that the others expected to write it."""
+
+
+class Saves:
+    """Follows the events of saves. Every group that holds the state logs a request, so a dead writer cannot hide one."""
+
+    def __init__(self) -> None:
+        self._saves: OrderedDict[tuple[int, str], _Save] = OrderedDict()
+        """The newest saves, by step and name."""
+        self._forgotten = 0
+        """How many older ones were not written."""
+        self._last_commit: dict[str, int] = {}
+        """The last step that the current process of each group has committed."""
+        self._awaited: dict[tuple[int, str], _Save] = {}
+        """The saves that are neither begun nor last."""
+
+    def add(self, event: Event) -> None:
+        """Process one event."""
+        if event.group_rank == 0 and event.kind in ("start", "commit", "end"):
+            self._follow_writer(event)
+        if event.kind not in ("save_due", "saving", "saved", "not_saved"):
+            return
+        key = (event.integer("step"), event.text("name"))
+        save = self._saves.setdefault(key, _Save(event.integer("commit", -1)))
+        save.last |= bool(event.fields.get("last"))
+        # Releases up to 0.2.0 have no names, and logged "saved" before an asynchronous write had ended.
+        revoked = event.kind == "not_saved" and "name" not in event.fields
+        save.written = (save.written or event.kind == "saved") and not revoked
+        save.begun |= event.kind != "save_due"
+        save.writer = event.text("writer") or save.writer
+        self._awaited.pop(key, None)
+        if not (save.begun or save.last):
+            self._awaited[key] = save
+        if len(self._saves) > KEPT:
+            oldest, dropped = self._saves.popitem(last=False)
+            self._awaited.pop(oldest, None)
+            self._forgotten += not dropped.written
+
+    def _follow_writer(self, event: Event) -> None:
+        """Forget a request that the writer has passed without making it, as in a script that saves by the clock."""
+        group = event.replica_id
+        passed = self._last_commit.pop(group, None)
+        if event.kind == "commit":
+            self._last_commit[group] = event.integer("step")
+        if event.kind == "commit" or event.fields.get("done"):
+            for key in [
+                key for key, one in self._awaited.items() if (one.writer, one.commit) == (group, passed)
+            ]:
+                del self._awaited[key], self._saves[key]
+
+    def final_is_missing(self, last_step: int) -> bool:
+        """Return whether a save is missing that was marked as the last, or holds the run's ``last_step``."""
+        return any((one.last or one.commit == last_step) and not one.written for one in self._saves.values())
+
+    def reservations(self) -> list[str]:
+        """Return the reservation for the verdict, if a requested save is missing."""
+        steps = sorted({step for (step, _), one in self._saves.items() if not one.written})
+        if not (steps or self._forgotten):
+            return []
+        shown, more = steps[-_SHOWN:], len(steps[:-_SHOWN]) + self._forgotten
+        which = [f"step {step}" for step in shown] + [f"{more} earlier"] * bool(more)
+        return [f"checkpoints were not written ({', '.join(which)})"]

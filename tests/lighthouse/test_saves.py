@@ -1,0 +1,54 @@
+"""Which requested saves the verdict counts as missing."""
+
+import pytest
+
+from lighthouse.history.event import Event
+from lighthouse.history.saves import Saves
+
+
+def save(group, kind, step=4, **fields):
+    return Event(
+        group, 0, 0, kind, fields={"step": step, "commit": step, "name": "out", "writer": "a", **fields}
+    )
+
+
+def commit(group, step):
+    return Event(group, 0, 0, "commit", fields={"step": step})
+
+
+DUE, RESTART = save("b", "save_due"), Event("a", 0, 0, "start")
+MISSING = ["checkpoints were not written (step 4)"]
+
+
+@pytest.mark.parametrize(
+    ("events", "reservations"),
+    [
+        ([DUE, save("a", "saving"), save("a", "saved")], []),
+        ([save("a", "saving"), save("a", "saved"), DUE], []),
+        ([save("a", "saving"), save("a", "not_saved"), save("b", "saving"), save("b", "saved")], []),
+        ([save("a", "saving"), commit("b", 5)], MISSING),
+        ([save("a", "saved", name="other"), DUE], MISSING),
+        ([DUE, RESTART, commit("a", 5)], MISSING),
+        ([DUE, commit("a", 5)], []),
+        ([DUE, Event("a", 0, 0, "end", fields={"done": True})], []),
+        ([DUE, Event("a", 0, 0, "end", fields={"done": False})], MISSING),
+    ],
+    ids=[
+        "written",
+        "the request is logged late",
+        "taken over",
+        "the writer dies in the save",
+        "another save of that step",
+        "the writer dies before the save",
+        "the writer does not ask for it",
+        "the writer ends without asking for it",
+        "the writer is told to leave",
+    ],
+)
+def test_a_save_is_missing_unless_a_group_wrote_it_or_the_writer_did_not_want_it(events, reservations):
+    saves = Saves()
+    for event in [commit("a", 4), *events]:
+        saves.add(event)
+    assert saves.reservations() == reservations
+    assert saves.final_is_missing(last_step=4) == bool(reservations)
+    assert not saves.final_is_missing(last_step=5)
