@@ -21,8 +21,8 @@ from torch.utils.data import (
 )
 
 from torchft_plus.data.epoch_plan import EpochPlan
-from torchft_plus.data.held_values import held_values_of
 from torchft_plus.data.place import declare_fixed_split, group_in_run, rank_in_group
+from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import RegistrationError
 
@@ -164,7 +164,7 @@ class EpochDataLoader:
         self._absent = 0
         self._warned_of_mismatch = False
         manager.follow(self)
-        self._held = held_values_of(manager)
+        self._held = job_of(manager).held_values.register(manager.state)
 
     @classmethod
     def from_loader(cls, manager: Manager, loader: DataLoader[Any], **options: Any) -> EpochDataLoader:

@@ -57,19 +57,24 @@ class _Reporter:
         if settings is None or not status:
             return
         self.settings = None
-        name, lines = f"{settings.replica_id}.{settings.group_rank}", list[bytes]()
-        events = EventLog.from_environment(name, name)
-        events.share = lines.append
-        events.emit("crashed", status=status, reason=reason)
-        events.close()
-        # Without a launcher, only the leader knows the incarnation under which the Lighthouse knows the group.
-        process = Process(settings.replica_id, "" if settings.group_rank else settings.incarnation)
-        batch = wire.Events(0, ((settings.group_rank, lines[0]),))
-        place = (settings.lighthouse_address, settings.job_id)
-        try:
-            tell_events_of(process, *place, batch, timeout_s=_SEND_S, security=settings.security)
-        except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
-            logger.debug("could not report the crash to the Lighthouse: %s", error)
+        emit_after_shutdown(settings, "crashed", status=status, reason=reason)
+
+
+def emit_after_shutdown(settings: Settings, kind: str, **fields: Any) -> None:
+    """Append an event to this rank's log and send it to the Lighthouse, without a Manager."""
+    name, lines = f"{settings.replica_id}.{settings.group_rank}", list[bytes]()
+    events = EventLog.from_environment(name, name)
+    events.share = lines.append
+    events.emit(kind, **fields)
+    events.close()
+    # Without a launcher, only the leader knows the incarnation under which the Lighthouse knows the group.
+    process = Process(settings.replica_id, "" if settings.group_rank else settings.incarnation)
+    batch = wire.Events(0, ((settings.group_rank, lines[0]),))
+    place = (settings.lighthouse_address, settings.job_id)
+    try:
+        tell_events_of(process, *place, batch, timeout_s=_SEND_S, security=settings.security)
+    except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
+        logger.debug("could not send the event %r to the Lighthouse: %s", kind, error)
 
 
 _reporter = _Reporter()

@@ -7,7 +7,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 from typing import Any
 
@@ -22,6 +22,9 @@ from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.shards import common_policy
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
+from torchft_plus.manager.job import single_use
+from torchft_plus.manager.job.checkpoints import Save
+from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.memory_table import memory_table
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
@@ -41,6 +44,7 @@ from torchft_plus.reduce.layout import MEBIBYTE
 from torchft_plus.reduce.reducer import GradientReducer, WireOptions
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.errors import UnsupportedStateError
+from torchft_plus.state.formats import VERSION_KEY, check_version, versioned
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.weights.publisher import Publisher
@@ -48,6 +52,7 @@ from torchft_plus.weights.tensors import Tensors
 
 logger = logging.getLogger(__name__)
 
+STATE_DICT_FORMAT = 1
 _WINDOW_POLL_S = 0.01
 
 
@@ -68,6 +73,7 @@ class Manager:
 
     def __init__(self, backend: Backend, settings: Settings, handle_sigterm: bool = True) -> None:
         standby.wait_before_building()
+        single_use.refuse_second_manager(settings)
         self.started = self.in_step = self.windowed = self._shut = False
         self.last_outcome: StepOutcome | None = None
         self.attached: list[AttachedReduction] = []
@@ -102,6 +108,7 @@ class Manager:
         self.events = self._runtime.events
         """This rank's event log."""
         self._data = StepData(self.events)
+        self._job = JobServices(self, self._runtime, lambda: bool(self._activity))
         self._generators = GlobalGenerators()
         self._publishing = Publishing(self._runtime, lambda: self.state.holds_state and not self._unapplied)
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
@@ -392,6 +399,7 @@ class Manager:
         self._runtime.touch("compute")
         self._pace.compute_begins(time.monotonic())
         core = self._loop.core
+        self._job.step_began(first_of_run=core.head.step == 0)
         return StepPlan(core.head.step + 1, core.catching_up, report is not None, core.shards)
 
     def report_error(self, e: Exception) -> None:
@@ -421,6 +429,7 @@ class Manager:
             return outcome
         self.in_step = False
         self.last_outcome = outcome
+        self._job.step_finished(outcome)
         self._runtime.touch("apply")
         self._unapplied = outcome.applied
         if outcome.refused:
@@ -538,6 +547,73 @@ class Manager:
         if not self._shut:
             self._agent.report(pb.RankFrame(busy=pb.RankBusy(phase=name)))
 
+    # --- the job around the steps ------------------------------------------------------------------------------------
+
+    def is_writer(self) -> bool:
+        """Return whether this process should write logs and checkpoints: it is rank 0 of the writer group.
+
+        The role moves when that group dies, so ask each time. See ``is_writer_group``.
+        """
+        return self._runtime.settings.group_rank == 0 and self.is_writer_group()
+
+    def is_writer_group(self) -> bool:
+        """Return whether this group is the writer. The answer is the same on all its ranks, as a sharded save needs.
+
+        Each committed step elects one group that holds the state. The answer holds until the next step finishes or a
+        last save is taken over, and permanently after ``shutdown``.
+        Before the first step, the writer is the group whose replica id ends in the index 0.
+        """
+        return self._job.is_writer_group
+
+    def saving(self, name: str = "", *, last: bool = False) -> AbstractContextManager[Save]:
+        """Run a block that writes a checkpoint or model in your own format. Call it on every rank of every group.
+
+        The block counts as ``busy``. If the storage fails on any rank, that is reported and training continues. Write
+        under a temporary name and rename, so that a reader never finds half a file.
+
+        Args:
+            name: tells the saves of one step apart, and appears in the events. The same in all groups.
+            last: no step follows. The other groups then hold the final state until the block has ended on the writer,
+                and one of them runs it as the writer if that group dies or fails. Use it before ``shutdown``.
+
+        Raises:
+            OSError: a last save failed in every group.
+            ManagerError: another rank of this group did not make the call.
+
+        Example::
+
+            with manager.saving(last=True) as save:
+                if save.is_writer:
+                    torch.save({"model": model.state_dict(), "progress": save.progress}, "final.tmp")
+                    os.replace("final.tmp", "final.pt")
+        """
+        misuse = "Call saving() on every rank, not only where is_writer() is True"
+        return self._job.saving(name, last=last, misuse=misuse)
+
+    def progress(self) -> dict[str, Any]:
+        """Return the committed step and data positions as JSON values, to be stored in a checkpoint of your own."""
+        state = {**self.state_dict(), "positions": self.positions, "reader_states": self.reader_states}
+        epochs = self._job.held_values.begun.copy()
+        return state | {"epochs": epochs, VERSION_KEY: STATE_DICT_FORMAT}
+
+    def load_progress(self, progress: Mapping[str, Any]) -> None:
+        """Load the result of ``progress`` before the first step, together with the state that was saved with it."""
+        self.load_state_dict(dict(progress))
+        self.restore_head(self.head(), progress["positions"], progress["reader_states"])
+        self._job.held_values.begun.update(progress.get("epochs", {}))
+
+    def state_dict(self) -> dict[str, int]:
+        """Return this group's step, batch count and quorum id, for a checkpoint on disk."""
+        head = self._loop.core.head
+        state = {"step": head.step, "batches_committed": self._data.batches, "quorum_id": head.quorum_id}
+        return versioned(state, STATE_DICT_FORMAT, self.started)
+
+    def load_state_dict(self, state_dict: dict[str, int]) -> None:
+        """Load the output of ``state_dict`` before the first step. Also accepts torchft's, which has no ``quorum_id``."""
+        check_version(state_dict, STATE_DICT_FORMAT, "the Manager's state dict")
+        self.restore_head(Head(state_dict["step"], state_dict.get("quorum_id", 0)))
+        self._data.batches = state_dict["batches_committed"]
+
     # --- status ------------------------------------------------------------------------------------------------------
 
     def current_step(self) -> int:
@@ -635,16 +711,27 @@ class Manager:
         return self._agent.story() if isinstance(self._agent, LeaderAgent) else []
 
     def shutdown(self, wait: bool = True) -> None:
-        """Leave the quorum gracefully, and stop everything that this Manager started."""
+        """Leave the quorum gracefully, and stop everything that this Manager started.
+
+        With ``wait``, this first waits for saves in the background. After a ``save_checkpoint`` of the last step it also
+        waits until the writer has completed it, and writes it if the writer dies or fails.
+
+        Raises:
+            OSError: that checkpoint could not be written by any group.
+        """
         if self._shut:
             return
+        unsaved = self._job.before_leaving(wait)
         self._shut = True
         self._agent.shutting_down = True
         self._log_end()
         timeout_ms = self._runtime.timeouts.current.shutdown_ms if wait else 0
         self._compare_last_state()
+        self._job.left()
         self._runtime.leave(timeout_ms, confirmed=self.started and wait)
         self._publishing.close()
+        if unsaved is not None:
+            raise unsaved
 
     def end(self, reason: str | None) -> None:
         """Abandon the group when the process exits without ``shutdown``, so that the other groups continue at once.
@@ -664,6 +751,7 @@ class Manager:
             self._loop.core.end()
             reason = None
         self._runtime.abandon(reason)
+        self._job.left()
         self._publishing.close()
 
     def _compare_last_state(self) -> None:
@@ -674,7 +762,8 @@ class Manager:
         if exception is not None:
             self.events.emit("fatal", reason=exception)
         else:  # Exit status 0 does not tell a launcher whether the script was done, or was made to leave.
-            self.events.emit("end", step=self._loop.core.head.step, done=not self._loop.core.ended)
+            core = self._loop.core
+            self.events.emit("end", step=core.head.step, done=not core.ended, writer=self._job.final_writer)
 
     # --- internals ---------------------------------------------------------------------------------------------------
 
@@ -703,6 +792,7 @@ class Manager:
         else:
             self._agent.report(pb.RankFrame(ready=ready))
         self.started = True
+        single_use.note_training(self._runtime.settings)
         scaling.report_untracked_splits(self.events)
 
     def _refuse_unregistered(self) -> None:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from torchft_plus.communicators.backends import backend, prepare
 from torchft_plus.compat.keys import OldOptions
 from torchft_plus.config.strict_table import ConfigError
@@ -74,17 +73,8 @@ def connect(config: TitanConfig) -> Manager:
 
 def peers_hold_state(config: TitanConfig) -> bool:
     """Return whether the Lighthouse knows another connected group that holds the state of a committed step."""
-    try:
-        reply = fetch_status(
-            config.lighthouse, config.fault_tolerance.job_id, security=config.security, wait=False
-        )
-    except (LighthouseUnreachable, LighthouseRefused):
-        return False
-    return any(
-        peer.connected
-        and peer.process.replica_id != config.replica_name
-        and any(member.contributor and member.process == peer.process for member in job.quorum.members)
-        and max(job.quorum.base.step, peer.position.progress.step) > 0
-        for job in reply.jobs
-        for peer in job.peers
+    from torchft_plus.manager.job import loading
+
+    return loading.peers_hold_state(
+        config.lighthouse, config.fault_tolerance.job_id, config.replica_name, config.security
     )

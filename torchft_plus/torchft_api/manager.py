@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -20,7 +20,6 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
-from torchft_plus.data.held_values import held_values_of
 from torchft_plus.data.place import group_in_run
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -29,7 +28,6 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.codec import Int8Codec
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
-from torchft_plus.state.formats import VERSION_KEY, check_version, versioned
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.torchft_api.futures import future_timeout
 from torchft_plus.torchft_api.group_ranks import GroupRanks
@@ -46,7 +44,6 @@ from torchft_plus.torchft_api.training_loop import TrainingLoop
 logger = logging.getLogger(__name__)
 
 TIMEOUT_SEC_ENV = "TORCHFT_TIMEOUT_SEC"
-STATE_DICT_FORMAT = 1
 GracefulExit = Left
 """The standard spelling of ``Left``."""
 
@@ -180,13 +177,10 @@ class Manager(NativeManager):
         self._error: Exception | None = None
         self._early_abstention: str | None = None
         """Why this group abstains from the step that ``zero_grad`` has requested, or None."""
-        self._writer_group: bool | None = None
-        """Whether this group was the writer in its last step; None before the first step."""
         self._scalars: dict[str, list[Any]] = {}
         self.scalar_averages: dict[str, float] = {}
         """The results of ``average_scalars`` in the last finished step. Empty if that step was not committed."""
-        self._postponed_saves: list[tuple[RankFiles, int | None]] = []
-        self._checkpoint_calls = 0
+        self._postponed_saves: list[tuple[str | os.PathLike[str], int | None, bool]] = []
         self.script_state = ScriptState(self)
         super().__init__(backend, settings, handle_sigterm)
         self.training_loop = TrainingLoop(self, self._open_step, self._runtime.recorded, max_retries)
@@ -395,24 +389,6 @@ class Manager(NativeManager):
         """Return the number of ranks of all groups, including groups that are down. Raises like ``data_rank``."""
         return group_in_run(0, None, self.replica_id())[1] * self._runtime.settings.group_world_size
 
-    def is_writer(self) -> bool:
-        """Return whether this process should write logs and checkpoints: it is rank 0 of the writer group.
-
-        The role moves when that group dies, so ask each time. See ``is_writer_group``.
-        """
-        return self._runtime.settings.group_rank == 0 and self.is_writer_group()
-
-    def is_writer_group(self) -> bool:
-        """Return whether this group is the writer. The answer is the same on all its ranks, as a sharded save needs.
-
-        Each committed step elects one group that holds the state. The answer holds until the next step finishes, or
-        permanently after ``shutdown``. Before the first step, the writer is the group whose replica id ends in the index 0.
-        """
-        if self._writer_group is None:
-            first = re.search(r"(?<!\d)0+$", self.replica_id()) is not None
-            return first and not held_values_of(self, register=False).repeats_epoch_end
-        return self._writer_group
-
     # --- checkpoints of the whole job ---
 
     def save_checkpoint(
@@ -438,9 +414,9 @@ class Manager(NativeManager):
             raise ValueError(f"keep is {keep}: it must be at least 1, or None to keep all checkpoints")
         self._refuse_windows("save_checkpoint")
         last = self.last_outcome
-        if last is None or last.refused or last.catching_up or not (every_group or self._writer_group):
+        if last is None or last.refused or last.catching_up:
             return
-        self._postponed_saves.append((RankFiles(folder, self._runtime.settings.group_rank), keep))
+        self._postponed_saves.append((folder, keep, every_group))
         if not self._unapplied:
             self._save_postponed()
 
@@ -461,7 +437,7 @@ class Manager(NativeManager):
         self._refuse_windows("load_checkpoint")
         files = RankFiles(folder, self._runtime.settings.group_rank)
         own = [(head.quorum_id, head.step) for head in files.heads()]
-        found = [set(map(tuple, heads)) for heads in self._exchange(own)]
+        found = [set(map(tuple, heads)) for heads in self._job.exchange(own)]
         complete: set[tuple[int, ...]] = found[0].intersection(*found)
         if not complete:
             # The first save may have been interrupted, but files from another layout must not be ignored.
@@ -475,37 +451,18 @@ class Manager(NativeManager):
         logger.info("resuming from the checkpoint of step %d in %s", step, folder)
         return True
 
-    def progress(self) -> dict[str, Any]:
-        """Return the committed step and data positions as JSON values, to be stored in a checkpoint of your own."""
-        state = {**self.state_dict(), "positions": self.positions, "reader_states": self.reader_states}
-        epochs = held_values_of(self, register=False).begun.copy()
-        return state | {"epochs": epochs, VERSION_KEY: STATE_DICT_FORMAT}
-
-    def load_progress(self, progress: Mapping[str, Any]) -> None:
-        """Load the result of ``progress`` before the first step, together with the state that was saved with it."""
-        self.load_state_dict(dict(progress))
-        self.restore_head(self.head(), progress["positions"], progress["reader_states"])
-        held_values_of(self, register=False).begun.update(progress.get("epochs", {}))
-
     def _save_postponed(self) -> None:
         while self._postponed_saves:
-            (files, keep), head = self._postponed_saves.pop(0), self.head()
-            try:
-                self._exchange(None, None if self._activity else self.timeout_ms() // 2)
-            except ManagerError as error:
-                raise ManagerError(
-                    f"{error}. Call save_checkpoint on every rank, not only where is_writer() is True"
-                ) from error
-            files.write(self.state, head)
-            self._exchange(None)
-            if not self._shut:
-                self.disk_saved(head)
-            if keep is not None:
-                files.prune(head, keep)
+            folder, keep, every_group = self._postponed_saves.pop(0)
+            files = RankFiles(folder, self._runtime.settings.group_rank)
+            misuse = "Call save_checkpoint on every rank, not only where is_writer() is True"
+            write = functools.partial(self._write, files)
+            written = self._job.save(os.fspath(folder), write, every_group=every_group, misuse=misuse)
+            if written and keep is not None:
+                files.prune(self.head(), keep)
 
-    def _exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]:
-        self._checkpoint_calls += 1
-        return self.ranks.exchange(f"checkpoint {self._checkpoint_calls}", value, timeout_ms)
+    def _write(self, files: RankFiles, _: object) -> None:
+        files.write(self.state, self.head())
 
     def _refuse_windows(self, method: str) -> None:
         if self.windowed:
@@ -549,18 +506,6 @@ class Manager(NativeManager):
                 "set_rank_local() was called after the first step: call it before training starts"
             )
         self.ranks.set_local(parts)
-
-    def state_dict(self) -> dict[str, int]:
-        """Return this group's step, batch count and quorum id, for a checkpoint on disk."""
-        head = self._loop.core.head
-        state = {"step": head.step, "batches_committed": self._data.batches, "quorum_id": head.quorum_id}
-        return versioned(state, STATE_DICT_FORMAT, self.started)
-
-    def load_state_dict(self, state_dict: dict[str, int]) -> None:
-        """Load the output of ``state_dict`` before the first step. Also accepts torchft's, which has no ``quorum_id``."""
-        check_version(state_dict, STATE_DICT_FORMAT, "the Manager's state dict")
-        self.restore_head(Head(state_dict["step"], state_dict.get("quorum_id", 0)))
-        self._data.batches = state_dict["batches_committed"]
 
     def allow_state_dict_read(self) -> None:
         """Do nothing (torchft compatibility). State is read only at step boundaries, on the training thread."""
@@ -671,7 +616,6 @@ class Manager(NativeManager):
             for name, total in notes.items()
             if name.startswith("sum ")
         }
-        self._writer_group = not outcome.refused and self.participating_rank() == 0
         if notes:
             outcome = self.last_outcome = replace(outcome, scalars=sums)
         if outcome.applied:
@@ -692,9 +636,11 @@ class Manager(NativeManager):
     def shutdown(self, wait: bool = True) -> None:
         if not self._shut:
             self._save_postponed()
-            super().shutdown(wait)
-            self.ranks.close(wait)
-            self._pg.shutdown()
+            try:
+                super().shutdown(wait)
+            finally:
+                self.ranks.close(wait)
+                self._pg.shutdown()
 
     def end(self, reason: str | None) -> None:
         if not self._shut:
@@ -705,9 +651,6 @@ class Manager(NativeManager):
     def _open_step(self, opened_by: OpenedBy, first_quorum_timeout_s: float | None = None) -> StepPlan:
         self._save_postponed()
         plan = self._start_step(opened_by is OpenedBy.GRADIENT, first_quorum_timeout_s)
-        if self._writer_group is None:
-            # A restarted or resumed group writes only after a commit: its loop may still be skipping epochs.
-            self._writer_group = plan.step == 1 and self.participating_rank() == 0
         self.training_loop.step_began(opened_by)
         self.ranks.step_begins(opened_by is not OpenedBy.GRADIENT, plan.catching_up or plan.caught_up)
         # Only errors reported since the step was requested make it fail.

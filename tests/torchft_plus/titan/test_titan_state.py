@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import Any
 
@@ -102,26 +101,13 @@ def test_the_readers_state_of_one_group_is_not_saved_for_all() -> None:
     assert excluded == ["lr_scheduler"]
 
 
-@pytest.mark.parametrize("error", [None, OSError("disk full")])
-def test_a_head_counts_as_saved_only_when_all_of_it_is_on_disk(error: OSError | None) -> None:
-    upload: Future[None] = Future()
-    done: list[bool] = []
-
-    def stock_save(step: int, last_step: bool) -> None:
-        checkpointer.save_future = upload
-        checkpoints.note_saved()
-
-    checkpoints = committed(checkpointer := stock(save=stock_save))
-    checkpoints.save(2, False, lambda: done.append(True))
-    assert done == []
-    upload.set_exception(error) if error else upload.set_result(None)
-    assert done == ([] if error else [True])
+def test_a_checkpoint_is_resumable_if_it_read_the_train_state() -> None:
+    checkpoints = committed(stock(save=lambda step, last_step: checkpoints.note_saved()))
+    assert checkpoints.save(2, False)
 
 
 def test_no_head_is_saved_when_no_checkpoint_was_due() -> None:
-    done: list[bool] = []
-    committed(stock(save=lambda step, last_step: None)).save(3, False, lambda: done.append(True))
-    assert done == []
+    assert not committed(stock(save=lambda step, last_step: None)).save(3, False)
 
 
 def test_an_unfinished_checkpoint_is_deleted_only_when_no_group_can_be_writing_it(

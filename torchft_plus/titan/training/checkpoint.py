@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -116,17 +116,12 @@ class CommittedCheckpoints:
         if self._port is not None:
             self._port.set_entry(OUTER, outer)
 
-    def save(self, step: int, last_step: bool, saved: Callable[[], None]) -> bool:
-        """Write a checkpoint if one is due. Call ``saved`` once it is complete, if training can resume from it."""
-        if self._port is None:
-            return False
+    def save(self, step: int, last_step: bool) -> bool:
+        """Write a checkpoint if one is due. Return whether training can resume from it."""
         self._noted = False
-        result = self._port.save(step, last_step)
-        if self._noted and (upload := self._port.upload()) is not None:
-            upload.add_done_callback(lambda ended: None if ended.exception() else saved())
-        elif self._noted:
-            saved()
-        return result
+        if self._port is not None:
+            self._port.save(step, last_step)
+        return self._noted
 
     def note_saved(self) -> None:
         """Record that ``train_state`` was read, which means that training can resume from this checkpoint."""

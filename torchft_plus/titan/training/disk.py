@@ -15,8 +15,10 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from lighthouse.common.formats import FormatError
-from lighthouse.common.messages import Head
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.manager.job.loading import NoUsableCheckpoint, newest_usable
+from torchft_plus.manager.job.services import job_of
+from torchft_plus.manager.job.storage_errors import cause_of
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.port import CheckpointPort
@@ -58,63 +60,61 @@ class Disk:
                 if not _is_mismatch(error):
                     raise
                 raise ConfigError(
-                    f"the initial checkpoint cannot be loaded ({_cause(error)}). It is from another model or torchtitan"
+                    f"the initial checkpoint cannot be loaded ({cause_of(error)}). It is from another model or torchtitan"
                     " version: correct checkpoint.initial_load_path, or convert the weights through Hugging Face's"
                     " format."
                 ) from error
         # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
         # damaged checkpoint.
         steps = ([one for one in steps if one] or steps) if step == -1 else [step]
-        if any(self._load_intact(one, port.path_of(one)) for one in steps):
-            return True
-        raise ConfigError(
-            f"{self.warnings[-1]}, and no other checkpoint is usable: restore one, or set another checkpoint.folder."
-        )
-
-    def _load_intact(self, step: int, path: str) -> bool:
         try:
-            return self._checkpoints.load(step)
+            newest_usable(
+                steps,
+                lambda one: self._load(one, port.path_of(one)),
+                self.warnings.append,
+                describe=port.path_of,
+            )
+        except NoUsableCheckpoint as error:
+            raise ConfigError(f"{error}: restore one, or set another checkpoint.folder.") from error
+        return True
+
+    def _load(self, step: int, path: str) -> None:
+        """torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results."""
+        try:
+            self._checkpoints.load(step)
         except FormatError as error:
             raise ConfigError(f"training cannot resume from {path}: {error}.") from error
-        except CheckpointException as error:  # torch raises it on all ranks of the group.
-            cause = _cause(error)
+        except CheckpointException as error:
             if _is_mismatch(error) or os.path.exists(f"{path}/model.safetensors.index.json"):
                 raise ConfigError(
-                    f"training cannot resume from {path} ({cause}). That checkpoint is from another model, optimizer or"
-                    " torchtitan version, or holds only weights because of checkpoint.last_save_model_only: use the"
-                    " setup that wrote it, select an older one with checkpoint.load_step, or set another"
-                    " checkpoint.folder."
+                    f"training cannot resume from {path} ({cause_of(error)}). That checkpoint is from another model,"
+                    " optimizer or torchtitan version, or holds only weights because of"
+                    " checkpoint.last_save_model_only: use the setup that wrote it, select an older one with"
+                    " checkpoint.load_step, or set another checkpoint.folder."
                 ) from error
-            self.warnings.append(f"the checkpoint {path} is damaged ({cause})")
-            logger.error("%s: skipping it", self.warnings[-1])
-            return False
+            raise
 
     # --- saving ------------------------------------------------------------------------------------------------------
 
-    def save(self, step: int, last_step: bool, head: Head | None) -> bool:
-        """Save ``head`` if a checkpoint is due; None means that another group writes. Only the final save raises on failure."""
-        port, manager = self._context.port.checkpoints, self._context.manager
-        if head is None or port is None or not port.is_due(step, last_step):
+    def save(self, step: int, last_step: bool, every_group: bool = False) -> bool:
+        """Save if a checkpoint is due, and return whether this group has written it. See ``Checkpoints.saving``."""
+        port = self._context.port.checkpoints
+        if port is None or not port.is_due(step, last_step):
             return False
-        if dist.get_rank() == 0:
-            manager.events.emit("saving", step=step, last=last_step)
-        with manager.busy("saving"):
-            self._await_upload(port)
-            try:
-                result = self._checkpoints.save(step, last_step, lambda: manager.disk_saved(head))
-            except (CheckpointException, OSError) as error:
-                self._failed(port, step, error, last_step)
-                if last_step:
-                    raise
-                return False
-        if (upload := port.upload()) is not None:
-            upload.add_done_callback(
-                lambda ended: (error := ended.exception()) and self._failed(port, step, error, False)
-            )
-        manager.events.emit("saved", step=step, last=last_step)
-        return result
+        with job_of(self._context.manager).saving(
+            step=step,
+            last=last_step,
+            every_group=every_group,
+            # A partial checkpoint would use disk space and count among the newest ones that are kept.
+            discard=lambda: shutil.rmtree(port.path_of(step), ignore_errors=True),
+        ) as save:
+            if save.is_writer_group:
+                self._await_upload(port)
+                save.resumable = self._checkpoints.save(step, last_step)
+                save.background = port.upload()
+        return save.written
 
-    def save_before_leaving(self, step: int, head: Head) -> None:
+    def save_before_leaving(self, step: int) -> None:
         """Write a checkpoint, unless it was due anyway or another leaving group has started to write it."""
         context, port = self._context, self._context.port.checkpoints
         if port is None or port.load_only:
@@ -128,12 +128,12 @@ class Disk:
                 lambda: self._claim(port.path_of(step)), context.port.device
             ):
                 port.make_due()
-                self.save(step, False, head)
+                self.save(step, False, every_group=True)
             self._await_upload(port)
 
     def _claim(self, path: str) -> bool:
         if "://" in path:
-            return self._context.manager.participating_rank() == 0
+            return self._context.manager.is_writer_group()
         with contextlib.suppress(OSError):
             os.makedirs(path)
             return True
@@ -144,14 +144,6 @@ class Disk:
         if (upload := port.upload()) is not None:
             upload.exception(self._context.plugin.fault_tolerance.busy_timeout_ms / 1000)
             port.upload(forget=True)
-
-    def _failed(self, port: CheckpointPort, step: int, error: BaseException, last_step: bool) -> None:
-        text = f"a checkpoint could not be written ({_cause(error)})"
-        logger.error("step %d: %s", step, text)
-        if dist.get_rank() == 0:
-            self._context.manager.events.emit("not_saved", step=step, last=last_step, text=text)
-            # A partial checkpoint would use disk space and count among the newest ones that are kept.
-            shutil.rmtree(port.path_of(step), ignore_errors=True)
 
 
 def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
@@ -164,12 +156,4 @@ def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
 
 def _is_mismatch(error: CheckpointException) -> bool:
     """Return whether the checkpoint is readable, but does not hold what the trainer asks for."""
-    return any(sign in _cause(error) for sign in ("Missing key", "Size mismatch"))
-
-
-def _cause(error: BaseException) -> str:
-    if isinstance(error, CheckpointException):
-        error = next(iter(error.failures.values()))[0]
-    if isinstance(error.__context__, OSError):  # torch's writer hides a full disk behind its own error.
-        error = error.__context__
-    return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
+    return any(sign in cause_of(error) for sign in ("Missing key", "Size mismatch"))

@@ -120,7 +120,7 @@ class FaultToleranceMetrics:
             # A hot spare may be the writer, so it shows the throughput of the groups that compute.
             readers = outcome.contributors * self._ranks / (layout.cp * layout.tp * layout.pp)
             context.port.count_throughput(round(tokens / readers))
-        writes = context.manager.participating_rank() == 0
+        writes = context.manager.is_writer_group()
         self._update_curves(outcome, writes)
         for text in slow if writes and dist.get_rank() == 0 else ():
             logger.warning("%s", text)

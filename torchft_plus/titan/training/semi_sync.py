@@ -64,7 +64,8 @@ class Windows:
         self._partial = False
         """Whether the current window began between two syncs of the other groups, and so may not contribute."""
         self._seek = True
-        self._writer: Head | None = None
+        self._synced = False
+        """Whether this group held the state at its last sync."""
         self._head = Head()
         self.shares: int = context.share.size
 
@@ -143,7 +144,7 @@ class Windows:
         """Resume from the global copy: seek to the committed data position, and reset the window's counters."""
         self._seek = False
         if self._head != self._context.manager.head():  # Another group has written the checkpoints meanwhile.
-            self._head, self._writer = self._context.manager.head(), None
+            self._head, self._synced = self._context.manager.head(), False
         if (
             self._context.manager.is_participating()
         ):  # The run may have ended while this group was catching up.
@@ -212,8 +213,7 @@ class Windows:
         self.metrics.finished(outcome, self._context.manager.quorum_id())
         if outcome.contributed:
             self._own_tokens = 0
-        writes = not outcome.catching_up and self._context.manager.participating_rank() == 0
-        self._writer = outcome.head if writes else None
+        self._synced = not outcome.catching_up
         if outcome.head.step * self.steps_per_commit >= self._port.total_steps:
             self.loop.reset()  # all groups end with the same parameters
 
@@ -231,9 +231,9 @@ class Windows:
         """Return this group's own loss, since it trains independently between syncs."""
         return own
 
-    def head_to_save(self) -> Head | None:
+    def may_save(self) -> bool:
         """See ``StepMode``; there is no writer before the first sync."""
-        return self._writer
+        return self._synced
 
     def head(self) -> Head:
         """See ``StepMode``."""

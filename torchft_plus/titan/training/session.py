@@ -21,6 +21,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.data.reader_state import from_stored, to_stored
 from torchft_plus.manager import survivor
+from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Ended, Left
 from torchft_plus.process import standby
@@ -159,6 +160,7 @@ class Session:
             return
         with setting_up():
             manager = self.context.joined = self._connect()
+            job_of(manager).script_writes_output = False
             self._mode.join()
             self.port.register_state(manager)
             # With a token budget the number of steps is not known in advance.
@@ -296,13 +298,13 @@ class Session:
         """Write a checkpoint if one is due and this group is the writer."""
         if self.context.joined is None:  # a seed checkpoint: nothing is trained
             return self.port.checkpoints is not None and self.port.checkpoints.save(step, last_step)
-        return self._disk.save(step, last_step, self._mode.head_to_save())
+        return self._mode.may_save() and self._disk.save(step, last_step)
 
     def _save_before_leaving(self) -> None:
         head = self._mode.head()
         if head.step and self.manager.is_participating():
             step = self.port.completed_steps = head.step * self._mode.steps_per_commit
-            self._disk.save_before_leaving(step, head)
+            self._disk.save_before_leaving(step)
 
     def state_dict(self) -> dict[str, str]:
         """Return the entries to add to torchtitan's ``train_state``: the head and this rank's reader states."""

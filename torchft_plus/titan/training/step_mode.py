@@ -81,8 +81,8 @@ class StepMode(Protocol):
         """Return the loss to log, given the loss ``own`` that torchtitan computed."""
         ...
 
-    def head_to_save(self) -> Head | None:
-        """Return the head that a checkpoint would hold now, or None if this group is not the writer."""
+    def may_save(self) -> bool:
+        """Return whether this group holds a committed state, from which it could write a checkpoint now."""
         ...
 
     def head(self) -> Head:
@@ -282,11 +282,9 @@ class GradientSteps:
             return own
         return outcome.scalars["loss"] / outcome.contributors
 
-    def head_to_save(self) -> Head | None:
+    def may_save(self) -> bool:
         """See ``StepMode``."""
-        if not self.counts or self._catching_up or self._context.manager.participating_rank() != 0:
-            return None
-        return self.head()
+        return self.counts and not self._catching_up
 
     def head(self) -> Head:
         """See ``StepMode``."""

@@ -1,0 +1,222 @@
+"""Saves, loads and barriers of two groups on a real Lighthouse. tests/contract has them with real processes."""
+
+import errno
+import json
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+import torch
+
+from lighthouse.common.formats import FormatError
+from lighthouse.common.security import Security
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
+from torchft_plus.manager.job.loading import NoUsableCheckpoint, newest_usable
+from torchft_plus.manager.job.services import job_of
+from torchft_plus.manager.job.storage_errors import is_storage_error
+
+FULL = OSError(errno.ENOSPC, "No space left on device")
+SECURITY = Security(token="0123456789abcdef" * 4)
+
+
+class Killed(BaseException):
+    pass
+
+
+def train(manager, steps=2):
+    model = torch.nn.Linear(2, 1)
+    torch.nn.init.ones_(model.weight), torch.nn.init.ones_(model.bias)
+    wrapped, optimizer = prepare(manager, model, torch.optim.SGD(model.parameters(), 0.1))
+    for _ in range(steps):
+        optimizer.zero_grad()
+        wrapped(torch.ones(2)).sum().backward()
+        optimizer.step()
+    return model
+
+
+@pytest.fixture
+def two_groups(tmp_path, monkeypatch):
+    """Run a script in two groups, and return their results. A group that raises ``Killed`` vanishes."""
+    monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
+
+    def run(script):
+        def one(index):
+            manager = Manager(
+                ProcessGroupGloo(),
+                lighthouse_addr=lighthouse.address(),
+                replica_id=f"replica_{index}",
+                rank=0,
+                world_size=1,
+                timeout=timedelta(seconds=40),
+                security=SECURITY,
+            )
+            try:
+                return script(manager, index)
+            except (Killed, OSError) as error:
+                return error
+            finally:
+                manager.end(None)
+                job_of(manager)._meetings.close(script_ended=False)
+
+        options = {"min_replicas": 2, "heartbeat_timeout_ms": 3000, "security": SECURITY}
+        with LighthouseServer(bind="127.0.0.1:0", **options) as lighthouse, ThreadPoolExecutor(2) as pool:
+            return list(pool.map(one, range(2)))
+
+    return run
+
+
+def events(folder, kind):
+    lines = [line for log in sorted(folder.glob("*.jsonl")) for line in log.read_text().splitlines()]
+    return [event for event in map(json.loads, lines) if event["kind"] == kind]
+
+
+def test_the_other_group_holds_until_the_last_save_is_complete(two_groups, tmp_path):
+    def script(manager, index):
+        train(manager)
+        with manager.saving(last=True) as save:
+            if save.is_writer:
+                threading.Event().wait(0.3)
+                (tmp_path / "final").write_text(str(save.progress["step"]))
+        return save.written, (tmp_path / "final").read_text()
+
+    assert two_groups(script) == [(True, "2"), (False, "2")]
+
+
+@pytest.mark.parametrize(
+    "fault", [FULL, pytest.param(Killed(), marks=pytest.mark.slow)], ids=["fails", "dies"]
+)
+@pytest.mark.parametrize("form", ["last", "after finish", "at shutdown"])
+def test_the_other_group_takes_over_a_last_save(two_groups, tmp_path, fault, form):
+    def script(manager, index):
+        def write(save):
+            if index == 0:
+                raise fault
+            (tmp_path / "final").write_text("written")
+
+        train(manager)
+        job = job_of(manager)
+        if form == "after finish":
+            job.finish()
+        job.save("final", write, last=form != "at shutdown")
+        manager.shutdown()
+        return manager.is_writer()
+
+    assert two_groups(script) == [False if fault is FULL else fault, True]
+    assert (tmp_path / "final").read_text() == "written"
+    (takeover,) = events(tmp_path, "took_over")
+    assert (takeover["previous"], takeover["complete"]) == ("replica_0", True)
+
+
+def test_a_last_save_that_fails_everywhere_raises_in_the_last_group_to_try(two_groups, tmp_path):
+    def script(manager, index):
+        train(manager)
+        with manager.saving(last=True) as save:
+            if save.is_writer:
+                raise FULL
+
+    first, second = two_groups(script)
+    assert first is None and "No space left" in str(second)
+    assert len(events(tmp_path, "not_saved")) == 2
+    assert all(event["done"] for event in events(tmp_path, "end"))
+
+
+def test_weights_that_the_script_has_replaced_are_not_written_in_a_takeover(two_groups, tmp_path):
+    def script(manager, index):
+        def write(save):
+            if index == 0:
+                raise FULL
+            (tmp_path / "final").touch()
+
+        model = train(manager)
+        job_of(manager).save("final", write)
+        model.weight.data.zero_()
+        manager.shutdown()
+
+    assert "changed the weights" in str(two_groups(script)[1])
+    assert not (tmp_path / "final").exists()
+
+
+def test_barriers_before_and_after_training_cover_both_groups(two_groups, tmp_path):
+    def script(manager, index):
+        job, seen = job_of(manager), []
+        for name in ("before", "after"):
+            if manager.is_writer():
+                threading.Event().wait(0.3)
+                (tmp_path / name).touch()
+            job.barrier()
+            seen.append((tmp_path / name).exists())
+            if name == "before":
+                train(manager)
+                job.finish()
+        return seen
+
+    assert two_groups(script) == [[True, True]] * 2
+
+
+def test_a_failed_periodic_save_is_reported_and_discarded(manager, tmp_path):
+    train(manager)
+    discarded = []
+    with job_of(manager).saving(discard=lambda: discarded.append(True)) as save:
+        raise FULL
+    assert (save.written, discarded) == (False, [True])
+    assert "No space left" in events(tmp_path, "not_saved")[0]["text"]
+    with pytest.raises(ZeroDivisionError), manager.saving():
+        raise ZeroDivisionError
+
+
+@pytest.mark.parametrize("error", [None, FULL])
+def test_a_background_save_counts_only_when_it_has_ended(manager, tmp_path, monkeypatch, error):
+    train(manager)
+    on_disk, upload = [], Future()
+    monkeypatch.setattr(manager, "disk_saved", on_disk.append)
+    with job_of(manager).saving() as save:
+        save.background = upload
+    assert on_disk == events(tmp_path, "saved") == []
+    upload.set_exception(error) if error else upload.set_result(None)
+    assert on_disk == ([] if error else [manager.head()])
+    assert len(events(tmp_path, "not_saved" if error else "saved")) == 1
+
+
+def test_a_full_disk_is_recognized_behind_the_errors_of_torch():
+    with pytest.raises((RuntimeError, OSError)) as caught:
+        torch.save(torch.zeros(100_000), "/dev/full")
+    assert is_storage_error(caught.value)
+    assert not is_storage_error(RuntimeError("size mismatch"))
+
+
+def test_damaged_checkpoints_are_skipped_but_a_later_format_is_not():
+    def load(name):
+        if name != "good":
+            raise FormatError("too new") if name == "new" else EOFError("cut")
+
+    warnings = []
+    assert newest_usable(["cut", "good"], load, warnings.append) == "good"
+    assert warnings == ["the checkpoint cut is damaged (EOFError: cut)"]
+    assert newest_usable([], load, warnings.append) is None
+    with pytest.raises(NoUsableCheckpoint, match="cut is damaged"):
+        newest_usable(["cut"], load, warnings.append)
+    with pytest.raises(FormatError):
+        newest_usable(["new", "good"], load, warnings.append)
+
+
+def test_a_checkpoint_that_is_damaged_on_another_rank_is_skipped_here_too():
+    others = iter([[False, "EOFError: cut"], None])
+    assert newest_usable("ab", lambda _: None, lambda _: None, lambda own: [own, next(others)]) == "b"
+
+
+def test_a_second_manager_is_refused_under_a_launcher(monkeypatch):
+    monkeypatch.setenv("TORCHFT_PLUS_INCARNATION", "second-manager")
+    with LighthouseServer(bind="127.0.0.1:0", expected_replicas=1) as lighthouse:
+        options = {
+            "lighthouse_addr": lighthouse.address(),
+            "replica_id": "replica_0",
+            "rank": 0,
+            "world_size": 1,
+        }
+        manager = Manager(ProcessGroupGloo(), **options)
+        train(manager)
+        manager.shutdown()
+        with pytest.raises(SettingsError, match="second Manager"):
+            Manager(ProcessGroupGloo(), **options)

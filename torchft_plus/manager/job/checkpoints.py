@@ -1,0 +1,303 @@
+"""The one policy for saves: who writes, what a failure means, and who takes over after the last step.
+
+A front end only writes its own format inside ``Checkpoints.saving``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field, replace
+from typing import Any, Protocol
+
+from lighthouse.common.messages import Head
+from lighthouse.core.board import Verdict
+from torchft_plus.manager.job.meetings import Meetings
+from torchft_plus.manager.job.role import Role
+from torchft_plus.manager.job.storage_errors import cause_of, is_storage_error
+from torchft_plus.manager.settings import Settings
+from torchft_plus.manager.training.outcome import ManagerError
+
+logger = logging.getLogger(__name__)
+
+_MAX_NAME = 300
+
+
+class Save:
+    """What ``Manager.saving`` yields.
+
+    Attributes:
+        is_writer_group: this group writes. The same on all its ranks, as a sharded save needs.
+        is_writer: this process is rank 0 of that group.
+        written: after the block, whether this group has written without an error.
+    """
+
+    def __init__(self, is_writer_group: bool, rank: int, progress: Callable[[], dict[str, Any]]) -> None:
+        self.is_writer_group = is_writer_group
+        self.is_writer = is_writer_group and rank == 0
+        self.written = False
+        self._progress = progress
+
+    @property
+    def progress(self) -> dict[str, Any]:
+        """The result of ``Manager.progress``, to be stored with the state."""
+        return self._progress()
+
+
+class RunningSave(Save):
+    """A ``Save`` with the members that only our own front ends use."""
+
+    resumable = True
+    """Whether training can resume from what is written. The Lighthouse is told of such checkpoints."""
+    background: Future[Any] | None = None
+    """Set this if the write continues after the block. On rank 0 its result must cover all ranks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A save that a script or framework asks for. Every group that holds the state makes the same requests."""
+
+    name: str = ""
+    """Tells the saves of one step apart, for example by their folder. It must not differ between the groups."""
+    last: bool = False
+    """No step follows. The other groups wait for the writer, and one takes over if it dies or fails."""
+    step: int | None = None
+    """The step for logs, if the front end counts other steps than commits."""
+    discard: Callable[[], object] | None = None
+    """Removes what a failed write has left. Called on rank 0."""
+    local: bool = False
+    """The other ranks of the group take no part, and may not make the call."""
+    every_group: bool = False
+    """Every group that holds the state writes."""
+    strict: bool = False
+    """A failed write raises ``OSError`` at once."""
+    misuse: str = ""
+    """Advice for a script that makes the call only on rank 0. If given, that is detected within half of ``timeout``."""
+
+
+class Host(Protocol):
+    """What saves need from the other services of a rank."""
+
+    @property
+    def settings(self) -> Settings: ...
+    @property
+    def is_writer_group(self) -> bool: ...
+    def emit(self, kind: str, **fields: Any) -> None: ...
+    def busy(self, activity: str) -> AbstractContextManager[object]: ...
+    def exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]: ...
+    def check_all_ranks(self) -> None: ...
+    def from_leader(self, decide: Callable[[], Any]) -> Any: ...
+    def progress(self) -> dict[str, Any]: ...
+    def disk_saved(self, head: Head) -> None: ...
+    def weights_probe(self) -> object: ...
+    def finish(self) -> None: ...
+
+
+@dataclass(slots=True)
+class _Call:
+    request: Request
+    head: Head
+    key: str
+    """Identifies the save at the board."""
+    failure: str = ""
+    error: BaseException | None = None
+    reported: threading.Event = field(default_factory=threading.Event)
+
+
+@dataclass(slots=True)
+class _Repeatable:
+    call: _Call
+    write: Callable[[RunningSave], object]
+    weights: object
+    """The ``weights_probe`` at the time of the request."""
+
+
+class Checkpoints:
+    """Runs the saves of one rank. Unless a request is ``local``, all ranks of a group make the same calls."""
+
+    def __init__(self, host: Host, role: Role, meetings: Meetings) -> None:
+        self._host, self._role, self._meetings = host, role, meetings
+        self._repeatable: list[_Repeatable] = []
+        """The calls of ``save`` since the last commit. They are the final ones if the script ends now."""
+        self._in_background: list[_Call] = []
+        self.any_written = False
+        """Whether this process has completed a save."""
+
+    @contextlib.contextmanager
+    def saving(self, request: Request) -> Generator[RunningSave]:
+        """Run the block as one save. Only where ``is_writer_group`` is true may it write.
+
+        A failure of the storage is reported, and ends the block without an exception.
+
+        Raises:
+            OSError: a ``strict`` save failed, or a last one failed in every group and this was the last to try.
+        """
+        with self._saving(self._begin(request)) as save:
+            yield save
+
+    def save(self, request: Request, write: Callable[[RunningSave], object]) -> bool:
+        """Like ``saving``, for a script that may not know its last save. Return whether this group has written.
+
+        If no step follows, ``complete`` treats the save as a last one, and may call ``write`` then.
+        """
+        call = self._begin(request)
+        if (
+            self._role.head is not None
+            and self._role.holds_state
+            and not (request.last or request.every_group)
+        ):
+            self._repeatable = [one for one in self._repeatable if one.call.head == call.head]
+            self._repeatable.append(_Repeatable(call, write, self._host.weights_probe()))
+        with self._saving(call) as save:
+            if save.is_writer_group:
+                write(save)
+        return save.written
+
+    def complete(self, hold: bool) -> OSError | None:
+        """Wait for background writes. With ``hold``, also until the saves since the last commit are written somewhere.
+
+        Returns:
+            The error to raise, if such a save has failed in every group and this was the last to try.
+        """
+        self.await_background()
+        repeatable, self._repeatable = self._repeatable, []
+        if not hold or not self._role.holds_state:
+            return None
+        error = None
+        for one in (one for one in repeatable if one.call.head == self._role.head):
+            call = one.call
+            call.request = replace(call.request, last=True, strict=False, misuse="")
+            if call.request.local and self._host.settings.group_rank:
+                continue
+            verdict = self._await(call)
+            if verdict is Verdict.WRITE:
+                with self._writing(call) as save:
+                    if self._host.weights_probe() != one.weights:
+                        raise OSError("the script has changed the weights since it asked for this save")
+                    one.write(save)
+                verdict = self._await(call)
+            error = error or self._error_after(call, verdict)
+        return error
+
+    def await_background(self) -> None:
+        """Wait for the writes that continue in the background, for at most ``busy_timeout`` each."""
+        running, self._in_background = self._in_background, []
+        for call in running:
+            if not call.reported.is_set():
+                with self._host.busy("saving"):
+                    if not call.reported.wait(self._host.settings.busy_timeout_ms / 1000):
+                        self._report(call, "the write did not end within busy_timeout_ms", discard=False)
+            self._mark(call, "failed" if call.failure else "written")
+
+    def _begin(self, request: Request) -> _Call:
+        self._in_background = [
+            call for call in self._in_background if call.head == self._role.head or not call.reported.is_set()
+        ]
+        return _Call(request, self._role.head or Head(), self._meetings.key_of(request.name))
+
+    @contextlib.contextmanager
+    def _saving(self, call: _Call) -> Generator[RunningSave]:
+        request, role = call.request, self._role
+        writes = self._host.is_writer_group or (request.every_group and role.holds_state)
+        if not writes and role.holds_state and role.head is not None:
+            self._emit("save_due", call, writer=role.writer)
+        final = request.last and not request.every_group and role.holds_state and role.head is not None
+        if final:
+            writes = self._await(call) is Verdict.WRITE
+        if not writes:
+            yield RunningSave(False, 0, self._host.progress)
+            return
+        with self._writing(call) as save:
+            yield save
+        if call.failure and (request.strict or (request.last and not final)):
+            raise OSError(call.failure) from call.error
+        if final and (error := self._error_after(call, self._await(call))) is not None:
+            self._host.finish()  # Training is complete, so a launcher must not restart this group.
+            raise error
+
+    @contextlib.contextmanager
+    def _writing(self, call: _Call) -> Generator[RunningSave]:
+        host, request = self._host, call.request
+        save = RunningSave(True, host.settings.group_rank, host.progress)
+        call.failure, call.error = "", None
+        self._emit("saving", call)
+        self._mark(call, "reached")
+        if request.misuse and not request.local:
+            try:
+                host.check_all_ranks()
+            except ManagerError as error:
+                raise ManagerError(f"{error}. {request.misuse}") from error
+        with host.busy("saving"):
+            try:
+                yield save
+                if request.last and save.background is not None:
+                    save.background.result(host.settings.busy_timeout_ms / 1000)
+                    save.background = None
+            except BaseException as error:
+                if not is_storage_error(error):
+                    raise
+                call.error = error
+            own = "" if call.error is None else cause_of(call.error)
+            cause = own if request.local else next(filter(None, host.exchange(own)), "")
+            if save.background is None or cause:
+                self._report(call, cause, save.resumable)
+                self._mark(call, "failed" if cause else "written")
+        save.written = not cause
+        if save.background is not None and not cause:
+            self._in_background.append(call)
+            save.background.add_done_callback(lambda ended: self._ended(call, ended, save.resumable))
+
+    def _ended(self, call: _Call, future: Future[Any], resumable: bool) -> None:
+        """Report a background write, on its own thread."""
+        call.error = OSError("the write was cancelled") if future.cancelled() else future.exception()
+        self._report(call, "" if call.error is None else cause_of(call.error), resumable)
+
+    def _report(self, call: _Call, cause: str, resumable: bool = False, discard: bool = True) -> None:
+        if cause:
+            call.failure = f"a checkpoint could not be written ({cause})"
+            logger.error("step %d: %s", self._step(call), call.failure)
+            self._emit("not_saved", call, text=call.failure)
+            if discard and call.request.discard is not None and self._host.settings.group_rank == 0:
+                with contextlib.suppress(OSError):
+                    call.request.discard()
+        else:
+            self.any_written = True
+            self._emit("saved", call)
+            if resumable and call.head.step:
+                self._host.disk_saved(call.head)
+        call.reported.set()
+
+    def _await(self, call: _Call) -> Verdict:
+        """Wait for the board's verdict on a last save."""
+        with self._host.busy("saving"):
+            if call.request.local:
+                return self._meetings.await_save(call.key)
+            return Verdict(self._host.from_leader(lambda: self._meetings.await_save(call.key)))
+
+    def _error_after(self, call: _Call, verdict: Verdict) -> OSError | None:
+        if verdict is not Verdict.FAILED or not self._role.is_writer_group:
+            return None
+        error = OSError(
+            f"the job's last save is missing: {call.failure or 'another rank could not write it'}"
+        )
+        error.__cause__ = call.error
+        return error
+
+    def _mark(self, call: _Call, state: str) -> None:
+        if call.head == self._role.head and not call.request.every_group:
+            self._meetings.mark(call.key, state)
+
+    def _step(self, call: _Call) -> int:
+        return call.head.step if call.request.step is None else call.request.step
+
+    def _emit(self, kind: str, call: _Call, **fields: Any) -> None:
+        if self._host.settings.group_rank == 0:
+            request = call.request
+            name = request.name[-_MAX_NAME:]
+            self._host.emit(
+                kind, step=self._step(call), last=request.last, name=name, commit=call.head.step, **fields
+            )

@@ -1,0 +1,79 @@
+"""Exchanges of JSON values among the ranks of one group, through its store. They work before and after the steps too."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+
+from lighthouse.common.addresses import parse_address
+from torchft_plus.communicators.errors import CommunicatorError
+from torchft_plus.manager.runtime import Runtime
+from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.reduce.within_group import WithinGroup
+
+_AGENT_NOTICES_S = 1.0
+
+
+class GroupExchange:
+    """All ranks of a group must make the same calls in the same order."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._store: dist.Store | None = None
+        self._calls = 0
+        self.agent_runs = True
+        """False once the Manager has shut down. The loss of a rank then shows only as a timeout."""
+
+    def __call__(self, value: object, timeout_ms: int | None = None) -> list[Any]:
+        """Return the values of all ranks.
+
+        Raises:
+            ManagerError: a rank did not make the call within ``timeout_ms``, by default ``busy_timeout`` + ``timeout``.
+        """
+        settings = self._runtime.settings
+        if settings.group_world_size == 1:
+            return [value]
+        self._calls += 1
+        topic, store = f"job {self._calls}", self._connect()
+        # One rank alone may be busy saving.
+        limit_ms = timeout_ms or settings.busy_timeout_ms + self._runtime.timeouts.current.timeout_ms
+        group = WithinGroup(
+            store, settings.group_rank, settings.group_world_size, "", limit_ms, self._check_alive
+        )
+        try:
+            values = group.exchange(topic, value)
+        except CommunicatorError as error:
+            raise ManagerError(str(error)) from error
+        # Rank 0 may serve the store, so it must not exit before the others have read.
+        if settings.group_rank:
+            with contextlib.suppress(dist.DistError):
+                store.set(f"{topic}/read/{settings.group_rank}", "")
+        elif not self.agent_runs:
+            store.wait([f"{topic}/read/{rank}" for rank in range(1, settings.group_world_size)])
+        return values
+
+    def _connect(self) -> dist.Store:
+        if self._store is None:
+            settings = self._runtime.settings
+            host, port = parse_address(settings.store_address)
+            timeout = timedelta(milliseconds=self._runtime.timeouts.current.timeout_ms)
+            store = dist.TCPStore(host, port, is_master=False, timeout=timeout)
+            # The store may outlive a restart of the group. The leader's address is new each time.
+            self._store = dist.PrefixStore(
+                f"{settings.leader_key}/{store.get(settings.leader_key).decode()}", store
+            )
+        return self._store
+
+    def _check_alive(self, failure: str) -> None:
+        """After a ``failure`` the agent gets time to notice a death, which it reports with the right exit status."""
+        if not self.agent_runs:
+            return
+        agent, end_s = self._runtime.agent, time.monotonic() + _AGENT_NOTICES_S
+        while failure and not agent.lost and time.monotonic() < end_s:
+            time.sleep(0.01)
+        if agent.lost:
+            raise ManagerError(f"this group has lost a rank: {agent.lost}")

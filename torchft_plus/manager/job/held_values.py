@@ -1,0 +1,55 @@
+"""Undoes what a script's per-epoch code does to registered values while its loop skips ahead.
+
+A restarted group receives the run's schedulers and counters. Its loop then passes through the end of an epoch that the
+run has left, or the start of one that the run has begun, where a ``scheduler.step()`` would be one too many.
+"""
+
+from __future__ import annotations
+
+from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.sources import OptimizerSource, ValuesSource
+from torchft_plus.state.model.values import Json
+
+_NAME = "torchft_plus_epochs"
+
+
+class HeldValues:
+    """A copy of the shared plain values and optimizer options. All loaders of a Manager share one."""
+
+    def __init__(self) -> None:
+        self.begun: dict[str, int] = {}
+        """By loader, the last epoch whose opening code the values include, and the epoch whose batch loop is running.
+
+        It is sent and saved with the values.
+        """
+        self.repeats_epoch_end = False
+        """The script is running the closing code of a checkpoint's epoch, which the run may have left long ago."""
+        self._values: dict[str, Json] = {}
+
+    def hold(self, state: StateRegistry) -> None:
+        """Remember the current values."""
+        self._values = _values(state)
+
+    def restore(self, state: StateRegistry) -> None:
+        """Restore the remembered values, if any."""
+        now = _values(state) if self._values else {}
+        if changed := {name: value for name, value in self._values.items() if now[name] != value}:
+            state.apply_values(changed)
+
+    def release(self) -> None:
+        """Forget the remembered values."""
+        self._values = {}
+
+    def register(self, state: StateRegistry) -> HeldValues:
+        """Add ``begun`` to the registered state, unless it is there, and return this object."""
+        if _NAME not in state.sources:
+            state.register_values(_NAME, self.begun.copy, self.begun.update, shared=False)
+        return self
+
+
+def _values(state: StateRegistry) -> dict[str, Json]:
+    return {
+        name: source.capture().values
+        for name, source in state.sources.items()
+        if source.shared and isinstance(source, OptimizerSource | ValuesSource)
+    }

@@ -1,0 +1,94 @@
+"""Which checkpoint a starting group resumes from: the newest that all its ranks can load."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
+
+from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
+from lighthouse.common.formats import FormatError
+from lighthouse.common.security import Security
+from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.manager.job.storage_errors import cause_of, is_failure
+from torchft_plus.manager.settings import SettingsError
+from torchft_plus.state.errors import StateError
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class CheckpointMismatch(StateError):
+    """A checkpoint is intact, but does not fit this script. An older one is not tried, since it would hide the mistake."""
+
+
+class NoUsableCheckpoint(StateError):
+    """Checkpoints exist, but all are damaged."""
+
+
+_MISMATCHES = (CheckpointMismatch, FormatError, SettingsError, ConfigError)
+
+
+def newest_usable(
+    candidates: Iterable[T],
+    load: Callable[[T], object],
+    warn: Callable[[str], None],
+    exchange: Callable[[Any], Sequence[Any]] = lambda value: [value],
+    describe: Callable[[T], str] = str,
+) -> T | None:
+    """Load the first of ``candidates`` that is not damaged, and return it. Return None if there are no candidates.
+
+    Args:
+        candidates: the checkpoints, newest first, and the same on all ranks. To load a checkpoint that the user has
+            named, pass only that one.
+        load: loads a checkpoint, and overwrites all that a failed call may have loaded. Any exception means damage,
+            except ``CheckpointMismatch``, ``FormatError``, ``SettingsError`` and ``ConfigError``.
+        warn: is told of each skipped checkpoint.
+        exchange: returns the value of each rank. Not needed if ``load`` fails on all ranks alike.
+        describe: names a checkpoint in messages.
+
+    Raises:
+        NoUsableCheckpoint: all candidates are damaged.
+    """
+    damage, failure = "", None
+    for candidate in candidates:
+        if damage:
+            logger.error("%s: trying an older one", damage)
+            warn(damage)
+        failure = None
+        try:
+            load(candidate)
+        except BaseException as error:
+            if not is_failure(error):
+                raise
+            failure = error
+        found = exchange(None if failure is None else [isinstance(failure, _MISMATCHES), cause_of(failure)])
+        problems = sorted((one for one in found if one is not None), reverse=True)
+        if not problems:
+            return candidate
+        is_mismatch, cause = problems[0]
+        if isinstance(failure, _MISMATCHES):
+            raise failure
+        if is_mismatch:
+            raise CheckpointMismatch(f"another rank cannot resume from {describe(candidate)} ({cause})")
+        damage = f"the checkpoint {describe(candidate)} is damaged ({cause})"
+    if damage:
+        raise NoUsableCheckpoint(f"{damage}, and no other checkpoint is usable") from failure
+    return None
+
+
+def peers_hold_state(address: str, job_id: str, replica_id: str, security: Security | None) -> bool:
+    """Return whether the Lighthouse knows another connected group that holds the state of a committed step."""
+    try:
+        reply = fetch_status(address, job_id, security=security, wait=False)
+    except (LighthouseUnreachable, LighthouseRefused):
+        return False
+    return any(
+        peer.connected
+        and peer.process.replica_id != replica_id
+        and any(member.contributor and member.process == peer.process for member in job.quorum.members)
+        and max(job.quorum.base.step, peer.position.progress.step) > 0
+        for job in reply.jobs
+        for peer in job.peers
+    )

@@ -1,0 +1,176 @@
+"""Waits for the other groups outside the steps, at the Lighthouse's board, and follows the writer's role as it moves."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import xxhash
+
+from lighthouse.common.messages import Head
+from lighthouse.core.board import BARRIER, SCRIPT_ENDED, WRITER_BARRIER, Answer, Verdict
+from torchft_plus.manager.job.board import BoardLink
+from torchft_plus.manager.job.role import Role
+from torchft_plus.manager.settings import Settings, SharedTimeouts
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = (0.005, 0.25)
+"""The shortest and the longest pause between two questions."""
+_WRITER_PATIENCE_S = 3.0
+"""How long the writer waits for a Lighthouse that does not answer. Its output must not depend on one."""
+_KEPT_SAVES = 64
+
+
+class Meetings:
+    """One rank's part in barriers and final saves. Only rank 0 talks to the board; ``share`` informs the others.
+
+    Args:
+        settings, timeouts: this rank's.
+        role: the election, which the board's answers update.
+        emit: logs an event.
+    """
+
+    def __init__(
+        self, settings: Settings, timeouts: SharedTimeouts, role: Role, emit: Callable[..., None]
+    ) -> None:
+        self._settings, self._timeouts, self._role, self._emit = settings, timeouts, role, emit
+        self._link = BoardLink(settings) if settings.group_rank == 0 else None
+        self._head: Head | None = None
+        """The head to which ``_calls``, ``_marks`` and ``_barriers`` belong."""
+        self._calls: Counter[str] = Counter()
+        self._marks: dict[str, str] = {}
+        """For each save, "reached", "written" or "failed"."""
+        self._barriers = 0
+        self._writer_is_absent = False
+
+    def attend(self, wait: bool) -> None:
+        """Let the other groups see that this one is alive, and with ``wait`` make sure that they can."""
+        if self._link is not None and self._role.holds_state:
+            if wait:
+                self._link.ask(_WRITER_PATIENCE_S, **self._state())
+            else:
+                self._link.update(**self._state())
+
+    def key_of(self, name: str) -> str:
+        """Return the key of the next save called ``name``. All groups that make the same calls get the same keys."""
+        self._follow_head()
+        self._calls[name] += 1
+        return f"{xxhash.xxh3_64(name.encode(errors='replace')).hexdigest()} {self._calls[name]}"
+
+    def mark(self, key: str, state: str) -> None:
+        """Tell the board that this group has "reached", "written" or "failed" a save. Does not wait."""
+        self._follow_head()
+        self._marks[key] = state
+        if len(self._marks) > _KEPT_SAVES:
+            del self._marks[next(iter(self._marks))]
+        self.attend(wait=False)
+
+    def await_save(self, key: str) -> Verdict:
+        """Wait until a final save is complete (CONTINUE), is this group's to WRITE, or has FAILED in all groups."""
+        self._follow_head()
+        state = self._marks.setdefault(key, "reached")
+        if self._role.head is not None and (verdict := self._wait(key, "the final save")) is not None:
+            return verdict
+        if state != "reached":
+            return Verdict.FAILED if state == "failed" else Verdict.CONTINUE
+        return Verdict.WRITE if self._role.is_writer_group else Verdict.CONTINUE
+
+    def barrier(self, only_writer: bool) -> None:
+        """Wait until the writer and the other live groups have reached this barrier.
+
+        Between steps, groups that lack the state make no report. So with ``only_writer``, the writer waits for nobody.
+        """
+        self._follow_head()
+        self._barriers += 1
+        if only_writer and self._role.is_writer_group:
+            self.attend(wait=False)
+            return
+        if self._role.head is None and (self._writer_is_absent or not self._role.has_index):
+            return
+        if self._wait(WRITER_BARRIER if only_writer else BARRIER, "a barrier") is Verdict.NO_WRITER:
+            self._writer_is_absent = True
+            self._warn(
+                "continues past a barrier although the group of index 0, which is the main process before the first"
+                " step, has not started: what that group prepares may be missing or out of date"
+            )
+
+    def close(self, script_ended: bool) -> None:
+        """Stop attending, once the board has the last marks. Later barriers and saves concern only this group."""
+        link = self._link
+        if link is not None and link.is_open:
+            self._follow_head()
+            if script_ended:
+                self._barriers = SCRIPT_ENDED
+            self.attend(wait=True)
+        self._link = None
+        if link is not None:
+            link.close()
+
+    def _wait(self, what: str, label: str) -> Verdict | None:
+        """Return the board's verdict, or None if there is none in time."""
+        link, role, timeouts = self._link, self._role, self._timeouts.current
+        if link is None or not role.holds_state:
+            return None
+        began_s, told = time.monotonic(), False
+        try:
+            while True:
+                patience_s = timeouts.timeout_ms / 1000 if role.head is None else timeouts.shutdown_ms / 1000
+                if role.is_writer_group:
+                    patience_s = _WRITER_PATIENCE_S
+                answer = link.ask(max(patience_s, _WRITER_PATIENCE_S), **self._state(what))
+                if answer is None:
+                    if not role.is_writer_group:
+                        self._warn(f"does not wait for {label}, because the Lighthouse does not answer")
+                    return None
+                self._adopt(answer)
+                if answer.verdict is not Verdict.WAIT:
+                    return answer.verdict
+                waited_ms, names = 1000 * (time.monotonic() - began_s), ", ".join(answer.awaited[:8])
+                if waited_ms >= self._settings.busy_timeout_ms:
+                    self._warn(
+                        f"no longer waits for {names} in {label}: raise busy_timeout_ms to wait longer"
+                    )
+                    return None
+                if not told and waited_ms >= timeouts.shutdown_ms:
+                    told = True
+                    logger.warning("%s is waiting for %s in %s", self._settings.replica_id, names, label)
+                time.sleep(min(max(_POLL_S[0], waited_ms / 5000), _POLL_S[1]))
+        finally:
+            link.update(**self._state())
+
+    def _adopt(self, answer: Answer) -> None:
+        role = self._role
+        if role.head is None or not answer.writer:
+            return
+        moved, role.writer, role.term = answer.term > role.term, answer.writer, answer.term
+        if moved and role.is_writer_group:
+            logger.warning("%s takes over as the writer from %s", answer.writer, answer.previous)
+            self._emit("took_over", step=role.head.step, previous=answer.previous, complete=answer.complete)
+
+    def _follow_head(self) -> None:
+        if self._head != self._role.head:
+            self._head, self._calls, self._marks, self._barriers = self._role.head, Counter(), {}, 0
+
+    def _state(self, waits_for: str = "") -> dict[str, Any]:
+        self._follow_head()
+        role, marks = self._role, self._marks
+        return {
+            "head": role.head,
+            "committed": role.committed,
+            "writer": role.writer,
+            "term": role.term,
+            "members": role.members if waits_for else (),
+            "barriers": self._barriers,
+            "reached": frozenset(marks),
+            "written": frozenset(key for key, state in marks.items() if state == "written"),
+            "failed": frozenset(key for key, state in marks.items() if state == "failed"),
+            "waits_for": waits_for,
+        }
+
+    def _warn(self, text: str) -> None:
+        logger.warning("%s %s", self._settings.replica_id, text)
+        self._emit("warning", text=f"{self._settings.replica_id} {text}")

@@ -1,0 +1,50 @@
+"""Which group writes the job's logs, checkpoints and final model. Pure."""
+
+from __future__ import annotations
+
+import re
+
+from lighthouse.common.messages import Head
+from torchft_plus.pb import peer_pb2 as pb
+
+
+class Role:
+    """Elects the writer: the first member of the quorum that committed the last step.
+
+    Args:
+        replica_id: the name of this group.
+    """
+
+    def __init__(self, replica_id: str) -> None:
+        self._own = replica_id
+        self.head: Head | None = None
+        """The commit from which the election follows; None until a step has begun."""
+        self.committed = False
+        """This process committed ``head`` itself."""
+        self.members: tuple[str, ...] = ()
+        """The groups of the quorum that elected ``writer``."""
+        self.writer = replica_id if re.search(r"(?<!\d)0+$", replica_id) else ""
+        """The writer's name, or empty if this group does not know it. Before the first step it is the group of index 0."""
+        self.term = 0
+        """How often the role has moved since ``head``."""
+        self.holds_state = True
+        """Whether this group could write. If False, it is not the writer, whatever ``writer`` says."""
+
+    @property
+    def is_writer_group(self) -> bool:
+        """Whether this group is the writer."""
+        return self.holds_state and self.writer == self._own
+
+    @property
+    def has_index(self) -> bool:
+        """Whether the groups' names say which of them writes before the first step."""
+        return self._own[-1].isdigit()
+
+    def elect(
+        self, quorum: pb.ConfigureCommand | None, head: Head, holds_state: bool, committed: bool
+    ) -> None:
+        """Take the writer of ``head`` from ``quorum``. All ranks of a group call this at the same points."""
+        self.members = () if quorum is None else tuple(quorum.members)
+        self.writer = self.members[0] if self.members else ""
+        self.head, self.committed, self.term = Head(head.step, head.quorum_id), committed, 0
+        self.holds_state = holds_state

@@ -1,0 +1,251 @@
+"""The services of one rank that every front end shares. ``job_of(manager)`` returns them."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sys
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from typing import Any, Protocol, TypeVar
+
+import torch
+
+from lighthouse.common.messages import Head
+from torchft_plus.manager import exit_report
+from torchft_plus.manager.job import loading
+from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSave
+from torchft_plus.manager.job.exchange import GroupExchange
+from torchft_plus.manager.job.held_values import HeldValues
+from torchft_plus.manager.job.meetings import Meetings
+from torchft_plus.manager.job.role import Role
+from torchft_plus.manager.job.storage_errors import is_failure
+from torchft_plus.manager.runtime import Runtime
+from torchft_plus.manager.settings import Settings
+from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.reduce.reduction import AttachedReduction
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+_PROBED_TENSORS = 16
+_PROBED_VALUES = 256
+
+
+class Steps(Protocol):
+    """What the services need from the Manager."""
+
+    started: bool
+    last_outcome: StepOutcome | None
+    attached: list[AttachedReduction]
+
+    def busy(self, activity: str = "busy") -> AbstractContextManager[None]: ...
+    def progress(self) -> dict[str, Any]: ...
+    def disk_saved(self, head: Head) -> None: ...
+    def rely_on_peers(self) -> None: ...
+    def shutdown(self, wait: bool = True) -> None: ...
+
+
+class JobServices:
+    """The writer's role, saves, loads, barriers and the end of the job, for one rank.
+
+    Args:
+        manager: this rank's Manager.
+        runtime: its runtime.
+        is_busy: returns whether the script is in a ``busy`` block.
+    """
+
+    def __init__(self, manager: Steps, runtime: Runtime, is_busy: Callable[[], bool]) -> None:
+        self._manager, self._runtime, self._is_busy = manager, runtime, is_busy
+        self.role = Role(runtime.settings.replica_id)
+        self.held_values = HeldValues()
+        self._exchange = GroupExchange(runtime)
+        self._meetings = Meetings(runtime.settings, runtime.timeouts, self.role, self.emit)
+        self.checkpoints = Checkpoints(self, self.role, self._meetings)
+        self.script_writes_output = True
+        """False if all output goes through ``saving``, so that nothing depends on how the writer's process ends."""
+        self.finished = False
+        """``finish`` was called: the group attends the board until its process exits."""
+        self._left = False
+        """The Manager has left the quorum, and its event log is closed."""
+
+    # --- for front ends ---
+
+    @property
+    def settings(self) -> Settings:
+        """This rank's settings."""
+        return self._runtime.settings
+
+    @property
+    def is_writer_group(self) -> bool:
+        """See ``Manager.is_writer_group``."""
+        return self.role.is_writer_group and not (
+            self.role.head is None and self.held_values.repeats_epoch_end
+        )
+
+    def saving(self, name: str = "", **options: Any) -> AbstractContextManager[RunningSave]:
+        """See ``Checkpoints.saving``. ``options`` are fields of ``Request``."""
+        return self.checkpoints.saving(self._request(name, options))
+
+    def save(self, name: str, write: Callable[[RunningSave], object], **options: Any) -> bool:
+        """See ``Checkpoints.save``. ``options`` are fields of ``Request``."""
+        return self.checkpoints.save(self._request(name, options), write)
+
+    def newest_usable(
+        self, candidates: Iterable[T], load: Callable[[T], object], describe: Callable[[T], str] = str
+    ) -> T | None:
+        """Like ``loading.newest_usable``, on all ranks. If nothing can be loaded but peers hold the state, return None.
+
+        The group then fetches the state, and never trains from its own.
+        """
+        try:
+            return loading.newest_usable(candidates, load, self.warn, self.exchange, describe)
+        except BaseException as error:
+            if not (is_failure(error) and self.rely_on_peers(str(error))):
+                raise
+            return None
+
+    def rely_on_peers(self, problem: str) -> bool:
+        """Return whether other groups hold the state. If so, report ``problem``, and fetch from them. Call on all ranks."""
+        settings = self.settings
+        place = (settings.lighthouse_address, settings.job_id, settings.replica_id, settings.security)
+        if self._manager.started or not self.from_leader(lambda: loading.peers_hold_state(*place)):
+            return False
+        logger.warning("%s; fetching the state from the other groups instead", problem)
+        self.warn(f"{settings.replica_id} fetched the state from its peers: {problem}")
+        self._manager.rely_on_peers()
+        return True
+
+    def attend(self) -> None:
+        """Before the first step, make other groups wait for this one in their barriers, however long it prepares."""
+        self._meetings.attend(wait=False)
+
+    def barrier(self, between_steps: bool = False) -> None:
+        """Wait for the whole job, before the first step or after ``finish``. Call on all ranks; it is their barrier too.
+
+        If the writer has died after the last step, another group is the writer afterwards. During training this does
+        nothing, unless ``between_steps`` is set: the other groups then wait for the writer, which waits for nobody.
+        """
+        training = self._manager.started and not self.finished
+        if training and (self._left or not between_steps):
+            return
+        self.exchange(None)
+        self.from_leader(lambda: self._meetings.barrier(only_writer=training))
+
+    def finish(self) -> None:
+        """Shut the Manager down, but take part in barriers and last saves until the process exits."""
+        if not self._left:
+            self.finished = True
+            self._settle_role()
+            self._meetings.attend(wait=True)
+            self._manager.shutdown()
+
+    def exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]:
+        """Return the JSON values of all ranks of this group. See ``GroupExchange``."""
+        return self._exchange(value, timeout_ms)
+
+    def from_leader(self, decide: Callable[[], Any]) -> Any:
+        """Run ``decide`` on rank 0, and return its JSON result on all ranks, which also learn who is the writer."""
+        role, own = self.role, None
+        if self.settings.group_rank == 0:
+            own = [decide(), role.writer, role.term]
+        # Rank 0 may itself wait for busy_timeout.
+        result, role.writer, role.term = self.exchange(own, 2 * self._runtime.stall_limit_ms + 60_000)[0]
+        return result
+
+    def warn(self, text: str) -> None:
+        """Put a warning into the launcher's output and the summary, once for the group."""
+        if self.settings.group_rank == 0:
+            self.emit("warning", text=text)
+
+    def emit(self, kind: str, **fields: Any) -> None:
+        """Log an event, also after the Manager has shut down."""
+        if self._left:
+            exit_report.emit_after_shutdown(self.settings, kind, **fields)
+        else:
+            self._runtime.events.emit(kind, **fields)
+
+    # --- for Checkpoints ---
+
+    def busy(self, activity: str) -> AbstractContextManager[object]:
+        """Like ``Manager.busy``, at any time."""
+        return (
+            self._manager.busy(activity)
+            if self._manager.started and not self._left
+            else contextlib.nullcontext()
+        )
+
+    def check_all_ranks(self) -> None:
+        """Raise ManagerError on rank 0 unless the other ranks make this call soon."""
+        hurried = self.settings.group_rank == 0 and not self._is_busy()
+        self.exchange(None, self._runtime.timeouts.current.timeout_ms // 2 if hurried else None)
+
+    def progress(self) -> dict[str, Any]:
+        """See ``Manager.progress``."""
+        return self._manager.progress()
+
+    def disk_saved(self, head: Head) -> None:
+        """Like ``Manager.disk_saved``, at any time."""
+        if not self._left:
+            self._manager.disk_saved(head)
+
+    @torch.no_grad()
+    def weights_probe(self) -> object:
+        """Return a sample of the weights, which shows whether the script has replaced them, for example by their average."""
+        tensors = [tensor for part in self._manager.attached for _, tensor in part.held_parameters()]
+        trained = [tensor for tensor in tensors if tensor.requires_grad] or tensors
+        chosen = trained[:: max(1, len(trained) // _PROBED_TENSORS)]
+        return repr([local_part(tensor).flatten()[:_PROBED_VALUES].tolist() for tensor in chosen])
+
+    # --- for the Manager ---
+
+    def step_began(self, first_of_run: bool) -> None:
+        """Call when a step has begun."""
+        core = self._runtime.loop.core
+        if self.role.head is None:
+            # A restarted or resumed group writes only after a commit: its loop may still be skipping epochs.
+            self.role.elect(core.quorum, core.head, first_of_run and not core.catching_up, committed=False)
+
+    def step_finished(self, outcome: StepOutcome) -> None:
+        """Call when a step has been committed or refused."""
+        core = self._runtime.loop.core
+        self.role.elect(core.quorum, core.head, not (outcome.refused or core.catching_up), committed=True)
+
+    def before_leaving(self, wait: bool) -> OSError | None:
+        """Complete the saves. Call first in ``shutdown``, and raise the returned error last."""
+        done = wait and not self._runtime.loop.core.ended and sys.exception() is None
+        self._settle_role()
+        error = self.checkpoints.complete(hold=done) if wait else None
+        if not self.finished:
+            self._meetings.close(script_ended=done)
+        return error
+
+    def left(self) -> None:
+        """Call before the Manager closes its event log."""
+        self._left = True
+        self._exchange.agent_runs = False
+        if not self.finished:
+            self._meetings.close(script_ended=False)
+
+    @property
+    def final_writer(self) -> str:
+        """The group on which the script's output depends, or an empty string."""
+        return self.role.writer if self.script_writes_output and self.role.head is not None else ""
+
+    def _request(self, name: str, options: dict[str, Any]) -> Request:
+        request = Request(name, **options)
+        if request.last:
+            self._settle_role()
+        return request
+
+    def _settle_role(self) -> None:
+        """A run that has resumed from its last step commits nothing, but its output may still be missing."""
+        core = self._runtime.loop.core
+        if self._manager.last_outcome is None and self.role.head is not None and not self._left:
+            self.role.holds_state = not core.catching_up
+
+
+def job_of(manager: Any) -> JobServices:
+    """Return the services of ``manager``."""
+    return manager._job

@@ -1,0 +1,56 @@
+"""Recognizes a failure of the storage behind the exceptions of torch, safetensors and object stores."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+
+_WRITER_MESSAGES = re.compile(
+    r"PytorchStreamWriter|iostream error|enforce fail at inline_container|\(os error \d+\)|cannot be opened"
+)
+_STORAGE_PACKAGES = ("botocore", "aiobotocore", "aiohttp", "gcsfs", "azure")
+
+
+def is_failure(error: BaseException) -> bool:
+    """Return whether ``error`` is a failure rather than a request to exit. ``CheckpointException`` is no ``Exception``."""
+    return isinstance(error, Exception | _checkpoint_exception())
+
+
+def is_storage_error(error: BaseException) -> bool:
+    """Return whether ``error`` comes from the storage, as opposed to a mistake in the script or a lost rank."""
+    return is_failure(error) and any(
+        isinstance(one, OSError | _checkpoint_exception())
+        or type(one).__module__.partition(".")[0] in _STORAGE_PACKAGES
+        or _WRITER_MESSAGES.search(str(one))
+        for one in _chain(error, follow_context=False)
+    )
+
+
+def cause_of(error: BaseException) -> str:
+    """Describe ``error`` in one line. torch's writer hides a full disk behind its own error, so an OSError comes first."""
+    chain = [
+        one for one in _chain(error, follow_context=True) if not isinstance(one, _checkpoint_exception())
+    ]
+    cause = next((one for one in chain if isinstance(one, OSError)), chain[0] if chain else error)
+    return f"{type(cause).__name__}: {' '.join(str(cause).split())[:300]}"
+
+
+def _chain(error: BaseException | None, follow_context: bool) -> Iterator[BaseException]:
+    for _ in range(10):
+        if error is None:
+            return
+        yield error
+        if isinstance(error, _checkpoint_exception()):
+            error = next(iter(getattr(error, "failures", {}).values()), (None,))[0]
+        else:
+            error = error.__cause__ or (error.__context__ if follow_context else None)
+
+
+class _Never(BaseException):
+    pass
+
+
+def _checkpoint_exception() -> type[BaseException]:
+    """Return torch's ``CheckpointException`` without importing its package, which takes long."""
+    return getattr(sys.modules.get("torch.distributed.checkpoint.api"), "CheckpointException", _Never)
