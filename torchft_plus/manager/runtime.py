@@ -6,19 +6,17 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Sequence
-from datetime import timedelta
 
 from torch import Tensor
-from torch.distributed import Store, TCPStore
 
-from lighthouse.common.addresses import join_address, parse_address
+from lighthouse.common.addresses import join_address
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Progress
 from lighthouse.common.strangers import raise_descriptor_limit
 from torchft_plus.communicators.base import Backend
 from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.device.threads import note_training_thread
-from torchft_plus.manager import exit_report, faults, survivor
+from torchft_plus.manager import exit_report, faults, group_store, survivor
 from torchft_plus.manager.agent.agent import Agent, RankAgent
 from torchft_plus.manager.agent.builder import CommunicatorBuilder, serve_store
 from torchft_plus.manager.agent.dispatcher import Dispatcher
@@ -261,11 +259,7 @@ class Runtime:
 
     def _make_agent(self, dispatcher: Dispatcher) -> Agent:
         settings = self.settings
-        wait = timedelta(milliseconds=settings.timeouts.timeout_ms)
-        store: Store | None = None
-        if settings.group_world_size > 1:
-            host, port = parse_address(settings.store_address)
-            store = TCPStore(host, port, is_master=False, timeout=wait)
+        store = group_store.connect(settings) if settings.group_world_size > 1 else None
         if settings.group_rank > 0:
             assert store is not None
             return RankAgent(settings, dispatcher, self.events, store, self._system, self.timeouts)
