@@ -27,6 +27,7 @@ nav:
       - Kubernetes: clusters/kubernetes.md
       - Workers: workers.md
       - Operations: operations.md
+      - Hangs: hangs.md
       - Scaling and slow groups: scaling.md
       - Security: security.md
   - Observe:

@@ -175,6 +175,14 @@ def scale(address: str, job_id: str, replicas: int, *, security: Security | None
     return pb.ActReply.FromString(reply).sentence
 
 
+def fetch_stacks(address: str, job_id: str, *, security: Security | None = None) -> str:
+    """Ask the job's launcher for the stacks of all ranks, and return them as text. Raises ValueError if it cannot."""
+    request = pb.ActRequest(job_id=job_id, action="stacks").SerializeToString()
+    timeout_s = _SCALE_S * (address.count(",") + 1)
+    reply = _call(address, ACT, request, timeout_s, security or Security(), wait=False)
+    return pb.ActReply.FromString(reply).sentence
+
+
 def _call(
     address: str, method: str, request: bytes, timeout_s: float, security: Security, wait: bool = True
 ) -> bytes:

@@ -104,7 +104,7 @@ _NUMBERS: list[tuple[str, int | None, str]] = [
 _DESCRIPTION = """\
 Run a Lighthouse, which decides which replica groups train together, and serves the dashboard and metrics.
 Managers of torchft 0.2.0 can use it too, as a job of their own (`torchft`), unless a token is set.
-Subcommands for a running Lighthouse: status, dashboard, drain, mark-dead and stop."""
+Subcommands for a running Lighthouse: status, dashboard, stacks, drain, scale, mark-dead and stop."""
 
 
 def _serve_parser() -> Parser:

@@ -1,4 +1,4 @@
-"""The operator's commands for a running Lighthouse: status, dashboard, drain, scale, mark-dead and stop."""
+"""The operator's commands for a running Lighthouse: status, dashboard, stacks, drain, scale, mark-dead and stop."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from google.protobuf.json_format import MessageToDict
 
-from lighthouse.calls import fetch_status, give_order, report_exit, scale
+from lighthouse.calls import fetch_stacks, fetch_status, give_order, report_exit, scale
 from lighthouse.common.addresses import IN_FILE, candidates, join_address, parse_address
 from lighthouse.common.command_line import GOOD, STATUSES, BadUse, Parser, identifier, seconds, whole
 from lighthouse.common.messages import Process
@@ -153,6 +153,12 @@ def _page(options: argparse.Namespace) -> int:
     return GOOD
 
 
+def _stacks(options: argparse.Namespace) -> int:
+    address, security = locate(options.where)
+    print(fetch_stacks(address, options.job_id, security=security))
+    return GOOD
+
+
 def _action_parser(command: str, description: str, of_group: bool) -> Parser:
     parser = _parser(command, description, positional=False)
     if of_group:
@@ -219,6 +225,7 @@ def _gone(options: argparse.Namespace) -> int:
     return GOOD
 
 
+_STACKS = "Print the Python stacks of all ranks. Equal stacks are grouped, and the odd one out comes first."
 _DRAIN = (
     "Make a group leave after its current step. A launcher moves it to spare hosts, or continues without it."
 )
@@ -228,6 +235,7 @@ _GONE = "Confirm that a group's process is dead, so that the Lighthouse stops wa
 COMMANDS = {
     "status": Command("show the quorum, and what the Lighthouse is waiting for", _status_parser, _status),
     "dashboard": Command("print the link to a run's dashboard", _page_parser, _page),
+    "stacks": Command("show where each rank is in its code", lambda: _parser("stacks", _STACKS), _stacks),
     "drain": Command(
         "take a group off its hosts",
         lambda: _action_parser("drain", _DRAIN, of_group=True),

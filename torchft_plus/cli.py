@@ -13,7 +13,17 @@ from lighthouse.tools import Command
 
 _SECTIONS = {
     "Train": ("run", "check", "chaos", "examples"),
-    "Monitor and control": ("top", "dashboard", "report", "status", "drain", "scale", "mark-dead", "stop"),
+    "Monitor and control": (
+        "top",
+        "dashboard",
+        "report",
+        "status",
+        "stacks",
+        "drain",
+        "scale",
+        "mark-dead",
+        "stop",
+    ),
     "Clusters": ("slurm", "kubernetes", "skypilot", "agent", "lighthouse"),
     "More": ("simulate", "completion"),
 }

@@ -18,6 +18,22 @@ Fields = Mapping[str, type | UnionType]
 _NUMBER = int | float
 _LIST = cast("type[object]", list)
 _SAVE: Fields = {"step": int, "last": bool, "name": str | None, "commit": int | None}
+_STACKS: Fields = {
+    "id": str | None,
+    "cause": str,
+    "step": int,
+    "reason": str,
+    "replica_id": str | None,
+    "rank": int | None,
+    "host": str | None,
+    "file": str | None,
+    "line": int | None,
+    "function": str | None,
+    "text": str,
+    "rank_count": int | None,
+    "stacks": list,
+    "flight_recorder": str,
+}
 
 RANK_EVENTS: Mapping[str, Fields] = {
     "start": {
@@ -93,6 +109,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "saved": _SAVE,
     "not_saved": {**_SAVE, "text": str},
     "took_over": {"step": int, "previous": str, "complete": bool},
+    "stacks": _STACKS,
     "warning": {"text": str},
     "dropped": {"lines": int, "unseen": int},
     "end": {"step": int, "done": bool, "writer": str | None},
@@ -168,8 +185,10 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "last_line": str | None,
     },
     "scale": {"groups": list, "reason": str},
-    "answer": {"id": str, "refused": bool, "text": str},
+    "answer": {"id": str, "refused": bool, "text": str, "order": str | None},
     "slow": {"replica_id": str, "factor": _NUMBER, "action": str, "reason": str},
+    "stacks": _STACKS,
+    "host_stacks": {"id": str, "host": str, "stacks": list, "flight_recorder": str},
     "host_check": {"host": str, "passed": bool, "reason": str},
     "worker": {
         "name": str,

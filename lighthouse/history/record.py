@@ -11,9 +11,11 @@ from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind, is_crash_while_leaving
 from lighthouse.history.saves import Saves
 from lighthouse.history.shares import OwnShares
+from lighthouse.history.stack_text import REQUESTED, Finding, finding_of
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.workers import WorkerRecords
 
+_KEPT_STACKS = 5
 _INCIDENTS = {
     "skip": "skipped: {reason}",
     "nonfinite": "{group} had non-finite gradients and dropped its batch",
@@ -53,6 +55,9 @@ class RunRecord:
         self.shares = OwnShares()
         self.saves = Saves()
         self.incidents: dict[str, Incident] = {}
+        self.hangs: deque[Finding] = deque(maxlen=KEPT)
+        """The odd one out of each collection of stacks that no operator has asked for."""
+        self.recent_stacks: deque[Event] = deque(maxlen=_KEPT_STACKS)
         self.groups: set[str] = set()
         self.step = 0
         self.last_commit: Event | None = None
@@ -150,6 +155,9 @@ class RunRecord:
                 self._wanted = set(event.texts("groups"))
                 groups = f"{len(self._wanted)} group{'s' * (len(self._wanted) != 1)}"
                 self._count(event, f"the run was scaled to {groups} {event.text('reason')}")
+            case "stacks":
+                self.recent_stacks.append(event)
+                self.hangs.extend([finding_of(event)] * (event.text("cause") != REQUESTED))
             case "slow":
                 self._count(event, slow_message(event))
             case "host_check" if not event.fields.get("passed"):

@@ -12,6 +12,7 @@ from lighthouse.core.forming import natural
 from lighthouse.history.charts import USEFUL, Charts, GroupChart, Point
 from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
+from lighthouse.history.stack_text import finding_of, stack_lines
 from lighthouse.history.summary_text import summary_lines
 from lighthouse.history.timeline import Failure
 from lighthouse.history.workers import WorkerRecord
@@ -81,6 +82,10 @@ def report_of(
         "hosts": _hosts(charts),
         "failure_count": summary.failure_count,
         "failures": [_failure(one) for one in summary.failures[-LAST_FAILURES:]],
+        "stacks": [
+            asdict(finding_of(event)) | {"lines": stack_lines(event, in_full=True)}
+            for event in history.record.recent_stacks
+        ],
         "lost_step_count": summary.lost_step_count,
         "total_loss_count": len(summary.total_losses),
         "rolled_back_step_count": summary.rolled_back_step_count,

@@ -10,6 +10,7 @@ from lighthouse.common import exit_status
 from lighthouse.history.digests import DigestVerdict, Divergence
 from lighthouse.history.progress import loss_of
 from lighthouse.history.record import Incident, RunRecord
+from lighthouse.history.stack_text import Finding
 from lighthouse.history.stalls import Stall
 from lighthouse.history.stragglers import Stragglers
 from lighthouse.history.timeline import Failure
@@ -96,6 +97,8 @@ class Summary:
     """The ``state`` and number of ``restarts`` of each worker."""
     reservations: list[str] = field(default_factory=list[str])
     """Caveats that prevent the verdict "all promises kept", even if the exit status is 0."""
+    hangs: list[Finding] = field(default_factory=list[Finding])
+    """Where a rank was each time that a step was overdue, or that a live group was evicted."""
 
     def as_json(self) -> dict[str, Any]:
         """Return the contents of summary.json."""
@@ -146,6 +149,7 @@ def summarise(
         lost_step_count=record.lost_step_count,
         longest_gap_s=absences.longest_gap_s,
         stalls=[_with_cause(stall, stragglers) for stall in absences.stalls.longest],
+        hangs=list(record.hangs),
         stall_count=absences.stalls.count,
         incidents=list(record.incidents.values()),
         rolled_back_step_count=record.rolled_back_steps,

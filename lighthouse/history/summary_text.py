@@ -36,6 +36,7 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
             lines += _failure_lines(number, failure, unit, is_over)
     else:
         lines += _failure_table(summary.failures, summary.failure_count, unit)
+    lines += [f"Stacks after {unit} {hang.step}: {hang.text}." for hang in summary.hangs[-_ROWS:]]
     lines += _stall_lines(summary, unit)
     lines += [_incident_line(incident, unit) for incident in summary.incidents]
     lines += [

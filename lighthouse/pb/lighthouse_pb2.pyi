@@ -350,12 +350,14 @@ class TellRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., takes_orders: bool = ...) -> None: ...
 
 class ScaleOrder(_message.Message):
-    __slots__ = ("id", "replicas")
+    __slots__ = ("id", "replicas", "stacks")
     ID_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    STACKS_FIELD_NUMBER: _ClassVar[int]
     id: str
     replicas: int
-    def __init__(self, id: _Optional[str] = ..., replicas: _Optional[int] = ...) -> None: ...
+    stacks: bool
+    def __init__(self, id: _Optional[str] = ..., replicas: _Optional[int] = ..., stacks: bool = ...) -> None: ...
 
 class TellReply(_message.Message):
     __slots__ = ("orders",)

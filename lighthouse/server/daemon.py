@@ -533,6 +533,8 @@ class LighthouseDaemon:
         try:
             if request.action == "scale":
                 message = await self.scale(request.job_id, request.replicas)
+            elif request.action == "stacks":
+                message = await self._named(request.job_id).history.scale_orders.ask_for_stacks()
             else:
                 message = self.act(request.job_id, request.action, request.replica_id)
             return pb.ActReply(sentence=message).SerializeToString()

@@ -1,4 +1,4 @@
-"""Passes an operator's scale orders to the job's launcher, which asks for them every second, and returns its answers."""
+"""Passes an operator's scale orders and requests for stacks to the job's launcher, which asks every second."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class ScaleOrders:
     """The open orders of one job. Use it in the event loop only."""
 
     def __init__(self) -> None:
-        self._orders: dict[str, int] = {}
+        self._orders: dict[str, pb.ScaleOrder] = {}
         self._sent: set[str] = set()
         self._answers: dict[str, asyncio.Future[Event]] = {}
         self._has_launcher = False
@@ -32,10 +32,30 @@ class ScaleOrders:
         """
         if type(replicas) is not int or not 1 <= replicas <= MOST_REPLICAS:
             raise ValueError(f"the number of groups must be a whole number from 1 to {MOST_REPLICAS}")
+        event = await self._ask(
+            pb.ScaleOrder(replicas=replicas),
+            "so nothing was changed. Without a launcher, start groups yourself and remove them with drain",
+        )
+        if event.fields.get("refused"):
+            raise ValueError(f"nothing was changed, because {event.text('text')}")
+        return event.text("text")
+
+    async def ask_for_stacks(self) -> str:
+        """Ask the launcher for the stacks of all ranks, and return them as text. Raises ValueError if it cannot."""
+        event = await self._ask(
+            pb.ScaleOrder(stacks=True),
+            "and only a launcher collects stacks. Without one, run py-spy dump --pid PID on a rank's host",
+        )
+        if event.fields.get("refused"):
+            raise ValueError("the job's launcher is too old to collect stacks: upgrade it")
+        return event.text("text")
+
+    async def _ask(self, order: pb.ScaleOrder, without_launcher: str) -> Event:
         if len(self._answers) >= _MOST_OPEN:
-            raise ValueError("too many scale orders are waiting for the launcher: try again later")
+            raise ValueError("too many orders are waiting for the launcher: try again later")
         name, answer = uuid.uuid4().hex, asyncio.get_running_loop().create_future()
-        self._orders[name], self._answers[name] = replicas, answer
+        order.id = name
+        self._orders[name], self._answers[name] = order, answer
         try:
             await asyncio.wait([answer], timeout=FIRST_CONTACT_S)
             if self._has_launcher:
@@ -47,19 +67,15 @@ class ScaleOrders:
             raise ValueError(
                 "the launcher has not confirmed the order: see its output, or repeat the command"
                 if was_taken
-                else "no launcher is supervising this job now, so nothing was changed. Without a launcher, start"
-                " groups yourself and remove them with drain"
+                else f"no launcher is supervising this job now, {without_launcher}"
             )
-        event: Event = answer.result()
-        if event.fields.get("refused"):
-            raise ValueError(f"nothing was changed, because {event.text('text')}")
-        return event.text("text")
+        return answer.result()
 
     def take(self) -> list[pb.ScaleOrder]:
         """Return the unanswered orders, oldest first. They are repeated, because a reply may miss the launcher's deadline."""
-        unanswered = {name: count for name, count in self._orders.items() if not self._answers[name].done()}
+        unanswered = {name: order for name, order in self._orders.items() if not self._answers[name].done()}
         self._sent, self._has_launcher = set(unanswered), True
-        return [pb.ScaleOrder(id=name, replicas=count) for name, count in unanswered.items()]
+        return list(unanswered.values())
 
     def answered(self, event: Event) -> None:
         """Receive a launcher's ``answer`` event."""

@@ -68,6 +68,7 @@ from torchft_plus.launch.policy.interface import (
 )
 from torchft_plus.launch.remote_fleet import Superseded
 from torchft_plus.launch.slow_watch import SlowWatch
+from torchft_plus.launch.stack_collector import StackCollector
 from torchft_plus.launch.start_watch import StartWatch
 from torchft_plus.launch.workers import Workers
 from torchft_plus.pb import host_pb2 as pb
@@ -177,6 +178,9 @@ class Supervisor:
             running_workers=self._workers.running,
         )
         self._start_watch = StartWatch()
+        self._stacks = StackCollector(
+            self._fleet, self._incarnations, history.progress, self._log, run.launch.ranks_per_host
+        )
         self._slow_watch = SlowWatch(run.launch.restarts.slow_after_s)
         self._checks = HostChecks(
             run.launch.restarts, self._fleet, self._incarnations, self._log, self._decide
@@ -208,6 +212,7 @@ class Supervisor:
             self._start_lighthouse()
             self._publish_address()
             self._loop()
+            self._stacks.finish()
             signals = list(
                 self._signals
             )  # A later one only hurries the workers, and does not change the result.
@@ -289,6 +294,7 @@ class Supervisor:
             self._workers.tick(now_s)
             self._inject(now_s)
             self._checks.tick(now_s)
+            self._stacks.tick(now_s)
             self._scale(now_s)
             self._decide(None, now_s)
             self._save()
@@ -371,6 +377,7 @@ class Supervisor:
         self._chaos.feed(event, now_s)
         self._start_watch.feed(event, now_s)
         self._slow_watch.feed(event)
+        self._stacks.feed(event, now_s)
         self._observer.see(event)
         if event.replica_id == "launcher":
             self._reporter.forward(event)
@@ -443,6 +450,9 @@ class Supervisor:
         """Pass scale orders and slow groups to the policy, and its need for hosts to the backend."""
         least, progress = self._history.min_replica_size, self._history.progress
         for order in self._reporter.take_orders():
+            if order.stacks:
+                self._stacks.request(order.id, now_s)
+                continue
             obstacle = self._obstacle_to_scaling()
             warning = self._history.record.shares.warning(order.replicas)
             self._decide(

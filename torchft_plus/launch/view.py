@@ -14,6 +14,7 @@ from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
 from lighthouse.history.run import RunHistory
+from lighthouse.history.stack_text import REQUESTED, stacks_message
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.units import duration, percent, transfer
 from torchft_plus.launch.launcher_page import LauncherPage
@@ -59,8 +60,10 @@ def message_of(event: Event, unit: str = "step") -> str | None:
         case "host_check":
             outcome = "passed" if event.fields.get("passed") else "failed"
             return f"host {event.text('host')} has {outcome} its check{_because(event)}"
-        case "answer":
+        case "answer" if event.text("order") != "stacks":
             return f"{'not scaling, because ' if event.fields.get('refused') else ''}{event.text('text')}"
+        case "stacks" if event.text("cause") != REQUESTED:
+            return stacks_message(event)
         case "slow":
             return slow_message(event)
         case "run" if event.fields.get("adopted"):

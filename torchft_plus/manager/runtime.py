@@ -33,7 +33,7 @@ from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.manager.training.readers import Readers
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.process import standby
+from torchft_plus.process import own_stacks, standby
 from torchft_plus.reduce.recorded import RecordedOperations
 from torchft_plus.sentinel.sentinel import Sentinel
 from torchft_plus.sentinel.whole import WholeDigest
@@ -219,6 +219,7 @@ class Runtime:
         name = f"{settings.replica_id}.{settings.group_rank}"
         events = EventLog(None, name)
         events.share = self.unsent_events.put
+        own_stacks.serve(settings.replica_id, settings.group_rank)
         faults.listen(state, lambda: self.communicators.current())
         if not standby.is_waiting():  # A standby's predecessor still writes that file.
             self._begin_events(events)

@@ -163,6 +163,23 @@ class CheckHost(_message.Message):
     slot: int
     def __init__(self, check: _Optional[str] = ..., host: _Optional[str] = ..., slot: _Optional[int] = ...) -> None: ...
 
+class CollectStacks(_message.Message):
+    __slots__ = ("id", "host", "groups")
+    class GroupsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    ID_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    host: str
+    groups: _containers.ScalarMap[str, str]
+    def __init__(self, id: _Optional[str] = ..., host: _Optional[str] = ..., groups: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
 class LauncherState(_message.Message):
     __slots__ = ("lighthouse", "calm", "lines_taken")
     LIGHTHOUSE_FIELD_NUMBER: _ClassVar[int]
@@ -174,7 +191,7 @@ class LauncherState(_message.Message):
     def __init__(self, lighthouse: _Optional[str] = ..., calm: bool = ..., lines_taken: _Optional[int] = ...) -> None: ...
 
 class HostOrder(_message.Message):
-    __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave", "check", "start_worker")
+    __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave", "check", "start_worker", "stacks")
     START_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
@@ -184,6 +201,7 @@ class HostOrder(_message.Message):
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     CHECK_FIELD_NUMBER: _ClassVar[int]
     START_WORKER_FIELD_NUMBER: _ClassVar[int]
+    STACKS_FIELD_NUMBER: _ClassVar[int]
     start: StartIncarnation
     begin: BeginIncarnation
     signal: SignalIncarnation
@@ -193,4 +211,5 @@ class HostOrder(_message.Message):
     leave: str
     check: CheckHost
     start_worker: StartWorker
-    def __init__(self, start: _Optional[_Union[StartIncarnation, _Mapping]] = ..., begin: _Optional[_Union[BeginIncarnation, _Mapping]] = ..., signal: _Optional[_Union[SignalIncarnation, _Mapping]] = ..., inject: _Optional[_Union[InjectFault, _Mapping]] = ..., discard: _Optional[str] = ..., state: _Optional[_Union[LauncherState, _Mapping]] = ..., leave: _Optional[str] = ..., check: _Optional[_Union[CheckHost, _Mapping]] = ..., start_worker: _Optional[_Union[StartWorker, _Mapping]] = ...) -> None: ...
+    stacks: CollectStacks
+    def __init__(self, start: _Optional[_Union[StartIncarnation, _Mapping]] = ..., begin: _Optional[_Union[BeginIncarnation, _Mapping]] = ..., signal: _Optional[_Union[SignalIncarnation, _Mapping]] = ..., inject: _Optional[_Union[InjectFault, _Mapping]] = ..., discard: _Optional[str] = ..., state: _Optional[_Union[LauncherState, _Mapping]] = ..., leave: _Optional[str] = ..., check: _Optional[_Union[CheckHost, _Mapping]] = ..., start_worker: _Optional[_Union[StartWorker, _Mapping]] = ..., stacks: _Optional[_Union[CollectStacks, _Mapping]] = ...) -> None: ...

@@ -107,6 +107,17 @@ function failureDetails(failure, index) {
   return element("details", attributes, element("summary", {}, title), message, timeline);
 }
 
+function drawStacks({ stacks = [] }) {
+  const details = stacks.toReversed().map(({ time, reason, text, lines }) => element(
+    "details",
+    { "data-key": time },
+    element("summary", {}, `${clock(time)} ${reason}: ${text}`),
+    element("pre", {}, lines.join("\n")),
+  ));
+  byId("stacks-part").hidden = !stacks.length;
+  update(byId("stacks"), ...details);
+}
+
 function drawLists(report) {
   const failures = report.failures.toReversed().map(failureDetails);
   const truncated = report.failure_count > failures.length ? `The last ${failures.length} of ${count(report.failure_count)}.` : "";
@@ -131,7 +142,7 @@ function draw() {
   const state = report.exit_code === null ? "" : `, exit status ${report.exit_code}`;
   const waiting = report.waiting ? `; the Lighthouse is waiting ${report.waiting}` : "";
   setStatus(`${report.job_id || "The run"}: ${report.state}${state}${view.stream ? waiting : `, as of ${clock(report.time)}`}`);
-  for (const part of [drawGlance, drawCurves, drawGroups, drawWorkers, drawBands, drawLists]) part(report);
+  for (const part of [drawGlance, drawCurves, drawStacks, drawGroups, drawWorkers, drawBands, drawLists]) part(report);
 }
 
 const setStatus = (text) => update(byId("status"), text);

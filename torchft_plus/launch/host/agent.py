@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common.events import EventLog
+from lighthouse.history.stacks import RankName
 from torchft_plus.config import RunFile
 from torchft_plus.launch.host import prctl
 from torchft_plus.launch.host.checker import Checker
@@ -28,11 +29,12 @@ from torchft_plus.launch.host.rank_environment import (
     rank_command,
     rank_environment,
 )
+from torchft_plus.launch.host.stack_reader import StackReader
 from torchft_plus.launch.host.worker_environment import worker_process
 from torchft_plus.launch.host.zygote import python_arguments
 from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
 from torchft_plus.pb import host_pb2 as pb
-from torchft_plus.process import standby
+from torchft_plus.process import own_stacks, standby
 from torchft_plus.process.fault_orders import send_fault
 
 
@@ -58,6 +60,9 @@ class HostAgent:
         self._ports = PortPicker()
         self._incarnations: dict[str, HostIncarnation] = {}
         self._reported: dict[str, pb.IncarnationState] = {}
+        self._stacks = StackReader(events)
+        self._held: list[pb.HostOrder] = []
+        """Orders to signal or discard ranks, which wait until the stacks of those ranks have been read."""
         self._zygote: ZygoteKeeper | None = None
         if run.launch.zygote and (arguments := python_arguments(self._command)):
             common = common_environment(environment, run)
@@ -82,10 +87,15 @@ class HostAgent:
     def open(self, now_s: float) -> None:
         """Start the zygote. Until ``close``, this process adopts orphans and reaps all children but ``ChildProcess`` objects."""
         prctl.adopt_orphans(True)
+        self._stacks.open()
         self.poll(now_s)
 
     def obey(self, order: pb.HostOrder) -> None:
         """Carry out an order. A repeated order, or one about a forgotten incarnation, does nothing."""
+        target = self._incarnations.get(order.signal.incarnation or order.discard)
+        if target is not None and self._stacks.is_reading(target.children()):
+            self._held.append(order)
+            return
         match order.WhichOneof("body"):
             case "start" if order.start.incarnation not in self._incarnations:
                 self._start(order.start)
@@ -99,6 +109,8 @@ class HostAgent:
                 for child in incarnation.children(_rank_of(order.inject)):
                     fault = order.inject
                     send_fault(self._folder / "events", child.pid, fault.action, fault.for_s, fault.factor)
+            case "stacks":
+                self._read_stacks(order.stacks)
             case "check" if self._run.launch.restarts.host_check:
                 self.checker.start(order.check)
             case "discard" if incarnation := self._incarnations.get(order.discard):
@@ -111,6 +123,12 @@ class HostAgent:
         """Check all processes, and return the incarnations that changed since the last call, or all. Never blocks."""
         if self._zygote is not None:
             self._zygote.poll(now_s, may_start=self.calm)
+        self._stacks.poll(
+            {child.pid for one in self._incarnations.values() for child in one.children() if not child.reaped}
+        )
+        held, self._held = self._held, []
+        for order in held:
+            self.obey(order)
         updates: list[pb.IncarnationState] = []
         for name, incarnation in list(self._incarnations.items()):
             if (state := incarnation.poll()) is None:
@@ -126,6 +144,7 @@ class HostAgent:
     def close(self) -> bool:
         """Kill all ranks and the zygote. Returns whether they are gone; may be called until they are."""
         zygote_gone = self._zygote is None or self._zygote.close()
+        self._stacks.close()
         for name in self._incarnations:
             self.obey(pb.HostOrder(discard=name))
         self.poll(0.0)
@@ -170,6 +189,7 @@ class HostAgent:
         self, incarnation: HostIncarnation, place: Place, number: int, log: Path, stands_by: bool
     ) -> None:
         environment = rank_environment(self._environment, self._run, place, number)
+        environment[own_stacks.VARIABLE] = self._stacks.address
         fork = None if self._zygote is None else self._zygote.fork
         if stands_by:
             environment[standby.VARIABLE] = self._run.standby_memory
@@ -195,6 +215,16 @@ class HostAgent:
             return
         incarnation.begin(order.number)
         incarnation.add(0, Rank(ChildProcess(command, environment, log)), stands_by=False)
+
+    def _read_stacks(self, order: pb.CollectStacks) -> None:
+        ranks = {
+            RankName(replica_id, number, order.host): rank.child
+            for name, replica_id in order.groups.items()
+            if name in self._incarnations
+            for number, rank in self._incarnations[name].ranks.items()
+            if rank.child.exit_status() is None
+        }
+        self._stacks.start(order.id, order.host, ranks)
 
     def _log_zygote(self, pid: int, state: str, reason: str) -> None:
         self._events.emit("zygote", pid=pid, state=state, reason=reason)

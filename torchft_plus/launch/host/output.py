@@ -41,6 +41,13 @@ class Output:
             self._file = LogFile(path, self._limit_bytes)
             self._file.append(heading.encode())
 
+    def add(self, text: str) -> None:
+        """Append text to the log that is not the child's output, and does not count among its last lines."""
+        with self._lock:
+            self._copy()
+            if self._open:
+                self._file.append(text.encode(errors="replace"))
+
     def last_lines(self, count: int) -> list[str]:
         """Return the last ``count`` lines that the child has written."""
         with self._lock:
