@@ -25,6 +25,8 @@ BACKENDS = {
     "nccl": BackendRow("torchft_plus.communicators.nccl.backend", "nccl", needs_gpu=True),
     "rccl": BackendRow("torchft_plus.communicators.nccl.backend", "nccl", needs_gpu=True),
 }
+VARIABLE = "TORCHFT_PLUS_PROCESS_GROUP"
+"""Names the backend of a Manager that is given no process group."""
 
 
 def backend(name: str) -> Backend:

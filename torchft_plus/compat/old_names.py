@@ -59,6 +59,7 @@ _HOMES = {
     "state.server": "state.donor.server",
     "testing": "simulator",
     "testing.__main__": "simulator.__main__",
+    "torchft_api.step_notes": "manager.training.outcome",
     "titan.mixin": "titan.training.mixin",
     "titan.trainer_v02": "titan.v02.trainer",
     "titan.trainer_v03": "titan.v03.trainer",

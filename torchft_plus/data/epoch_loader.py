@@ -21,7 +21,8 @@ from torch.utils.data import (
 )
 
 from torchft_plus.data.epoch_plan import EpochPlan
-from torchft_plus.data.place import declare_fixed_split, group_in_run, rank_in_group
+from torchft_plus.data.place import declare_fixed_split, rank_in_group
+from torchft_plus.manager.job.place import group_in_run
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import RegistrationError

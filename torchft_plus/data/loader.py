@@ -10,9 +10,10 @@ import torch
 from torch.utils.data import DataLoader
 
 from torchft_plus.data.committed import CommittedData, FollowedManager, Read
-from torchft_plus.data.place import declare_fixed_split, group_in_run, rank_in_group
+from torchft_plus.data.place import declare_fixed_split, rank_in_group
 from torchft_plus.data.share_deal import Claim, ShareState, share_of
 from torchft_plus.data.shares import Share
+from torchft_plus.manager.job.place import group_in_run
 from torchft_plus.manager.training.step_data import NOT_DATA
 from torchft_plus.process.scaling import starting_groups
 

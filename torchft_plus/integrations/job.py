@@ -14,9 +14,9 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
 from torchft_plus.data.epoch_loader import EpochDataLoader
-from torchft_plus.data.held_values import HeldValues
 from torchft_plus.integrations.sharding import ShardedModel
 from torchft_plus.integrations.support import refuse
+from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.script.schedulers import schedulers_of
 from torchft_plus.state.joiner.fsdp import reshard_all

@@ -6,8 +6,9 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from types import FrameType
 from typing import Any
 
@@ -24,7 +25,11 @@ from torchft_plus.manager.core.shards import common_policy
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.manager.job import single_use
 from torchft_plus.manager.job.checkpoints import Save
+from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.manager.job.place import group_in_run
+from torchft_plus.manager.job.ranks import GroupRanks
 from torchft_plus.manager.job.services import JobServices
+from torchft_plus.manager.job.steps import iterate_steps
 from torchft_plus.manager.memory_table import memory_table
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
@@ -79,7 +84,12 @@ class Manager:
         self.attached: list[AttachedReduction] = []
         self.warming_up = False
         """True within ``warm_up``."""
+        self.scalar_averages: dict[str, float] = {}
+        """The results of ``average_scalars`` in the last finished step. Empty if that step was not committed."""
         self._refusals = 0
+        self._error: Exception | None = None
+        self._early_abstention: str | None = None
+        """Why this group abstains from the step that the script has requested and not begun, or None."""
         self._weight = self._step_weight = 1.0
         self._warned_of_late_weight = False
         self._activity = self._phase = ""
@@ -109,6 +119,8 @@ class Manager:
         """This rank's event log."""
         self._data = StepData(self.events)
         self._job = JobServices(self, self._runtime, lambda: bool(self._activity))
+        self.ranks = GroupRanks(self._runtime, self._job.group)
+        self._observers: list[StepObserver] = [self.ranks]
         self._generators = GlobalGenerators()
         self._publishing = Publishing(self._runtime, lambda: self.state.holds_state and not self._unapplied)
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
@@ -129,6 +141,8 @@ class Manager:
         self._runtime.recorded.follow(reduction)
         self.attached.append(reduction)
         self._loop.reductions.append(reduction)
+        for observer in self._observers:
+            observer.attached(reduction)
 
     def wire_options(self, bucket_cap_mb: float | None = None, codec: Codec | None = None) -> WireOptions:
         """Return the ``GradientReducer`` arguments that the settings ask for. Arguments that are given override them."""
@@ -350,6 +364,8 @@ class Manager:
                 "a step was started inside warm_up(): run only the forward and backward pass there, without the "
                 "optimizer, the Manager's data loader or allreduce"
             )
+        for observer in self._observers:
+            observer.between_steps()
         self._runtime.touch("start")
         if not self.state.holds_state and not self._loop.core.catching_up and self.started:
             raise ManagerError(
@@ -400,11 +416,78 @@ class Manager:
         self._pace.compute_begins(time.monotonic())
         core = self._loop.core
         self._job.step_began(first_of_run=core.head.step == 0)
-        return StepPlan(core.head.step + 1, core.catching_up, report is not None, core.shards)
+        plan = StepPlan(core.head.step + 1, core.catching_up, report is not None, core.shards)
+        for observer in self._observers:
+            observer.step_begins(plan, at_boundary=not in_backward)
+        # Only errors reported since the step was requested make it fail.
+        early, self._early_abstention = self._early_abstention, None
+        if early is None:
+            self._error = None
+        else:
+            core.abstain(early)
+        return plan
+
+    def ensure_step(self) -> None:
+        """Start a step unless one is running. A restarted group then knows the run's step and data position."""
+        if not self.in_step:
+            self.start_step()
+
+    def steps(self, stop: int | None = None, *, start: int = 0, reseed: bool = True) -> Iterator[int]:
+        """Yield the number of committed steps, in place of ``range(stop)``. Each iteration begins a step and must finish it.
+
+        The numbers are the same in all groups, and a restarted group continues at the run's current one.
+
+        Example::
+
+            for step in manager.steps(10_000):
+                optimizer.zero_grad()
+                loss_fn(model(random_batch())).backward()
+                optimizer.step()
+
+        Args:
+            stop: the number of steps of the whole run, or None for no end.
+            start: the first step, if the script has loaded a checkpoint of its own without ``load_progress``.
+            reseed: in each step, seed the global generators of torch, NumPy and Python from their current seeds, the
+                group's name and the step. Groups then draw different batches, and a restarted group does not repeat its
+                earlier ones. Pass False if all groups must draw the same numbers, as for stochastic rounding.
+
+        Raises:
+            UnsupportedLoopError: an iteration did not finish its step, or the script uses DiLoCo or LocalSGD.
+        """
+        return iterate_steps(self, stop, start, reseed)
+
+    def average_scalars(self, scalars: Mapping[str, float | torch.Tensor]) -> None:
+        """Average numbers over all ranks of the contributing groups, together with the running or else the next step.
+
+        When that step has finished, ``scalar_averages`` holds the same results in every group, including one that is
+        catching up. Ranks may pass different names, or none, and a name that is passed several times counts each time.
+        With a wrapped model the backward finishes the step, so pass a training loss before it.
+
+        Example::
+
+            manager.average_scalars({"loss": loss})
+            loss.backward()
+            print(manager.scalar_averages.get("loss"))
+        """
+        for name, value in scalars.items():
+            self._job.notes.average(name, value)
 
     def report_error(self, e: Exception) -> None:
-        """Abstain from the current step. Its batch is retried, unless ``e`` is a ``FloatingPointError``."""
-        self._loop.core.abstain(str(e), finite=not isinstance(e, FloatingPointError))
+        """Report a local failure, so that this group contributes nothing to the current step.
+
+        After ``zero_grad``, the error applies to the step that ``zero_grad`` requested. A ``FloatingPointError`` within
+        a step is treated as non-finite gradients: the batch is dropped instead of being retried.
+        """
+        self._error = self._error or e
+        if not self.in_step and any(one.has_requested_step() for one in self._observers):
+            self._early_abstention = self._early_abstention or str(e)
+        else:
+            self._loop.core.abstain(str(e), finite=not isinstance(e, FloatingPointError))
+
+    def errored(self) -> Exception | None:
+        """Return the error reported for this step, or None."""
+        reason = self._loop.core.abstention
+        return None if reason is None else self._error or ManagerError(reason)
 
     def finish_step(
         self, scalars: Mapping[str, float] | None = None, positions: Mapping[str, int] | None = None
@@ -420,11 +503,26 @@ class Manager:
         """
         if not self.in_step:
             raise ManagerError("finish_step() was called without start_step()")
+        observed = {name: number for one in self._observers for name, number in one.notes().items()}
+        outcome = self._decide_step({**(scalars or {}), **self._job.notes.encode(observed)}, positions or {})
+        if outcome.top_up:
+            return outcome
+        sums, notes = self._job.notes.receive(outcome.scalars)
+        self.scalar_averages = self._job.notes.averages()
+        if notes:
+            outcome = self.last_outcome = replace(outcome, scalars=sums)
+        for observer in self._observers:
+            observer.step_finished(outcome)
+        for observer in self._observers if outcome.applied else ():
+            observer.step_committed(outcome, notes)
+        return outcome
+
+    def _decide_step(self, scalars: Mapping[str, float], positions: Mapping[str, int]) -> StepOutcome:
         self._runtime.touch("reduce")
         self._pace.compute_ends(time.monotonic())
         senders = DEFAULT_SHAPE.ranks_in_a_frame(self._runtime.settings.group_world_size, self.quorum_size())
         reader_states = [] if self._loop.core.catching_up else self._runtime.readers.unsent_states(senders)
-        outcome = self._data.finish(self._loop, scalars or {}, positions or {}, reader_states)
+        outcome = self._data.finish(self._loop, scalars, positions, reader_states)
         if outcome.top_up:
             return outcome
         self.in_step = False
@@ -466,6 +564,8 @@ class Manager:
             BaseException: any exception from ``step``. The state is then partly updated, so it is neither served to
                 peers nor digested, and training cannot continue.
         """
+        for observer in self._observers:
+            observer.before_update()
         movement = self.state.movement
         if not self.windowed:
             self._healing.see(movement.before_step())
@@ -549,6 +649,20 @@ class Manager:
 
     # --- the job around the steps ------------------------------------------------------------------------------------
 
+    def data_rank(self) -> int:
+        """Return this process's rank among the ranks of all groups, for seeding and sharding. A restart keeps it.
+
+        Raises:
+            ValueError: ``NUM_REPLICA_GROUPS`` is not set, or the replica id does not end in the group's index.
+        """
+        settings = self._runtime.settings
+        group, _ = group_in_run(None, None, settings.replica_id)
+        return group * settings.group_world_size + settings.group_rank
+
+    def data_world_size(self) -> int:
+        """Return the number of ranks of all groups, including groups that are down. Raises like ``data_rank``."""
+        return group_in_run(0, None, self.replica_id())[1] * self._runtime.settings.group_world_size
+
     def is_writer(self) -> bool:
         """Return whether this process should write logs and checkpoints: it is rank 0 of the writer group.
 
@@ -619,6 +733,20 @@ class Manager:
     def current_step(self) -> int:
         """Return the number of committed steps. In an optimizer hook during replay, return the step being replayed."""
         return (self._runtime.catch_up.replaying or self._loop.core.head).step
+
+    def batches_committed(self) -> int:
+        """Return the number of contributors, summed over all committed steps of the run."""
+        return self._data.batches
+
+    @property
+    def committed(self) -> bool | None:
+        """Whether the last finished step was committed; None before the first step has finished.
+
+        If True, the gradients are averages, which the optimizer applies (or records, while this group is catching up).
+        If False, the step was refused or skipped, and no optimizer updates. With ``DistributedDataParallel``, a step is
+        finished when its backward returns.
+        """
+        return None if self.last_outcome is None else self.last_outcome.applied
 
     def num_participants(self) -> int:
         """Return the number of groups whose gradients count, as of the last step or else the quorum's formation."""
@@ -721,6 +849,8 @@ class Manager:
         """
         if self._shut:
             return
+        for observer in self._observers:
+            observer.between_steps()
         unsaved = self._job.before_leaving(wait)
         self._shut = True
         self._agent.shutting_down = True
@@ -729,7 +859,7 @@ class Manager:
         self._compare_last_state()
         self._job.left()
         self._runtime.leave(timeout_ms, confirmed=self.started and wait)
-        self._publishing.close()
+        self._close(wait)
         if unsaved is not None:
             raise unsaved
 
@@ -752,10 +882,16 @@ class Manager:
             reason = None
         self._runtime.abandon(reason)
         self._job.left()
+        self._close(wait=False)
+
+    def _close(self, wait: bool) -> None:
         self._publishing.close()
+        for observer in self._observers:
+            observer.close(wait)
 
     def _compare_last_state(self) -> None:
-        if self.started and not (self._loop.core.catching_up or self.in_step):
+        lags = self._unapplied and any(one.applies_updates() for one in self._observers)
+        if self.started and not (self._loop.core.catching_up or self.in_step or lags):
             self._runtime.sentinel.whole(self._loop.core.head)
 
     def _log_end(self, exception: str | None = None) -> None:
@@ -765,7 +901,42 @@ class Manager:
             core = self._loop.core
             self.events.emit("end", step=core.head.step, done=not core.ended, writer=self._job.final_writer)
 
+    # --- standard spellings of earlier names, which keep working ---
+
+    def last_commit(self) -> Head:
+        """Return this group's last committed step, with the id of the quorum that committed it. Same as ``head``."""
+        return self.head()
+
+    def restore_commit(
+        self,
+        commit: Head,
+        positions: Mapping[str, int] | None = None,
+        reader_states: Mapping[str, Sequence[Any]] | None = None,
+    ) -> None:
+        """Declare, before the first step, that the state of ``commit`` was loaded from disk. Same as ``restore_head``."""
+        self.restore_head(commit, positions, reader_states)
+
+    def exit_if_requested(self) -> None:
+        """Between two inner steps of DiLoCo, raise ``GracefulExit`` if SIGTERM has arrived. Same as ``leave_if_told``."""
+        self.leave_if_told()
+
+    def decision_log(self) -> list[str]:
+        """Return the recent decisions of this group's rank 0, for debugging. Same as ``story``."""
+        return self.story()
+
+    def uncommitted_steps(self) -> int:
+        """Return how many steps of this process were not committed. Same as ``refusals``."""
+        return self.refusals()
+
+    def require_state_from_peers(self) -> None:
+        """Declare, before the first step, that this group has no usable state of its own. Same as ``rely_on_peers``."""
+        self.rely_on_peers()
+
     # --- internals ---------------------------------------------------------------------------------------------------
+
+    def _observe(self, *observers: StepObserver) -> None:
+        """Call ``observers`` in this order, after earlier ones. ``ranks`` stays last, so that they can declare its layout."""
+        self._observers[-1:-1] = observers
 
     def _get_values(self) -> dict[str, Any]:
         return self._data.get_values() | self._generators.get_values()
@@ -775,6 +946,8 @@ class Manager:
         self._generators.set_values(values)
 
     def _first_start(self) -> None:
+        for observer in self._observers:
+            observer.first_start()
         if self.windowed and self._data:
             raise ManagerError(
                 "this data loader gives one batch per committed step, but a DiLoCo or LocalSGD window needs many: use "
@@ -830,10 +1003,12 @@ class Manager:
 
     def _caught_up(self, report: FetchReport) -> None:
         """Finish catching up, after the fetch in ``report`` has brought this group in sync."""
+        steps, size_bytes = self._runtime.catch_up.peak
+        for observer in self._observers:
+            observer.caught_up(report, steps)
         for reduction in self.attached:
             reduction.caught_up()
         self._generators.caught_up(self._loop.core.head.step)
-        steps, size_bytes = self._runtime.catch_up.peak
         self.events.emit(
             "caught_up", step=self._loop.core.head.step, recorded_steps=steps, size_bytes=size_bytes
         )

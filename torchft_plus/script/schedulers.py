@@ -10,7 +10,7 @@ schedulers created before it was installed.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -61,17 +61,25 @@ def _identity(scheduler: LRScheduler) -> tuple[str, str, str]:
     )
 
 
-def register_schedulers(registry: StateRegistry, optimizers: Collection[Optimizer]) -> None:
+def register_schedulers(
+    registry: StateRegistry, optimizers: Collection[Optimizer], declared: Sequence[LRScheduler] = ()
+) -> None:
     """Register the schedulers of ``optimizers`` that the script has not registered itself.
 
     Args:
         registry: The registry to add them to.
         optimizers: The registered optimizers and their wrappers.
+        declared: Schedulers to register in any case. Stored names do not depend on whether a scheduler was declared.
 
     Raises:
         StateError: A scheduler holds something that is not a plain value.
     """
-    for index, scheduler in enumerate(schedulers_of(optimizers)):
+    found = schedulers_of(optimizers)
+    known = {id(one) for one in found} | {
+        id(child) for one in (*found, *declared) for child in children_of(one)
+    }
+    missed = {id(one): one for one in declared if id(one) not in known}
+    for index, scheduler in enumerate([*found, *missed.values()]):
         if registry.holds(scheduler):
             continue
         name = f"scheduler_{index}"

@@ -51,8 +51,8 @@ def connect(config: TitanConfig) -> Manager:
     Raises:
         SettingsError: torchrun's environment is missing.
     """
-    from torchft_plus.manager.manager import Manager
     from torchft_plus.manager.settings import Settings, SettingsError
+    from torchft_plus.titan.training.manager import TitanManager
 
     table = config.fault_tolerance
     # These are set afterwards, because the run file's warning about them has been printed already.
@@ -68,7 +68,7 @@ def connect(config: TitanConfig) -> Manager:
         chosen = backend(table.process_group)
     except ValueError as error:
         raise SettingsError(str(error)) from error
-    return Manager(chosen, replace(settings, **old))
+    return TitanManager(chosen, replace(settings, **old), config.replica_index, config.group_size)
 
 
 def peers_hold_state(config: TitanConfig) -> bool:

@@ -14,6 +14,7 @@ from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.reduce.codec import codec as codec_of
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.script.schedulers import schedulers_of
+from torchft_plus.script.stock_titan import keep_loaded_step
 from torchft_plus.semi_sync.fragment import Fragment
 from torchft_plus.semi_sync.outer_loop import OuterLoop
 from torchft_plus.semi_sync.parts import register_rest, trainable_parameters
@@ -23,7 +24,6 @@ from torchft_plus.state.formats import check_version, versioned
 from torchft_plus.state.model.ownership import refers_to
 from torchft_plus.torchft_api.manager import Manager
 from torchft_plus.torchft_api.optim import Optimizer as FaultTolerantOptimizer
-from torchft_plus.torchft_api.stock_titan import keep_loaded_step
 
 logger = logging.getLogger(__name__)
 
@@ -147,7 +147,9 @@ class DiLoCo:
         )
         register_rest(manager.state, model_fragments)
         for module, fragment in zip(model_fragments, self._fragments, strict=True):
-            manager.ranks.add_model(module, "copied", zip(fragment.local, fragment.shared, strict=True))
+            manager.script_state.declared.add_model(
+                module, "copied", zip(fragment.local, fragment.shared, strict=True)
+            )
         self._inner_optimizer = inner_optimizer
         self._parameters = [parameter for own in named for _, parameter in own]
         self._waits_for_callables = bool(manager.script_state.callables)

@@ -5,14 +5,12 @@ from __future__ import annotations
 import functools
 import logging
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from enum import Enum
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.distributed import ReduceOp
 
@@ -20,26 +18,24 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
-from torchft_plus.data.place import group_in_run
+from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
-from torchft_plus.manager.training.outcome import Left, ManagerError, StepOutcome, StepPlan
+from torchft_plus.manager.training.outcome import (
+    Left,
+    ManagerError,
+    UnsupportedLoopError,
+)
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.codec import Int8Codec
-from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.reduce.reduction import AttachedReduction
-from torchft_plus.state.joiner.fetch import FetchReport
+from torchft_plus.script.loop_checks import OutsideReductions, SameData
+from torchft_plus.script.objects import LoadState, SaveState, ScriptState
+from torchft_plus.script.ranks import ScriptRanks
+from torchft_plus.script.training_loop import TrainingLoop
 from torchft_plus.torchft_api.futures import future_timeout
-from torchft_plus.torchft_api.group_ranks import GroupRanks
 from torchft_plus.torchft_api.job_checkpoint import RankFiles
-from torchft_plus.torchft_api.loop_checks import OutsideReductions, SameData
-from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL
-from torchft_plus.torchft_api.script_state import LoadState, SaveState, ScriptState, enabled_scalers
-from torchft_plus.torchft_api.step_iterator import iterate_steps
-from torchft_plus.torchft_api.step_notes import UnsupportedLoopError, split_notes, with_notes
-from torchft_plus.torchft_api.step_votes import OpenedBy
-from torchft_plus.torchft_api.stock_titan import require_checkpointer
-from torchft_plus.torchft_api.training_loop import TrainingLoop
+from torchft_plus.torchft_api.process_group.choice import ChosenGroup
+from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup
 
 logger = logging.getLogger(__name__)
 
@@ -79,8 +75,8 @@ class Manager(NativeManager):
         manager.shutdown()
 
     Args:
-        pg: process group between replicas, for example ``ProcessGroupGloo()``. Default: NCCL if the default process
-            group uses it or, without one, if CUDA is initialised; otherwise gloo. Call ``torch.cuda.set_device`` first.
+        pg: process group between replicas, for example ``ProcessGroupGloo()``. Default: NCCL if the wrapped model
+            is on a GPU, and otherwise gloo. The backend and its GPU are chosen when the first step begins.
         load_state_dict, state_dict: callables that load and save user state (nested tensors and plain values), as in
             torchft. State can also be registered with ``manager.state``.
         min_replica_size: minimum number of replica groups needed to train.
@@ -166,27 +162,28 @@ class Manager(NativeManager):
             security=security,
             **options,
         )
-        pg = _default_process_group() if pg is None else pg
-        try:
-            backend = pg.backend()
-        except ValueError as error:
-            raise SettingsError(str(error)) from error
-        self._pg = pg
+        chosen = ChosenGroup(
+            pg, lambda: self.script_state.parameters(), lambda: self._runtime.communicators.current()
+        )
         self._managed_group = False
         self._warned: set[str] = set()
-        self._error: Exception | None = None
-        self._early_abstention: str | None = None
-        """Why this group abstains from the step that ``zero_grad`` has requested, or None."""
-        self._scalars: dict[str, list[Any]] = {}
-        self.scalar_averages: dict[str, float] = {}
-        """The results of ``average_scalars`` in the last finished step. Empty if that step was not committed."""
         self._postponed_saves: list[tuple[str | os.PathLike[str], int | None, bool]] = []
-        self.script_state = ScriptState(self)
-        super().__init__(backend, settings, handle_sigterm)
-        self.training_loop = TrainingLoop(self, self._open_step, self._runtime.recorded, max_retries)
-        self.ranks = GroupRanks(self, self._runtime)
-        self._same_data = SameData(self, settings.group_rank, settings.group_world_size)
+        super().__init__(chosen, settings, handle_sigterm)
+        self.training_loop = TrainingLoop(self, self._start_step, self._runtime.recorded, max_retries)
+        self.script_state = ScriptState(self, self.training_loop.models)
         self._outside = OutsideReductions(self, settings.group_rank)
+        declared = self.script_state.declared
+        vars(self.ranks).update(add_model=declared.add_model, never_average=declared.unaveraged.extend)
+        ranks = ScriptRanks(self, declared)
+        self._observe(
+            chosen,
+            _PostponedSaves(self._save_postponed),
+            self.script_state,
+            self.training_loop,
+            self._outside,
+            ranks,
+            SameData(self, ranks.averages_everything),
+        )
         if world_size_mode is WorldSizeMode.FIXED_WITH_SPARES:
             # Such a script computes one batch in a step, so no group can take over a second one.
             self.use_shards(pb.BatchPolicy(shards=min_replica_size, max_micro_batches=1))
@@ -209,53 +206,7 @@ class Manager(NativeManager):
         """
         del allow_heal, shrink_only
         self._early_abstention = None
-        self._open_step(OpenedBy.CALL, None if timeout is None else timeout.total_seconds())
-
-    def ensure_step(self) -> None:
-        """Start a step unless one is running. A restarted group then knows the run's step and data position."""
-        if not self.in_step:
-            self.start_step()
-
-    def steps(self, stop: int | None = None, *, start: int = 0, reseed: bool = True) -> Iterator[int]:
-        """Yield the number of committed steps, in place of ``range(stop)``. Each iteration begins a step and must finish it.
-
-        The numbers are the same in all groups, and a restarted group continues at the run's current one.
-
-        Example::
-
-            for step in manager.steps(10_000):
-                optimizer.zero_grad()
-                loss_fn(model(random_batch())).backward()
-                optimizer.step()
-
-        Args:
-            stop: the number of steps of the whole run, or None for no end.
-            start: the first step, if the script has loaded a checkpoint of its own without ``load_progress``.
-            reseed: in each step, seed the global generators of torch, NumPy and Python from their current seeds, the
-                group's name and the step. Groups then draw different batches, and a restarted group does not repeat its
-                earlier ones. Pass False if all groups must draw the same numbers, as for stochastic rounding.
-
-        Raises:
-            UnsupportedLoopError: an iteration did not finish its step, or the script uses DiLoCo or LocalSGD.
-        """
-        return iterate_steps(self, stop, start, reseed)
-
-    def average_scalars(self, scalars: Mapping[str, float | torch.Tensor]) -> None:
-        """Average numbers over all ranks of the contributing groups, together with the running or else the next step.
-
-        When that step has finished, ``scalar_averages`` holds the same results in every group, including one that is
-        catching up. Ranks may pass different names, or none, and a name that is passed several times counts each time.
-        With a wrapped model the backward finishes the step, so pass a training loss before it.
-
-        Example::
-
-            manager.average_scalars({"loss": loss})
-            loss.backward()
-            print(manager.scalar_averages.get("loss"))
-        """
-        for name, value in scalars.items():
-            number = value.detach().clone() if isinstance(value, torch.Tensor) else float(value)
-            self._scalars.setdefault(name, []).append(number)
+        self._start_step(False, None if timeout is None else timeout.total_seconds())
 
     def wait_quorum(self) -> None:
         """Check that there is a quorum, and return at once.
@@ -323,36 +274,9 @@ class Manager(NativeManager):
         return self.training_loop.finish().applied
 
     @property
-    def committed(self) -> bool | None:
-        """Whether the last finished step was committed; None before the first step has finished.
-
-        If True, the gradients are averages, which the optimizer applies (or records, while this group is catching up).
-        If False, the step was refused or skipped, and no optimizer updates. With ``DistributedDataParallel``, a step is
-        finished when its backward returns.
-        """
-        return None if self.last_outcome is None else self.last_outcome.applied
-
-    @property
     def _timeout(self) -> timedelta:
         """torchft's private attribute, which torchtitan 0.4 reads."""
         return timedelta(milliseconds=self.timeout_ms())
-
-    def report_error(self, e: Exception) -> None:
-        """Report a local failure, so that this group contributes nothing to the current step.
-
-        After ``zero_grad``, the error applies to the step that ``zero_grad`` requested. A ``FloatingPointError`` within
-        a step is treated as non-finite gradients: the batch is dropped instead of being retried.
-        """
-        self._error = self._error or e
-        if self.training_loop.votes.wanted and not self.in_step:
-            self._early_abstention = self._early_abstention or str(e)
-        else:
-            super().report_error(e)
-
-    def errored(self) -> Exception | None:
-        """Return the error reported for this step, or None."""
-        reason = self._loop.core.abstention
-        return None if reason is None else self._error or ManagerError(reason)
 
     def wrap_future(self, fut: Any, default: Any, timeout: timedelta | None = None) -> Any:
         """Wrap ``fut`` in a future that, on an error or timeout, reports the error and completes with ``default``.
@@ -372,22 +296,6 @@ class Manager(NativeManager):
                 return default
 
         return future_timeout(fut, limit).then(take)
-
-    # --- this process's role in the job ---
-
-    def data_rank(self) -> int:
-        """Return this process's rank among the ranks of all groups, for seeding and sharding. A restart keeps it.
-
-        Raises:
-            ValueError: ``NUM_REPLICA_GROUPS`` is not set, or the replica id does not end in the group's index.
-        """
-        settings = self._runtime.settings
-        group, _ = group_in_run(None, None, settings.replica_id)
-        return group * settings.group_world_size + settings.group_rank
-
-    def data_world_size(self) -> int:
-        """Return the number of ranks of all groups, including groups that are down. Raises like ``data_rank``."""
-        return group_in_run(0, None, self.replica_id())[1] * self._runtime.settings.group_world_size
 
     # --- checkpoints of the whole job ---
 
@@ -445,7 +353,7 @@ class Manager(NativeManager):
                 files.check_layout(self.state, Head(step, quorum_id))
             return False
         quorum_id, step = max(complete)
-        self.script_state.register(enabled_scalers())
+        self.script_state.register_found()
         files.load(self.state, Head(step, quorum_id))
         self.restore_head(Head(step, quorum_id), self.positions, self.reader_states)
         logger.info("resuming from the checkpoint of step %d in %s", step, folder)
@@ -505,48 +413,13 @@ class Manager(NativeManager):
             raise ManagerError(
                 "set_rank_local() was called after the first step: call it before training starts"
             )
-        self.ranks.set_local(parts)
+        self.script_state.declared.set_local(parts)
 
     def allow_state_dict_read(self) -> None:
         """Do nothing (torchft compatibility). State is read only at step boundaries, on the training thread."""
 
     def disallow_state_dict_read(self) -> None:
         """Do nothing. See ``allow_state_dict_read``."""
-
-    def batches_committed(self) -> int:
-        """Return the number of contributors, summed over all committed steps of the run."""
-        return self._data.batches
-
-    # --- standard spellings of the native Manager's names, which keep working ---
-
-    def last_commit(self) -> Head:
-        """Return this group's last committed step, with the id of the quorum that committed it. Same as ``head``."""
-        return self.head()
-
-    def restore_commit(
-        self,
-        commit: Head,
-        positions: Mapping[str, int] | None = None,
-        reader_states: Mapping[str, Sequence[Any]] | None = None,
-    ) -> None:
-        """Declare, before the first step, that the state of ``commit`` was loaded from disk. Same as ``restore_head``."""
-        self.restore_head(commit, positions, reader_states)
-
-    def exit_if_requested(self) -> None:
-        """Between two inner steps of DiLoCo, raise ``GracefulExit`` if SIGTERM has arrived. Same as ``leave_if_told``."""
-        self.leave_if_told()
-
-    def decision_log(self) -> list[str]:
-        """Return the recent decisions of this group's rank 0, for debugging. Same as ``story``."""
-        return self.story()
-
-    def uncommitted_steps(self) -> int:
-        """Return how many steps of this process were not committed. Same as ``refusals``."""
-        return self.refusals()
-
-    def require_state_from_peers(self) -> None:
-        """Declare, before the first step, that this group has no usable state of its own. Same as ``rely_on_peers``."""
-        self.rely_on_peers()
 
     # --- unreduced gradients -----------------------------------------------------------------------------------------
 
@@ -588,116 +461,13 @@ class Manager(NativeManager):
         if self.started and not (self._shut or core.catching_up or core.unverified):
             self._runtime.sentinel.whole(core.head)
 
-    # --- overrides of the native Manager -----------------------------------------------------------------------------
 
-    def attach(self, reduction: AttachedReduction) -> None:
-        super().attach(reduction)
-        self.training_loop.coverage.attach(parameter for _, parameter in reduction.held_parameters())
-        if isinstance(reduction, GradientReducer) and reduction.module is not None:
-            self.ranks.add_model(reduction.module, "averaged")
+class _PostponedSaves(StepObserver):
+    def __init__(self, save: Callable[[], None]) -> None:
+        self._save = save
 
-    def start_step(self) -> StepPlan:
-        return self._open_step(OpenedBy.CALL)
-
-    def finish_step(
-        self, scalars: Mapping[str, float] | None = None, positions: Mapping[str, int] | None = None
-    ) -> StepOutcome:
-        notes = self.ranks.notes() | self._same_data.notes() | self._outside.notes()
-        for name, values in self._scalars.items():
-            notes |= {f"sum {name}": sum(map(float, values)), f"count {name}": len(values)}
-        outcome = super().finish_step(with_notes(scalars or {}, notes), positions)
-        if outcome.top_up:
-            return outcome
-        self.training_loop.votes.finished()
-        sums, notes = split_notes(outcome.scalars)
-        self._scalars = {}
-        self.scalar_averages = {
-            name[4:]: total / notes[f"count {name[4:]}"]
-            for name, total in notes.items()
-            if name.startswith("sum ")
-        }
-        if notes:
-            outcome = self.last_outcome = replace(outcome, scalars=sums)
-        if outcome.applied:
-            self._outside.step_committed(notes)
-            self.ranks.step_committed(outcome, notes)
-            self._same_data.step_committed(outcome, notes, self.ranks.averages_everything)
-        return outcome
-
-    def record_or_step(
-        self,
-        optimizers: list[torch.optim.Optimizer],
-        step: Callable[[], Any],
-        container: torch.optim.Optimizer | None = None,
-    ) -> Any:
-        self._outside.before_update()
-        return super().record_or_step(optimizers, step, container)
-
-    def shutdown(self, wait: bool = True) -> None:
-        if not self._shut:
-            self._save_postponed()
-            try:
-                super().shutdown(wait)
-            finally:
-                self.ranks.close(wait)
-                self._pg.shutdown()
-
-    def end(self, reason: str | None) -> None:
-        if not self._shut:
-            super().end(reason)
-            self.ranks.close(wait=False)
-            self._pg.shutdown()
-
-    def _open_step(self, opened_by: OpenedBy, first_quorum_timeout_s: float | None = None) -> StepPlan:
-        self._save_postponed()
-        plan = self._start_step(opened_by is OpenedBy.GRADIENT, first_quorum_timeout_s)
-        self.training_loop.step_began(opened_by)
-        self.ranks.step_begins(opened_by is not OpenedBy.GRADIENT, plan.catching_up or plan.caught_up)
-        # Only errors reported since the step was requested make it fail.
-        early, self._early_abstention = self._early_abstention, None
-        if early is None:
-            self._error = None
-        else:
-            self._loop.core.abstain(early)
-        communicator = self._runtime.communicators.current()
-        if communicator is not None and self._pg.communicator is not communicator:
-            self._pg.install(communicator)
-        return plan
-
-    def _first_start(self) -> None:
-        require_checkpointer(self)
-        scalers = [] if self.windowed else enabled_scalers()
-        self.script_state.register(scalers)
-        if scalers:
-            for model in self.training_loop.models:
-                model.leave_overflows_to_scaler()
-        for model in self.training_loop.models:
-            model.training_starts()
-        self.ranks.start()
-        super()._first_start()
-
-    def _caught_up(self, report: FetchReport) -> None:
-        steps, _ = self._runtime.catch_up.peak
-        if self.script_state.callables and steps == 0:
-            # The callables may load stale optimizer options (TorchTitan caches them at startup), so apply the current
-            # ones.
-            values = report.plan.manifest.values
-            self.state.apply_values(
-                {name: values[name] for name in self.script_state.optimizers if name in values}
-            )
-        super()._caught_up(report)
-
-    def _compare_last_state(self) -> None:
-        # Until a wrapped optimizer has applied its update, the state lags behind the head.
-        if not (self._unapplied and self.script_state.optimizers):
-            super()._compare_last_state()
-
-
-def _default_process_group() -> ProcessGroup:
-    on_gpu = torch.cuda.is_initialized()
-    if dist.is_initialized():
-        on_gpu = torch.cuda.is_available() and dist.get_backend() != "gloo"
-    return ProcessGroupNCCL() if on_gpu else ProcessGroupGloo()
+    def between_steps(self) -> None:
+        self._save()
 
 
 def _timeout_of(argument: timedelta | None) -> timedelta | None:

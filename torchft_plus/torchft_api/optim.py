@@ -7,10 +7,10 @@ from typing import Any, NoReturn
 
 import torch
 
-from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.manager.training.outcome import ManagerError, UnsupportedLoopError
 from torchft_plus.reduce.backward import current_task, untraced
+from torchft_plus.script.loop_checks import IN_BACKWARD
 from torchft_plus.torchft_api.manager import Manager
-from torchft_plus.torchft_api.step_notes import IN_BACKWARD, UnsupportedLoopError
 
 Hook = Callable[..., Any]
 

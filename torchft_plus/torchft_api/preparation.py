@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -15,32 +16,44 @@ from torchft_plus.torchft_api.manager import Manager
 from torchft_plus.torchft_api.optim import Optimizer
 
 
-def prepare(manager: Manager, *objects: Any, accumulate: int = 1) -> Any:
+def prepare(
+    manager: Manager,
+    *objects: Any,
+    accumulate: int = 1,
+    rank_local: Iterable[nn.Module | torch.Tensor] | None = None,
+) -> Any:
     """Make a script's objects fault tolerant, and return them in the same order. One object is returned bare.
 
     A model becomes a ``DistributedDataParallel``, an optimizer an ``Optimizer``, and a training ``DataLoader`` an
-    ``EpochDataLoader``. Any other object with ``state_dict`` and ``load_state_dict``, such as a ``GradScaler``, is
-    registered as plain values and returned unchanged.
+    ``EpochDataLoader``. A learning-rate scheduler, or any other object with ``state_dict`` and ``load_state_dict``, such
+    as a ``GradScaler``, is registered as plain values and returned unchanged.
 
     Example::
 
-        model, optimizer, loader, scaler = prepare(manager, model, optimizer, loader, scaler)
+        model, optimizer, loader, scheduler = prepare(manager, model, optimizer, loader, scheduler, rank_local=[])
 
     Args:
         manager: this rank's Manager, before its first step.
         objects: what training changes or consumes. Do not pass an evaluation loader or a frozen model.
         accumulate: batches per step, for the loaders.
+        rank_local: the modules and tensors that differ between the ranks of a group on purpose, or ``[]`` if there are
+            none. See ``Manager.set_rank_local``. By default the layout is detected.
 
     Raises:
         TypeError: an object is none of these.
     """
+    if rank_local is not None:
+        manager.set_rank_local(rank_local)
     prepared = [_prepare(manager, one, accumulate) for one in objects]
     return prepared[0] if len(prepared) == 1 else tuple(prepared)
 
 
 def _prepare(manager: Manager, thing: Any, accumulate: int) -> Any:
-    if isinstance(thing, DistributedDataParallel | Optimizer | EpochDataLoader | LRScheduler):
-        return thing  # Schedulers are registered with their optimizer.
+    if isinstance(thing, DistributedDataParallel | Optimizer | EpochDataLoader):
+        return thing
+    if isinstance(thing, LRScheduler):
+        manager.script_state.adopt_scheduler(thing)
+        return thing
     if isinstance(thing, nn.Module):
         return DistributedDataParallel(manager, thing)
     if isinstance(thing, torch.optim.Optimizer):

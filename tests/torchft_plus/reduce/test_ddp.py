@@ -17,8 +17,8 @@ from torchft_plus.config.options import Options
 from torchft_plus.manager.manager import Manager
 from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.reduction import Reduction
+from torchft_plus.script.training_loop import WrappedModel
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
-from torchft_plus.torchft_api.training_loop import WrappedModel
 
 
 class PlainManager:

@@ -1,7 +1,5 @@
 """Replicated parameters are compared between the ranks of a group on the TorchTitan path."""
 
-from datetime import timedelta
-
 import pytest
 import torch
 import torch.distributed as dist
@@ -10,9 +8,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import Manager, ProcessGroupGloo
-from torchft_plus.manager.manager import Manager as NativeManager
-from torchft_plus.titan.training.replicas import ReplicaCheck
+from torchft_plus.communicators.backends import backend
+from torchft_plus.manager.settings import Settings
+from torchft_plus.titan.training.manager import TitanManager
+from torchft_plus.titan.training.step_mode import compared_layout
 
 
 def drift(process, lighthouse):
@@ -23,29 +22,28 @@ def drift(process, lighthouse):
         "copy": DTensor.from_local(torch.ones(2), mesh, [Replicate()]),
         "plain": torch.ones(2),
     }
-    manager = Manager(
-        ProcessGroupGloo(),
+    settings = Settings.resolve(
         min_replica_size=1,
-        lighthouse_addr=lighthouse,
+        lighthouse_address=lighthouse,
         replica_id="group",
-        rank=process.rank,
-        world_size=2,
-        store_addr="127.0.0.1",
+        group_rank=process.rank,
+        group_world_size=2,
+        store_host="127.0.0.1",
         store_port=process.port,
-        timeout=timedelta(seconds=30),
+        timeout_ms=30_000,
         digest_every=1,
     )
+    manager = TitanManager(backend("gloo"), settings, 0, 1)
     manager.state.register_tensors("model", lambda: parameters)
     reported = []
     emit = manager.events.emit
     manager.events.emit = lambda kind, **fields: (
         reported.append((fields["step"], fields["items"])) if kind == "divergence" else emit(kind, **fields)
     )
-    check = ReplicaCheck(manager, parameters.items(), True, torch.device("cpu"))
+    manager.ranks.declare(compared_layout(list(parameters.items()), True))
     for step in range(1, 8):
-        NativeManager.start_step(manager)
-        check.step_begins()
-        check.step_finished(NativeManager.finish_step(manager, check.scalars()))
+        manager.start_step()
+        manager.finish_step()
         if step == 3:
             parameters["copy"].to_local().add_(process.rank)
         if step == 5:

@@ -62,6 +62,8 @@ class RefusingManager:
     def __init__(self, refuse: set[int]) -> None:
         self.state = State()
         self.events = SimpleNamespace(emit=lambda kind, **fields: None)
+        self.ranks = SimpleNamespace(declare=lambda layout: None)
+        self._job = SimpleNamespace()
         self.reader_states: dict[str, Any] = {}
         self.positions: dict[str, int] = {}
         self.parameters: list[torch.nn.Parameter] = []

@@ -11,8 +11,8 @@ from torch import nn
 
 from torchft_plus import Optimizer
 from torchft_plus.manager.training.outcome import ManagerError, UnsupportedLoopError
+from torchft_plus.script import loop_checks
 from torchft_plus.state.errors import UnsupportedStateError
-from torchft_plus.torchft_api import loop_checks
 
 
 def rows(step, group):

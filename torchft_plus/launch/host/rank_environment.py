@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from torchft_plus.communicators import backends
 from torchft_plus.config import TITAN, RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
@@ -73,6 +74,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         "NUM_REPLICA_GROUPS": str(run.launch.most_replicas),
         STARTING_GROUPS_VARIABLE: str(run.launch.replicas) if run.launch.is_scalable else "",
     }
+    chosen = run.fault_tolerance.process_group
     return {
         **defaults,
         **base,
@@ -81,6 +83,8 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         "TORCHFT_PLUS_LAUNCHED": "1",
         **sizes,
         **run.fault_tolerance.variables(),
+        # "gloo" is also the default, which must not keep a script on GPUs from NCCL.
+        **({backends.VARIABLE: chosen} if backends.BACKENDS[chosen].needs_gpu else {}),
     }
 
 

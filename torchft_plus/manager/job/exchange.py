@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import time
-from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
 
-from lighthouse.common.addresses import parse_address
 from torchft_plus.communicators.errors import CommunicatorError
+from torchft_plus.manager import group_store
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.reduce.within_group import WithinGroup
 
-_AGENT_NOTICES_S = 1.0
+_AGENT_NOTICES_S = 2.0
 
 
 class GroupExchange:
@@ -39,13 +38,8 @@ class GroupExchange:
             return [value]
         self._calls += 1
         topic, store = f"job {self._calls}", self._connect()
-        # One rank alone may be busy saving.
-        limit_ms = timeout_ms or settings.busy_timeout_ms + self._runtime.timeouts.current.timeout_ms
-        group = WithinGroup(
-            store, settings.group_rank, settings.group_world_size, "", limit_ms, self._check_alive
-        )
         try:
-            values = group.exchange(topic, value)
+            values = self.collectives(timeout_ms).exchange(topic, value)
         except CommunicatorError as error:
             raise ManagerError(str(error)) from error
         # Rank 0 may serve the store, so it must not exit before the others have read.
@@ -56,12 +50,18 @@ class GroupExchange:
             store.wait([f"{topic}/read/{rank}" for rank in range(1, settings.group_world_size)])
         return values
 
+    def collectives(self, timeout_ms: int | None = None) -> WithinGroup:
+        """Return new collectives on the group's store, whose waits have the limit of an exchange."""
+        settings = self._runtime.settings
+        # One rank alone may be busy saving.
+        limit_ms = timeout_ms or settings.busy_timeout_ms + self._runtime.timeouts.current.timeout_ms
+        rank, ranks = settings.group_rank, settings.group_world_size
+        return WithinGroup(self._connect(), rank, ranks, settings.bind_host, limit_ms, self._check_alive)
+
     def _connect(self) -> dist.Store:
         if self._store is None:
             settings = self._runtime.settings
-            host, port = parse_address(settings.store_address)
-            timeout = timedelta(milliseconds=self._runtime.timeouts.current.timeout_ms)
-            store = dist.TCPStore(host, port, is_master=False, timeout=timeout)
+            store = group_store.connect(settings)
             # The store may outlive a restart of the group. The leader's address is new each time.
             self._store = dist.PrefixStore(
                 f"{settings.leader_key}/{store.get(settings.leader_key).decode()}", store

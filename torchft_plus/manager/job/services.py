@@ -18,6 +18,7 @@ from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSa
 from torchft_plus.manager.job.exchange import GroupExchange
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.meetings import Meetings
+from torchft_plus.manager.job.notes import Notes
 from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.runtime import Runtime
@@ -60,7 +61,8 @@ class JobServices:
         self._manager, self._runtime, self._is_busy = manager, runtime, is_busy
         self.role = Role(runtime.settings.replica_id)
         self.held_values = HeldValues()
-        self._exchange = GroupExchange(runtime)
+        self.notes = Notes()
+        self.group = GroupExchange(runtime)
         self._meetings = Meetings(runtime.settings, runtime.timeouts, self.role, self.emit)
         self.checkpoints = Checkpoints(self, self.role, self._meetings)
         self.script_writes_output = True
@@ -143,7 +145,7 @@ class JobServices:
 
     def exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]:
         """Return the JSON values of all ranks of this group. See ``GroupExchange``."""
-        return self._exchange(value, timeout_ms)
+        return self.group(value, timeout_ms)
 
     def from_leader(self, decide: Callable[[], Any]) -> Any:
         """Run ``decide`` on rank 0, and return its JSON result on all ranks, which also learn who is the writer."""
@@ -224,7 +226,7 @@ class JobServices:
     def left(self) -> None:
         """Call before the Manager closes its event log."""
         self._left = True
-        self._exchange.agent_runs = False
+        self.group.agent_runs = False
         if not self.finished:
             self._meetings.close(script_ended=False)
 

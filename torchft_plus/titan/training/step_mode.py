@@ -8,10 +8,13 @@ from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
+from torch.distributed.tensor import DTensor
 
 from lighthouse.common.messages import Head
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.manager.job.ranks import Layout
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.sentinel.ranks import Copy, replicas_of
 from torchft_plus.state.joiner.collective import CheckedContainer
 from torchft_plus.titan.seam import gradient_reducer
 from torchft_plus.titan.training.context import Context
@@ -21,7 +24,6 @@ from torchft_plus.titan.training.gradients import lay_out_gradient
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.reader import ShareReader
-from torchft_plus.titan.training.replicas import ReplicaCheck
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
 from torchft_plus.titan.training.state import TrainingState
 
@@ -98,6 +100,18 @@ class StepMode(Protocol):
         ...
 
 
+def compared_layout(parameters: Sequence[tuple[str, torch.Tensor]], plain_are_replicated: bool) -> Layout:
+    """Return a layout that averages nothing, and warns if the copies that HSDP, DDP or TP keep within a group differ."""
+    plain_peers = "all" if plain_are_replicated else ""
+    return Layout(
+        copies=[
+            Copy(name, tensor, peers, strict=False)
+            for name, tensor in parameters
+            if (peers := replicas_of(tensor) if isinstance(tensor, DTensor) else plain_peers)
+        ]
+    )
+
+
 class GradientSteps:
     """The ``StepMode`` that averages gradients and commits every step. A refused step changes nothing.
 
@@ -119,7 +133,6 @@ class GradientSteps:
         self.shares: int = context.share.size
         self._options = context.plugin.fault_tolerance.batching
         self._budget: TokenBudget | None = None
-        self._replicas: ReplicaCheck
         self._schedule_steps = 1
         """The number of scheduler steps for the committed step."""
 
@@ -146,7 +159,7 @@ class GradientSteps:
         manager.state.register_values("titan", self._state.get, self._state.set)
         manager.attach(gradient_reducer(parameters, port.gradients_change_late(), manager.wire_options()))
         only_replicates = 1 < port.layout.dp_replicate == dist.get_world_size()
-        self._replicas = ReplicaCheck(manager, parameters, only_replicates, port.device)
+        manager.ranks.declare(compared_layout(parameters, only_replicates))
         self._experts.join(manager, port.optimizers)
         manager.state.steps_are_collective = container_may_be_collective(port.optimizers)
         self._join_data()
@@ -164,7 +177,6 @@ class GradientSteps:
         self._outcome = None
         plan = self._start_step()
         self._catching_up = plan.catching_up
-        self._replicas.step_begins()
         if plan.caught_up:
             self._head = manager.head()
         self.metrics.started(plan.catching_up, time.monotonic())
@@ -209,7 +221,6 @@ class GradientSteps:
                 " call of engine.forward_backward."
             )
         outcome = self._outcome = self._finish_step()
-        self._replicas.step_finished(outcome)
         if not outcome.refused:
             # A group whose replay was rejected in this step has nothing to validate or save.
             self._head, self._catching_up = outcome.head, outcome.catching_up
@@ -231,7 +242,7 @@ class GradientSteps:
 
     def _scalars(self, batches: Sequence[Batch], positions: Mapping[str, int]) -> dict[str, float]:
         tokens = float(self._context.tokens_of(batches))
-        return self.metrics.with_report({"tokens": tokens}, positions) | self._replicas.scalars()
+        return self.metrics.with_report({"tokens": tokens}, positions)
 
     def _add_tokens(self, tokens: int, step: int) -> None:
         """Add to the token count. With a token budget, also move torchtitan's final step to match the tokens left."""

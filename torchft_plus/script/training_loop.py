@@ -21,13 +21,15 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan, UnsupportedLoopError
 from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.recorded import RecordedOperations
+from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.script.coverage import Coverage
-from torchft_plus.torchft_api.loop_checks import UpdatesInBackward
-from torchft_plus.torchft_api.step_votes import OpenedBy, StepVotes
+from torchft_plus.script.loop_checks import UpdatesInBackward
+from torchft_plus.script.step_votes import OpenedBy, StepVotes
 
 
 class WrappedModel(Protocol):
@@ -58,12 +60,12 @@ class WrappedModel(Protocol):
         ...
 
 
-class TrainingLoop:
+class TrainingLoop(StepObserver):
     """Open and finish a Manager's steps on behalf of its wrapped models and optimizers.
 
     Args:
         manager: the Manager that runs the steps.
-        open_step: starts a step, and calls ``step_began``.
+        start_step: starts a step. Its argument says whether a backward is running.
         recorded: the script's own ``allreduce`` calls.
         max_retries: how many consecutive steps may be lost, or None for no limit.
     """
@@ -71,12 +73,14 @@ class TrainingLoop:
     def __init__(
         self,
         manager: Manager,
-        open_step: Callable[[OpenedBy], StepPlan],
+        start_step: Callable[[bool], StepPlan],
         recorded: RecordedOperations,
         max_retries: int | None,
     ) -> None:
         self._manager = manager
-        self._open_step = open_step
+        self._start_step = start_step
+        self._opening = OpenedBy.CALL
+        """What opens the step that is beginning. It is CALL except within ``_open_step``."""
         self._recorded = recorded
         self._max_retries = max_retries
         self.models: list[WrappedModel] = []
@@ -90,12 +94,21 @@ class TrainingLoop:
         self._refused_in_a_row = 0
         self._parameter_counts: dict[int, int] = {}
 
-    def step_began(self, opened_by: OpenedBy) -> None:
-        """Reset the per-step state."""
+    def attached(self, reduction: AttachedReduction) -> None:
+        self.coverage.attach(parameter for _, parameter in reduction.held_parameters())
+
+    def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
+        opened_by = self._opening
         self._overtaken = self._early is not None and opened_by is OpenedBy.CALL and bool(self.models)
         self._early = None
         self.votes.opens(opened_by)
         self.coverage.begin()
+
+    def step_finished(self, outcome: StepOutcome) -> None:
+        self.votes.finished()
+
+    def has_requested_step(self) -> bool:
+        return self.votes.wanted
 
     def open_wanted_step(self) -> None:
         """Start the step that ``zero_grad`` has asked for, if there is one."""
@@ -234,6 +247,13 @@ class TrainingLoop:
             self._refuse_unregistered_of(parameters)
 
     # --- internals ---------------------------------------------------------------------------------------------------
+
+    def _open_step(self, opened_by: OpenedBy) -> None:
+        self._opening = opened_by
+        try:
+            self._start_step(opened_by is OpenedBy.GRADIENT)
+        finally:
+            self._opening = OpenedBy.CALL
 
     def _discard_vote(self) -> None:
         """Discard an outcome that the script never asked for, because it is dropping the gradients."""

@@ -13,15 +13,20 @@ from types import FrameType
 
 import torch
 
+from torchft_plus.manager.job.notes import against_first
+from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.manager.training.outcome import StepOutcome, UnsupportedLoopError
 from torchft_plus.reduce.backward import at_end_of_task, untraced
 from torchft_plus.reduce.fingerprints import content, of_gradients, read
 from torchft_plus.reduce.local_tensors import local_part
-from torchft_plus.torchft_api.step_notes import IN_BACKWARD, UnsupportedLoopError, against_first
 
 logger = logging.getLogger(__name__)
 
+IN_BACKWARD = (
+    "in a gradient hook, where the gradient is not averaged yet and the step may still be refused: remove the hook "
+    "(register_post_accumulate_grad_hook), and call optimizer.step() after loss.backward()"
+)
 BY_TOKENS = (
     "To normalise by the tokens of all groups, divide the summed loss by this group's own tokens and call "
     "manager.set_weight(tokens) before the backward"
@@ -57,13 +62,18 @@ class UpdatesInBackward:
                 raise UnsupportedLoopError(f"parameter {name!r} was updated {IN_BACKWARD}")
 
 
-class SameData:
-    """Warns once if two groups, or all ranks of each group, have identical first gradients."""
+class SameData(StepObserver):
+    """Warns once if two groups, or all ranks of each group, have identical first gradients.
 
-    def __init__(self, manager: Manager, rank: int, ranks: int) -> None:
-        self._manager = manager
-        self._rank, self._ranks = rank, ranks
-        self._groups_due, self._ranks_due = rank == 0, ranks > 1
+    Args:
+        manager: this rank's Manager.
+        plain_replicas: returns whether only the Manager combines the ranks' gradients.
+    """
+
+    def __init__(self, manager: Manager, plain_replicas: Callable[[], bool]) -> None:
+        self._manager, self._plain_replicas = manager, plain_replicas
+        self._rank, self._ranks = manager.ranks.rank, manager.ranks.size
+        self._groups_due, self._ranks_due = self._rank == 0, self._ranks > 1
         self._own = ""
 
     def notes(self) -> dict[str, float]:
@@ -83,13 +93,11 @@ class SameData:
             notes["gradients"] = against_first(fingerprint, self._rank, self._ranks)
         return notes
 
-    def step_committed(
-        self, outcome: StepOutcome, notes: Mapping[str, float], plain_replicas: Callable[[], bool]
-    ) -> None:
-        """Warn if the notes show shared data. ``plain_replicas`` returns whether only the Manager combines the ranks' gradients."""
+    def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
+        """Warn if the notes show shared data."""
         if not self._own or not outcome.contributed:
             return
-        if self._ranks_due and self._rank == 0 and notes.get("gradients") == 0 and plain_replicas():
+        if self._ranks_due and self._rank == 0 and notes.get("gradients") == 0 and self._plain_replicas():
             self._warn(
                 "the ranks of this group have identical gradients, so they read the same data: give each rank its own "
                 "samples, as CommittedDataLoader and DistributedSampler do"
@@ -118,7 +126,7 @@ class _Reduced:
     gradients: tuple[float, int]
 
 
-class OutsideReductions:
+class OutsideReductions(StepObserver):
     """A reduction outside a step is not exchanged. That is refused where it would change the training.
 
     A script that only logs the result trains correctly and gets a warning. If the gradients change between such a reduction
@@ -176,7 +184,7 @@ class OutsideReductions:
         notes, self._notes, self._pending = self._notes, {}, None
         return notes
 
-    def step_committed(self, notes: Mapping[str, float]) -> None:
+    def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         """Raise UnsupportedLoopError if the groups applied different gradients in the previous step."""
         if self._line and sum(name.startswith("update ") for name in notes) > 1:
             raise _refusal(self._line, "comes after the backward has ended the step")

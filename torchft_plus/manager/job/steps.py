@@ -3,18 +3,38 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
 import numpy as np
 import torch
 import xxhash
 
 from lighthouse.common.messages import Head
-from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.outcome import UnsupportedLoopError
+from torchft_plus.manager.training.outcome import StepOutcome, StepPlan, UnsupportedLoopError
 
 
-def iterate_steps(manager: Manager, stop: int | None, start: int, reseed: bool) -> Iterator[int]:
+class Stepping(Protocol):
+    """What the iterator needs from the Manager."""
+
+    started: bool
+    in_step: bool
+    windowed: bool
+    last_outcome: StepOutcome | None
+
+    @property
+    def positions(self) -> dict[str, int]: ...
+    @property
+    def reader_states(self) -> dict[str, list[Any]]: ...
+    def current_step(self) -> int: ...
+    def replica_id(self) -> str: ...
+    def start_step(self) -> StepPlan: ...
+    def restore_head(
+        self, head: Head, positions: Mapping[str, int], reader_states: Mapping[str, Sequence[Any]]
+    ) -> None: ...
+
+
+def iterate_steps(manager: Stepping, stop: int | None, start: int, reseed: bool) -> Iterator[int]:
     """See ``Manager.steps``."""
     if manager.windowed:
         raise UnsupportedLoopError(

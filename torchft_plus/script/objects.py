@@ -12,13 +12,19 @@ from weakref import WeakSet
 
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 
+from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.process.heap import instances_of
 from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.script.holdings import Declarations
 from torchft_plus.script.schedulers import register_schedulers
+from torchft_plus.script.stock_titan import require_checkpointer
+from torchft_plus.script.training_loop import WrappedModel
+from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.joiner.fsdp import reshard_all
 
 logger = logging.getLogger(__name__)
@@ -28,11 +34,18 @@ SaveState = Callable[[], Any]
 _claimed_scalers: WeakSet[torch.amp.GradScaler] = WeakSet()
 
 
-class ScriptState:
-    """Collects the script's state, and registers it at the first step, when everything that it refers to exists."""
+class ScriptState(StepObserver):
+    """Collects the script's state, and registers it at the first step, when everything that it refers to exists.
 
-    def __init__(self, manager: Manager) -> None:
-        self._manager = manager
+    Args:
+        manager: this rank's Manager.
+        wrapped: the wrapped models, to which their wrappers add themselves.
+    """
+
+    def __init__(self, manager: Manager, wrapped: Sequence[WrappedModel]) -> None:
+        self._manager, self._wrapped = manager, wrapped
+        self.declared = Declarations()
+        self._schedulers: list[LRScheduler] = []
         self.callables: dict[str, tuple[LoadState, SaveState]] = {}
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self._wrappers: list[torch.optim.Optimizer] = []
@@ -75,6 +88,46 @@ class ScriptState:
         self.optimizers[_first_free(name, {*self.optimizers, *self._names})] = optimizer
         self._wrappers += wrappers
 
+    def adopt_scheduler(self, scheduler: LRScheduler) -> None:
+        """Add a scheduler that the script has declared."""
+        if self._manager.started and not (self._manager.windowed or self._manager.state.holds(scheduler)):
+            logger.warning(
+                "this %s was prepared after the first step, so a restarted group will not receive its state: create it "
+                "before training starts",
+                type(scheduler).__name__,
+            )
+        self._schedulers.append(scheduler)
+
+    def parameters(self) -> list[torch.Tensor]:
+        """Return the parameters of the wrapped optimizers."""
+        groups = (group for optimizer in self.optimizers.values() for group in optimizer.param_groups)
+        return [parameter for group in groups for parameter in group["params"]]
+
+    def first_start(self) -> None:
+        require_checkpointer(self._manager)
+        scales_loss = self.register_found()
+        for model in self._wrapped:
+            if scales_loss:
+                model.leave_overflows_to_scaler()
+            model.training_starts()
+
+    def caught_up(self, report: FetchReport, replayed_steps: int) -> None:
+        if self.callables and replayed_steps == 0:
+            # The callables may load stale optimizer options (TorchTitan caches them at startup), so apply the current ones.
+            values = report.plan.manifest.values
+            self._manager.state.apply_values(
+                {name: values[name] for name in self.optimizers if name in values}
+            )
+
+    def applies_updates(self) -> bool:
+        return bool(self.optimizers)
+
+    def register_found(self) -> bool:
+        """Search for the process's scalers, and call ``register``. Return whether there is one."""
+        scalers = [] if self._manager.windowed else enabled_scalers()
+        self.register(scalers)
+        return bool(scalers)
+
     def register(self, scalers: Sequence[torch.amp.GradScaler]) -> None:
         """Register the collected state, the schedulers, the scaler, and any optimizer parameters that are not registered yet.
 
@@ -102,14 +155,8 @@ class ScriptState:
             return
         self._register_models()
         self._register_scaler(scalers)
-        register_schedulers(state, [*state.optimizers(), *self._wrappers])
-        parameters = [
-            parameter
-            for optimizer in self.optimizers.values()
-            for group in optimizer.param_groups
-            for parameter in group["params"]
-        ]
-        named = [(f"{index}", parameter) for index, parameter in enumerate(parameters)]
+        register_schedulers(state, [*state.optimizers(), *self._wrappers], self._schedulers)
+        named = [(f"{index}", parameter) for index, parameter in enumerate(self.parameters())]
         missing = set(state.missing(named))
         held = {name: parameter for name, parameter in named if name in missing}
         if held:

@@ -1,3 +1,0 @@
-from torchft_plus.manager.job.held_values import HeldValues
-
-__all__ = ["HeldValues"]

@@ -1,0 +1,55 @@
+"""The points at which a front end takes part in the Manager's steps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.reduce.reduction import AttachedReduction
+from torchft_plus.state.joiner.fetch import FetchReport
+
+
+class StepObserver:
+    """Follows the steps of one rank, on its training thread. Each method does nothing by default.
+
+    The Manager calls its observers in a fixed order. It must be the same on all ranks, because a method may be a collective.
+    """
+
+    def attached(self, reduction: AttachedReduction) -> None:
+        """Called before the first step, when ``reduction`` has become part of every step."""
+
+    def between_steps(self) -> None:
+        """Called before a step begins and before ``shutdown``, when the script has applied the last step."""
+
+    def first_start(self) -> None:
+        """Called before this rank reports that it is ready. This is the last chance to register state."""
+
+    def caught_up(self, report: FetchReport, replayed_steps: int) -> None:
+        """Called when this group has loaded the state that it fetched, before ``step_begins``."""
+
+    def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
+        """Called when a step has begun. ``at_boundary`` is False within a backward, where the state may have changed."""
+
+    def notes(self) -> Mapping[str, float]:
+        """Return the numbers that this rank sends with the step. They are summed over the ranks of all contributors."""
+        return {}
+
+    def step_finished(self, outcome: StepOutcome) -> None:
+        """Called when a step has ended, whatever its outcome, before any ``step_committed``."""
+
+    def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
+        """Called before a step is applied, with the sums of all observers' notes. They are equal on every rank of the job."""
+
+    def before_update(self) -> None:
+        """Called just before an optimizer applies or records a step."""
+
+    def close(self, wait: bool) -> None:
+        """Called when the Manager has left the run. With ``wait``, slower ranks may get a moment to finish."""
+
+    def has_requested_step(self) -> bool:
+        """Return whether the script has asked for a step that has not begun. An error then applies to that step."""
+        return False
+
+    def applies_updates(self) -> bool:
+        """Return whether every update goes through ``record_or_step``, so that the state lags behind a commit until then."""
+        return False
