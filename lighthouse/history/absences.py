@@ -150,7 +150,7 @@ class Absences:
             self._ending.add(group)
         elif (injected := injected_kind(event)) and injected.effect != "passes":
             self._fail(event, f"{event.text('target')} {injected.participle}", runs_on=False)
-        elif kind == "exit" and event.fields.get("first"):
+        elif kind == "killing" or (kind == "exit" and event.fields.get("first")):
             self._exit(event, group)
         elif kind == "host" and group != event.replica_id and group not in self._ending:
             self._lose_host(event, group)
@@ -178,11 +178,13 @@ class Absences:
         """Attach an exit to the incarnation's open failure, replacing a less specific cause, or start a new failure."""
         how = event.text("signal") or f"exit status {event.integer('status')}"
         what, timeline = f"{group}.{event.integer('rank')} died ({how})", self._open(group)
+        if event.kind == "killing":
+            what = f"{group} was killed by the launcher"
         if timeline is None or timeline.has("restarted") or timeline.busy:
             self._fail(event, what, runs_on=False)
         elif timeline.runs_on:
             timeline.failure.what = what
-        self._timelines[group].failure.message = event.text("last_line")
+        self._timelines[group].failure.message = event.text("last_line") or event.text("reason")
 
     def _crash(self, event: Event, group: str) -> None:
         """Without a launcher, the ranks' own events stand in for ``exit``. The first rank to fail is the cause."""

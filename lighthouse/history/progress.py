@@ -50,6 +50,8 @@ class ReplicaProgress:
     """The highest applied step to which any of its incarnations has contributed."""
     done: bool | None = None
     """The script of the current incarnation finished (True), or was asked to leave (False)."""
+    exiting: bool = False
+    """Whether ``done`` was logged during an exception or at exit, so that only the exit status can confirm it."""
     status: int = 0
     """The exit status that a rank of the current incarnation has announced; the others only follow it."""
     exited: bool = False
@@ -149,6 +151,7 @@ class RunProgress:
             case "end":
                 replica.step, replica.done = event.integer("step"), bool(event.fields.get("done"))
                 self.step, replica.exited = max(self.step, replica.step), True
+                replica.exiting = bool(event.fields.get("exiting", True))
             case "fatal" | "crashed":
                 if event.kind == "fatal" or not replica.lives:
                     replica.status = replica.status or event.integer("status")
@@ -210,7 +213,7 @@ class RunProgress:
             replica.lives += 1
             replica.incarnation = event.text("incarnation")
             replica.committed, replica.done, replica.status = False, None, 0
-        elif (event.kind == "exit" and event.fields.get("first")) or event.kind == "host":
+        elif (event.kind == "exit" and event.fields.get("first")) or event.kind in ("host", "killing"):
             replica.state = Activity.RESTARTING
         elif (injected := injected_kind(event)) and injected.effect == "freezes":
             replica.state = Activity.FROZEN

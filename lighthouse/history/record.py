@@ -9,6 +9,7 @@ from lighthouse.history.absences import KEPT, Absences
 from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind, is_crash_while_leaving
+from lighthouse.history.output import Output
 from lighthouse.history.saves import Saves
 from lighthouse.history.shares import OwnShares
 from lighthouse.history.stack_text import REQUESTED, Finding, finding_of
@@ -54,6 +55,7 @@ class RunRecord:
         self.workers = WorkerRecords()
         self.shares = OwnShares()
         self.saves = Saves()
+        self.output = Output()
         self.incidents: dict[str, Incident] = {}
         self.hangs: deque[Finding] = deque(maxlen=KEPT)
         """The odd one out of each collection of stacks that no operator has asked for."""
@@ -112,6 +114,7 @@ class RunRecord:
         self.digests.add(event)
         self.shares.add(event)
         self.saves.add(event)
+        self.output.add(event)
         self._follow_survivors(event)
         self._follow_leavers(event)
         if event.kind == "chaos":
@@ -132,6 +135,12 @@ class RunRecord:
                 self._resume(event.integer("base_step"))
             case "fatal":
                 self.fatal_messages[event.integer("status")] = event.text("reason")
+            case "exit" if event.fields.get("first") and event.text("last_line"):
+                self.fatal_messages.setdefault(event.integer("status"), event.text("last_line"))
+            case "killing" if event.text("cause") == "unfinished":
+                self._count(
+                    replace(event, kind="unfinished"), f"{event.subject} was killed: {event.text('reason')}"
+                )
             case "took_over":
                 self._count(
                     event, f"{event.replica_id} took over as the writer from {event.text('previous')}"

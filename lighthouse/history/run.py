@@ -5,6 +5,7 @@ from __future__ import annotations
 from lighthouse.common.event_schema import FORMAT
 from lighthouse.history.charts import Charts
 from lighthouse.history.event import Event
+from lighthouse.history.output import writer_failed
 from lighthouse.history.progress import ReplicaProgress, RunProgress
 from lighthouse.history.record import RunRecord
 from lighthouse.history.summary import BY_TRAINER, End, Summary, summarise
@@ -79,7 +80,13 @@ class RunHistory:
     def end(self) -> End | None:
         """Return how the run ended according to its events, or None if it is still running."""
         if (over := self.over) is not None:
-            return End(bool(over.fields.get("finished")), over.text("reason"), over.integer("status"))
+            return End(
+                bool(over.fields.get("finished")),
+                over.text("reason"),
+                over.integer("status"),
+                over.text("abandoned"),
+                over.text("lost_output"),
+            )
         if self.record.has_launcher:
             return None
         # Without a launcher a run has finished when a script has, and no step has followed.
@@ -87,7 +94,9 @@ class RunHistory:
         if any(
             one.done and not one.failed and one.step >= self.record.step for one in progress.replicas.values()
         ):
-            return End(True, "the training script finished")
+            writer = progress.replicas.get(self.record.output.writer)
+            lost = writer_failed(writer.replica_id) if writer is not None and writer.failed else ""
+            return End(True, "the training script finished", lost_output=lost)
         if not progress.all_exited:
             return None
         failed = [one for one in progress.replicas.values() if one.failed]

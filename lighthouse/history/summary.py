@@ -44,18 +44,23 @@ _RESERVATIONS = {
     "nonfinite": "batches were lost",
     "not_compared": "not all of the state was compared",
     "samples_lost": "samples may have been lost or repeated",
+    "unfinished": "scripts were killed before their end",
     "crashed": "ranks crashed while leaving",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """How a run ended. ``finished`` means that at least one group completed training, and none was abandoned."""
+    """How a run ended. ``finished`` means that at least one group completed training."""
 
     finished: bool
     reason: str
     status: int = 0
     """The ``exit_status`` of the trainer that ended the run, if one did."""
+    abandoned: str = ""
+    """The groups that were given up in a run that finished, separated by commas."""
+    lost_output: str = ""
+    """Why the output of a run that finished may be missing."""
 
 
 @dataclass(slots=True)
@@ -97,6 +102,9 @@ class Summary:
     """The ``state`` and number of ``restarts`` of each worker."""
     reservations: list[str] = field(default_factory=list[str])
     """Caveats that prevent the verdict "all promises kept", even if the exit status is 0."""
+    abandoned: str = ""
+    lost_output: str = ""
+    """These two are as in ``End``."""
     hangs: list[Finding] = field(default_factory=list[Finding])
     """Where a rank was each time that a step was overdue, or that a live group was evicted."""
 
@@ -134,6 +142,8 @@ def summarise(
         exit_code=0,
         finished=end.finished,
         reason=record.fatal_messages.get(end.status, end.reason) if end.status else end.reason,
+        abandoned=end.abandoned,
+        lost_output=end.lost_output,
         steps=record.step,
         steps_wanted=steps_wanted,
         loss=loss_of(record.last_commit) if record.last_commit is not None else None,
@@ -178,6 +188,7 @@ def _with_cause(stall: Stall, stragglers: Stragglers) -> Stall:
 def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     kinds = {incident.kind for incident in summary.incidents}
     found = [text for kind, text in _RESERVATIONS.items() if kind in kinds] + record.saves.reservations()
+    found += record.output.reservations()
     if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
         found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was detected")
     found += [f"{name} kept the others waiting for {s:.1f} s" for name, s in summary.stragglers.items()]
@@ -197,7 +208,9 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
 def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:
     if end.status:
         return BY_TRAINER.get(end.status, ExitCode.NOT_FINISHED)
-    if not summary.finished:
+    if end.lost_output:
+        return ExitCode.NOT_SAVED
+    if not summary.finished or end.abandoned:
         return ExitCode.NOT_FINISHED
     differ = any(divergence.outcome != "heal" for divergence in summary.divergences)
     if not summary.digests.good or summary.forked_steps or differ:

@@ -26,10 +26,13 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     of = f" of {summary.steps_wanted}" if summary.steps_wanted is not None else ""
     loss = f", loss {summary.loss:.4f}" if summary.loss is not None else ""
     unfinished = "so far" if not is_over else "NOT FINISHED" if with_verdict else "ended"
-    state = "finished" if is_over and summary.finished else f"{unfinished} ({summary.reason})"
+    state = (
+        "finished" if is_over and summary.finished else f"{unfinished} ({summary.reason.removesuffix('.')})"
+    )
     unit = _unit(summary)
     inner = f" ({summary.steps * summary.steps_per_commit} inner steps)" if unit == "sync" else ""
     lines = [f"Run {state}: {summary.steps}{of} {unit}s committed{inner}{loss}, {summary.seconds:.1f} s."]
+    lines += [f"THE OUTPUT MAY BE MISSING: {summary.lost_output}."] * bool(summary.lost_output)
     lines += [f"TOTAL LOSS: {text.removeprefix('total loss: ')}." for text in summary.total_losses]
     if len(summary.failures) <= _IN_FULL:
         for number, failure in enumerate(summary.failures, 1):
@@ -53,11 +56,7 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     for divergence in summary.divergences:
         lines += _divergence_lines(divergence, unit)
     lines.append(_digest_line(summary.digests, unit))
-    return (
-        [*lines, _verdict_line(summary.exit_code, summary.reservations)]
-        if is_over and with_verdict
-        else lines
-    )
+    return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
 
 
 def _unit(summary: Summary) -> str:
@@ -167,19 +166,24 @@ def _digest_line(digests: DigestVerdict, unit: str) -> str:
     return "Digests: no comparison was logged (set fault_tolerance.digest_every to log them)."
 
 
-def _verdict_line(exit_code: int, reservations: Sequence[str]) -> str:
+def _verdict_line(summary: Summary) -> str:
+    exit_code, reservations = summary.exit_code, summary.reservations
     verdicts = {
         ExitCode.GOOD: f"the run finished, but {'; '.join(reservations)}"
         if reservations
         else "all promises kept",
-        ExitCode.NOT_FINISHED: "the run did not finish",
+        ExitCode.NOT_FINISHED: f"the run finished, but the launcher gave up on {summary.abandoned}"
+        if summary.abandoned
+        else "the run did not finish",
         ExitCode.REFUSED: "the trainer rejected its configuration",
         ExitCode.REPLICAS_DIFFER: "the replicas could not be verified as equal",
         ExitCode.STEPS_LOST: "steps were lost",
         ExitCode.DIVERGED: "the replicas differ, and no majority identifies the correct state",
         ExitCode.NOT_FINITE: "all groups had non-finite gradients",
         ExitCode.OUT_OF_DATA: "the data ran out before the last step",
-        ExitCode.NOT_SAVED: "the last checkpoint was not written",
+        ExitCode.NOT_SAVED: f"the output may be missing, because {summary.lost_output}"
+        if summary.lost_output
+        else "the last checkpoint was not written",
     }
     known = {int(code): text for code, text in verdicts.items()}
     return f"Exit status {exit_code}: {known.get(exit_code, 'ended by a signal')}."

@@ -127,7 +127,7 @@ class Timeline:
         return self.failure.after(name) is not None
 
     def _of_launcher(self, event: Event) -> None:
-        if event.kind == "exit" and event.fields.get("first"):
+        if (event.kind == "exit" and event.fields.get("first")) or event.kind == "killing":
             self._exited = event.text("incarnation")
             self._mark("detected", event)
         elif event.kind == "host":

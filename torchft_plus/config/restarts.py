@@ -22,6 +22,8 @@ class RestartOptions:
     """Whether a standby builds and warms up its model ("full"), or waits before it allocates one ("none")."""
     max_restarts: int = number(3, 0)
     """Stop restarting a group after this many consecutive restarts in which it contributed to no new step."""
+    finish_timeout_s: float = number(14_400.0, 0, above=True)
+    """Seconds that a script may take after its last step, for example to save, evaluate or upload."""
     max_failed_audits: int = number(2, 1)
     """A host whose group has failed this many audits is excluded permanently."""
     restart_delay_ms: int = number(100, 0)

@@ -29,6 +29,7 @@ from torchft_plus.config import RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.launch.backends.choice import make_fleet
 from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
+from torchft_plus.launch.finish_watch import FinishWatch
 from torchft_plus.launch.fleet import Arrival
 from torchft_plus.launch.handover import read_handover, write_handover
 from torchft_plus.launch.host_checks import HostChecks
@@ -181,6 +182,7 @@ class Supervisor:
         self._stacks = StackCollector(
             self._fleet, self._incarnations, history.progress, self._log, run.launch.ranks_per_host
         )
+        self._finish = FinishWatch(history, run.commits, run.launch.restarts.finish_timeout_s)
         self._slow_watch = SlowWatch(run.launch.restarts.slow_after_s)
         self._checks = HostChecks(
             run.launch.restarts, self._fleet, self._incarnations, self._log, self._decide
@@ -252,7 +254,7 @@ class Supervisor:
     def _judge(self, number: int) -> Summary:
         """Log the end of the run and return its summary. ``number`` is the signal that ended it, or 0."""
         assert self._end is not None
-        end = self._end
+        end = self._finish.judge(self._end, self._policy.groups)
         if end.finished and not self._history.progress.step:
             end = End(False, "the program ended without a committed step: does it create a Manager?")
         if self._leaves_ranks:
@@ -289,8 +291,9 @@ class Supervisor:
                 return
             self._hosts.watch_silent(self._fleet.silences(now_s), self._history.progress, now_s)
             self._watch_incarnations(now_s)
-            if warning := self._start_watch.warning(now_s):
-                self._observer.say(warning)
+            for text in (self._start_watch.warning(now_s), self._finish.notice(self._policy.groups, now_s)):
+                if text:
+                    self._observer.say(text)
             self._workers.tick(now_s)
             self._inject(now_s)
             self._checks.tick(now_s)
@@ -347,6 +350,8 @@ class Supervisor:
                 self._incarnations.update(host, state)
         if self._end is not None:
             return
+        for change in self._finish.poll(self._incarnations.current):
+            self._decide(change, now_s)
         for host in updates.added:
             self._log.emit("host", host=host, state="added")
             self._decide(HostAdded(host), now_s)
@@ -437,6 +442,10 @@ class Supervisor:
                     self._checks.begin(host, now_s)
                 case Say(text):
                     self._observer.say(text)
+                case Emit("killing", fields):
+                    target = incarnations.current[fields["replica_id"]]
+                    target.failed = True  # This event names the cause, so the exits that follow do not.
+                    self._log.emit("killing", **fields, incarnation=target.id)
                 case Emit(kind, fields):
                     self._log.emit(kind, **fields)
                     if kind == "moved":
@@ -549,6 +558,8 @@ class Supervisor:
     def _is_done(self, incarnation: Incarnation) -> bool:
         """Return whether an exit with status 0 means that the group finished its work, rather than that it was made to leave."""
         replica, steps = self._history.progress.replicas[incarnation.replica_id], self._run.commits
+        if self._finish.has_completed(incarnation):
+            return True
         if steps is not None:
             return replica.step >= steps
         return not (incarnation.made_to_leave or incarnation.stop_requested) and replica.done is not False

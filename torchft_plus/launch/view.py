@@ -46,6 +46,10 @@ def message_of(event: Event, unit: str = "step") -> str | None:
             return f"injected: {event.text('action')} {event.text('target')}{at}"
         case "exit":
             return _exit_message(event)
+        case "killing":
+            return f"{event.subject} is killed: {event.text('reason')}"
+        case "took_over":
+            return f"{who} takes over the job's output from {event.text('previous')}"
         case "spawn" if event.integer("life", 1) > 1:
             how = _STARTS.get(event.text("start"), "is restarted")
             return f"{event.subject} {how} (incarnation {event.integer('life')})"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -875,7 +876,7 @@ class Manager:
         if self._shut:
             return
         self._shut = True
-        self._log_end(reason)
+        self._log_end(reason, at_exit=True)
         if isinstance(process_end.unhandled_exception(), RegistrationError | UnsupportedStateError):
             # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
             self._loop.core.end()
@@ -894,12 +895,19 @@ class Manager:
         if self.started and not (self._loop.core.catching_up or self.in_step or lags):
             self._runtime.sentinel.whole(self._loop.core.head)
 
-    def _log_end(self, exception: str | None = None) -> None:
+    def _log_end(self, exception: str | None = None, at_exit: bool = False) -> None:
         if exception is not None:
             self.events.emit("fatal", reason=exception)
         else:  # Exit status 0 does not tell a launcher whether the script was done, or was made to leave.
             core = self._loop.core
-            self.events.emit("end", step=core.head.step, done=not core.ended, writer=self._job.final_writer)
+            self.events.emit(
+                "end",
+                step=core.head.step,
+                done=not core.ended,
+                writer=self._job.final_writer,
+                # As in ``finally: manager.shutdown()``, which also runs after a crash in the middle of training.
+                exiting=at_exit or sys.exception() is not None,
+            )
 
     # --- standard spellings of earlier names, which keep working ---
 

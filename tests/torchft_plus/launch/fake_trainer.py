@@ -107,8 +107,6 @@ def main() -> None:
             wait_until(lambda: leave or (EVENTS.parent / "release").exists())
         if step == STEPS and RANK:  # As in a real group, no rank ends before the last commit.
             wait_until(lambda: leave or furthest(REPLICA) == STEPS)
-        if "hang_at_end" in plan and step == STEPS:
-            time.sleep(600)
     log.emit("left", worker_lives=worker is not None and worker.poll() is None)
     if "crash_after_leaving" in plan:
         raise AttributeError("no folder")

@@ -90,6 +90,8 @@ def launch(
     more: str = "",
     plan: Mapping[str, str] | None = None,
     program: str = "python",
+    trainer: Path = TRAINER,
+    fault_tolerance: str = "",
     known_steps: bool = True,
     lighthouse: bool = False,
     address: str = "127.0.0.1:9",
@@ -102,7 +104,7 @@ def launch(
     lines = [f"folder = {json.dumps(str(folder))}", "preload = []"]
     if "replicas" not in table:
         lines.append("replicas = 2")
-    lines.append(f"command = {json.dumps([program, str(TRAINER)])}")
+    lines.append(f"command = {json.dumps([program, str(trainer)])}")
     lines.append(f"env = {{ PYTHONPATH = {json.dumps(str(ROOT))} }}")
     lines.append(table)
     text = f"""
@@ -111,6 +113,7 @@ def launch(
 enable = true
 digest_every = 1
 {external}
+{fault_tolerance}
 [launch]
 {chr(10).join(lines)}
 {more}
@@ -133,3 +136,9 @@ digest_every = 1
         text=True,
     )
     return Launched(process, folder, mark)
+
+
+def scripted(tmp_path: Path, table: str = "", **arguments: Any) -> Launched:
+    """Launch ``scripted_trainer.py``, whose number of steps the launcher does not know."""
+    trainer = TRAINER.with_name("scripted_trainer.py")
+    return launch(tmp_path, table=table, trainer=trainer, known_steps=False, **arguments)

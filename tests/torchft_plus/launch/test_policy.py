@@ -82,14 +82,14 @@ def test_a_group_that_gets_nowhere_is_given_up_and_the_others_go_on(status: int)
     assert policy.die(C, 20_000, status)[-1] == given_up(
         "c failed 3 times in a row without contributing to a new step"
     )
-    assert policy.finish(A, 30_000) + policy.finish(B, 30_000) == [End(False, "given up: c")]
+    assert policy.finish(A, 30_000) + policy.finish(B, 30_000) == [End(True, "given up: c", abandoned="c")]
 
 
 def test_too_few_groups_left_ends_the_run() -> None:
     assert Policy(max_restarts=0, min_replicas=3).die(C, 1) == [
         Kill(C),
         given_up("c failed once without contributing to a new step"),
-        Say("The run ends: 2 of 3 groups are left."),
+        Say("The run ends: it needs 3 groups, and has 2 of 3 left."),
         *terminated(A, B),
     ]
 
@@ -104,7 +104,7 @@ def test_injected_faults_do_not_count_and_the_story_stays_short(status: int) -> 
 
 
 def test_a_wrong_configuration_is_not_tried_again() -> None:
-    policy, reason = Policy(), "The run ends: 2 of 3 groups are left."
+    policy, reason = Policy(), "The run ends: a rejected its configuration."
     assert policy.die(A, 1, 2) == [
         Kill(A),
         given_up("a rejected its configuration"),
@@ -181,8 +181,8 @@ def test_a_group_of_which_a_rank_leaves_early_comes_back_as_a_new_life() -> None
 
 def test_a_rank_that_does_not_end_with_its_group_is_killed() -> None:
     policy = Policy(ranks=4, max_restarts=0)
-    policy.at(5, exited(A, 0, 0, finished=True))
-    policy.at(9, exited(A, 2, 0, finished=True))
+    policy.at(5, exited(A, 0, 0))
+    policy.at(9, exited(A, 2, 0))
     assert policy.next_at(5 + GRACE_MS) == [
         Say("a: rank 1 did not exit within 15 s after the others."),
         Kill(A),
@@ -191,12 +191,13 @@ def test_a_rank_that_does_not_end_with_its_group_is_killed() -> None:
 
 
 def test_a_group_that_has_exited_and_does_not_disappear_does_not_crash_the_launcher() -> None:
-    policy = Policy()
+    policy = Policy(trained="bc")
     policy.at(5, exited(A, 0, 0, finished=True))
     assert policy.next_at(5 + GRACE_MS) == [
         Say("a has exited, but its processes are still there after 15 s."),
         Kill(A),
     ]
+    assert policy.groups[A].phase is Phase.FINISHED
 
 
 def test_stop_is_polite_first_and_then_forceful() -> None:

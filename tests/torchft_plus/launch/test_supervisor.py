@@ -89,6 +89,9 @@ def test_a_group_that_always_crashes_is_given_up(tmp_path: Path) -> None:
     assert status == 1
     assert "replica_1 failed 3 times in a row without contributing to a new step" in output
     assert "ValueError: the data is not there" in output
+    assert (
+        "NOT FINISHED" not in output and "the run finished, but the launcher gave up on replica_1" in output
+    )
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_1"]) == 3
     assert run.summary()["steps"] == 120  # the other one went on to its end
 

@@ -8,8 +8,8 @@ through these levels as their budgets run out, and each escalation is logged wit
     host    is lost or excluded, and its group moves to a spare; without one, a group that makes no progress is given up
     run     ends if too few groups are left, or if there are too many failures in total
 
-Injected faults do not count against the budgets. Once the first group has finished, nothing is restarted, because a
-restarted group might find no peer to fetch the state from.
+Injected faults do not count against the budgets. Once training is over, nothing is restarted, because a restarted group
+might find no peer to fetch the state from. The scripts then have ``launch.finish_timeout_s`` to end.
 
 The policy knows all groups up to ``launch.max_replicas``. Those that are not part of the run are idle, and have no hosts.
 """
@@ -34,6 +34,7 @@ from torchft_plus.launch.policy.interface import (
     Drained,
     Emit,
     End,
+    Finishing,
     Forget,
     GroupGone,
     HostAdded,
@@ -133,6 +134,8 @@ class RestartPolicy:
                 self._group_gone(self.groups[replica_id], injected)
             case Progressed(replica_id):
                 self._progressed(self.groups[replica_id])
+            case Finishing():
+                self._finishing(self.groups[event.replica_id], event)
             case Busy(replica_id, begins):
                 allowed_ms = self._limits.busy_timeout_ms if begins else self._limits.stop_grace_ms
                 self.groups[replica_id].incarnation.busy_until_ms = now_ms + allowed_ms
@@ -241,7 +244,8 @@ class RestartPolicy:
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
         for group in self.groups.values():
-            is_awaited = group.incarnation.ended_ranks or group.incarnation.unwinding or self._ending
+            one = group.incarnation
+            is_awaited = one.ended_ranks or one.unwinding or one.finishing or self._ending
             is_left_alone = group.phase is Phase.RUNNING and not is_awaited
             assert (group.until_ms is None) == (is_left_alone or group.phase in ENDED), (
                 "every wait has a deadline"
@@ -256,16 +260,16 @@ class RestartPolicy:
         if group.phase not in ACTIVE:
             return
         if event.status == 0:
-            if group.phase is Phase.RUNNING:
-                self._grant_grace(group)
-            group.incarnation.ended_ranks[event.rank] = event.finished
+            self._rank_ended(group, event)
             return
         group.suspect = group.hosts[event.rank * len(group.hosts) // self._ranks]
         if group.phase is Phase.RUNNING and not event.injected:
             self._charge(group)
             group.refused = event.status == exit_status.REFUSED and group.incarnation.progressed
             all_refused = all(one.refused for one in self.groups.values() if one.phase not in ENDED)
-            if event.status == exit_status.REFUSED and group.is_new:
+            if event.status == exit_status.REFUSED and group.incarnation.completed:
+                self._status = self._status or event.status
+            elif event.status == exit_status.REFUSED and group.is_new:
                 group.failures = self._options.max_restarts + 1
             elif event.status == exit_status.REFUSED and (all_refused or not group.has_trained):
                 self._status = event.status
@@ -335,18 +339,8 @@ class RestartPolicy:
                 Say(f"The surviving ranks of {group.replica_id} {text}: restarting the whole group.")
             )
             self._kill(group)
-        elif group.incarnation.ended_ranks:
-            missing = set(range(self._ranks)) - group.incarnation.ended_ranks.keys()
-            grace_s = self._limits.stop_grace_ms / 1000
-            if missing:
-                text = f"{group.replica_id}: rank {min(missing)} did not exit within {grace_s:g} s after the others."
-            else:
-                text = (
-                    f"{group.replica_id} has exited, but its processes are still there after {grace_s:g} s."
-                )
-            self._effects.append(Say(text))
-            self._charge(group)
-            self._kill(group)
+        elif group.incarnation.ended_ranks or group.incarnation.finishing:
+            self._end_overdue(group)
         else:
             self._ask_to_end(group)
 
@@ -563,6 +557,7 @@ class RestartPolicy:
         escalates = (
             self._run_excess()
             or group.incarnation.not_reproducible
+            or group.incarnation.completed
             or self._placement.hopeless(group)
             or self._placement.reason_to_move(group, self._now_ms)
         )
@@ -570,9 +565,10 @@ class RestartPolicy:
         return not (self._ending or leaves or escalates or self._delay_ms(group))
 
     def _restart_or_give_up(self, group: SupervisedGroup) -> None:
-        if excess := not self._ending and self._run_excess():
+        group.incarnation.held = group.incarnation.completed
+        if excess := not (self._ending or group.incarnation.held) and self._run_excess():
             self._stop(f"The run ends: {excess}.")
-        if self._ending:
+        if self._ending or group.incarnation.held:
             self._enter(group, Phase.STOPPED)
         elif self._status:
             self._give_up(group, "rejected its configuration")
@@ -621,26 +617,86 @@ class RestartPolicy:
             other.phase is not Phase.GIVEN_UP and not (other.is_new and other.phase in ENDED)
             for other in wanted
         )
-        if not self._ending and (self._status or left < self._limits.min_replicas):
-            self._stop(f"The run ends: {left} of {len(wanted)} groups are left.")
+        if not self._ending and self._status:
+            self._stop(f"The run ends: {group.replica_id} {why}.")
+        elif not self._ending and left < (least := self._limits.min_replicas):
+            self._stop(
+                f"The run ends: it needs {count_of(least, 'group')}, and has {left} of {len(wanted)} left."
+            )
 
     # --- the end --------------------------------------------------------------------------------------------
 
+    def _finishing(self, group: SupervisedGroup, event: Finishing) -> None:
+        one = group.incarnation
+        one.completed = event.completed
+        if group.phase is Phase.RUNNING and event.at_end:
+            self._let_finish(group)
+        elif group.phase is Phase.RUNNING and one.finishing:
+            one.finishing, is_awaited = False, self._ending or one.ended_ranks or one.unwinding
+            group.until_ms = self._now_ms + self._limits.stop_grace_ms if is_awaited else None
+        elif one.held and not (one.completed or self._ending):
+            self._restart_or_give_up(group)
+
+    def _let_finish(self, group: SupervisedGroup) -> None:
+        if not group.incarnation.finishing:
+            group.incarnation.finishing = True
+            group.until_ms = self._now_ms + round(1000 * self._options.finish_timeout_s)
+
+    def _rank_ended(self, group: SupervisedGroup, event: RankExited) -> None:
+        """Handle an exit with status 0. If the group has done its work, its other ranks may take their time."""
+        ended = group.incarnation.ended_ranks
+        if group.phase is Phase.RUNNING and event.finished:
+            self._let_finish(group)
+        elif group.phase is Phase.RUNNING:
+            self._grant_grace(group)
+        ended[event.rank] = event.finished
+        if group.phase is Phase.RUNNING and group.incarnation.finishing and len(ended) == self._ranks:
+            group.until_ms = self._now_ms + self._limits.stop_grace_ms
+
+    def _end_overdue(self, group: SupervisedGroup) -> None:
+        """Kill a group that should have exited by now."""
+        name, one, grace_s = group.replica_id, group.incarnation, self._limits.stop_grace_ms / 1000
+        missing = set(range(self._ranks)) - one.ended_ranks.keys()
+        if not missing:
+            self._effects.append(
+                Say(f"{name} has exited, but its processes are still there after {grace_s:g} s.")
+            )
+        elif one.finishing:
+            one.overran = True
+            reason = (
+                f"its script did not end within launch.finish_timeout_s = {self._options.finish_timeout_s:g}"
+            )
+            self._effects.append(
+                Emit("killing", {"replica_id": name, "cause": "unfinished", "reason": reason})
+            )
+        else:
+            self._effects.append(
+                Say(f"{name}: rank {min(missing)} did not exit within {grace_s:g} s after the others.")
+            )
+        self._kill(group)
+        if not missing and all(one.ended_ranks.values()):
+            self._finish(group)
+        else:
+            self._charge(group)
+
     def _finish(self, group: SupervisedGroup) -> None:
-        """Mark a group as finished. After the first one, training groups get time to finish, and the others are stopped."""
         self._enter(group, Phase.FINISHED)
+        self._end_training()
+
+    def _end_training(self) -> None:
+        """Start nothing more. Groups that train get time to reach the last step, and the others are stopped."""
         if self._ending:
             return
         self._ending = True
         for other in self.groups.values():
-            if other.trains:
+            if other.trains or (other.phase is Phase.RUNNING and other.incarnation.finishing):
                 self._grant_grace(other)
             else:
                 self._ask_to_end(other)
 
     def _grant_grace(self, group: SupervisedGroup) -> None:
         """Give a running group time to end by itself. Once its first rank has ended, that time is not extended."""
-        if not group.incarnation.ended_ranks:
+        if not (group.incarnation.ended_ranks or group.incarnation.finishing):
             group.until_ms = self._now_ms + self._limits.stop_grace_ms
 
     def _ask_to_end(self, group: SupervisedGroup) -> None:
@@ -663,6 +719,11 @@ class RestartPolicy:
             self._kill_standby(group)
 
     def _take_effects(self) -> list[PolicyEffect]:
+        groups = self.groups.values()
+        completed = any(group.incarnation.completed for group in groups)
+        # While another group trains on, the script that shut down may only have left early.
+        if completed and (self._status or all(one.incarnation.completed for one in groups if one.trains)):
+            self._end_training()
         effects, self._effects = self._effects, []
         phases = {group.phase for group in self.groups.values()}
         if self._ended or not phases.issubset(ENDED):
@@ -670,5 +731,5 @@ class RestartPolicy:
         self._ended = True
         given_up = ", ".join(name for name, group in self.groups.items() if group.phase is Phase.GIVEN_UP)
         reason = self._stop_reason or (f"given up: {given_up}" if given_up else "all groups have ended")
-        finished = Phase.FINISHED in phases and not given_up and not self._status
-        return [*effects, End(finished, reason, self._status)]
+        finished = (completed or Phase.FINISHED in phases) and not self._status
+        return [*effects, End(finished, reason, self._status, given_up if finished else "")]

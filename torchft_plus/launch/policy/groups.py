@@ -43,6 +43,14 @@ class SupervisedIncarnation:
     """Such a group contributes one step before it exits with status 80, so no budget would ever stop the restarts."""
     busy_until_ms: int = 0
     """The end of the run does not cut a save or a validation short before this time."""
+    finishing: bool = False
+    """Whether it has no more steps to take, so that its script has ``launch.finish_timeout_s`` to end."""
+    completed: bool = False
+    """Whether it has shut its Manager down after the run's newest step. It is restarted only if a later step follows."""
+    held: bool = False
+    """Whether it has failed, and was not restarted only because it had completed."""
+    overran: bool = False
+    """Whether it was killed at ``launch.finish_timeout_s``."""
     ended_ranks: dict[int, bool] = field(default_factory=dict[int, bool])
     """The ranks that ended with status 0, and whether each had done all the work of the run."""
 
@@ -59,7 +67,7 @@ class SupervisedGroup:
     """The host on which the group's last failure began."""
     phase: Phase = Phase.WAITING
     until_ms: int | None = 0
-    """When the phase expires. RUNNING expires only while ranks unwind, after one has exited, or once the run is ending."""
+    """When the phase expires. RUNNING expires only while ranks unwind, after one has exited, and at the end of training."""
     failures: int = 0
     """Failures in a row without progress."""
     moved: bool = False

@@ -56,6 +56,17 @@ class Progressed:
 
 
 @dataclass(frozen=True, slots=True)
+class Finishing:
+    """A group's current incarnation has reached the end of training, or a later step has shown that it had not."""
+
+    replica_id: str
+    at_end: bool = True
+    """Whether it has no more steps to take."""
+    completed: bool = False
+    """Whether it has also shut its Manager down, after the run's newest step."""
+
+
+@dataclass(frozen=True, slots=True)
 class Busy:
     """A group has started or finished a save or a validation."""
 
@@ -155,6 +166,7 @@ PolicyEvent = (
     RankExited
     | GroupGone
     | Progressed
+    | Finishing
     | Busy
     | StandbyExited
     | Unwound

@@ -1,0 +1,47 @@
+"""Tracks the group on which the job's final output depends. Pure."""
+
+from __future__ import annotations
+
+from lighthouse.history.event import Event
+
+
+def writer_failed(writer: str) -> str:
+    """Return why the output may be missing if the final writer has failed."""
+    return f"the script of {writer}, which writes it, did not run to its end"
+
+
+class Output:
+    """Follows the ``end`` and ``took_over`` events. A later step shows that they did not concern the end of the run."""
+
+    def __init__(self) -> None:
+        self.writer = ""
+        """The final writer. Empty until training is over, and if the output does not depend on one group."""
+        self._certainty = 0
+        """0 if another group named the writer, 1 if it named itself, and 2 if it took over."""
+        self._step = 0
+        self._reservations: list[str] = []
+
+    def add(self, event: Event) -> None:
+        """Process one event."""
+        if event.kind == "commit" and event.integer("step") > self._step:
+            self.writer, self._certainty, self._reservations = "", 0, []
+        elif event.kind == "announce" and event.text("cause") == "total_loss":
+            self._step = 0  # The steps that follow have been committed before.
+        elif event.kind == "end" and event.fields.get("done") and (writer := event.text("writer")):
+            self._name(writer, int(writer == event.replica_id), event)
+        elif event.kind == "took_over":
+            self._name(event.replica_id, 2, event)
+            text = (
+                f"{event.replica_id} took over the output from {event.text('previous')}, which died in the script's"
+                " own code, so whatever that code writes may be missing"
+            )
+            if not event.fields.get("complete") and text not in self._reservations:
+                self._reservations.append(text)
+
+    def reservations(self) -> list[str]:
+        """Return the caveats for the verdict."""
+        return list(self._reservations)
+
+    def _name(self, writer: str, certainty: int, event: Event) -> None:
+        if event.integer("step") >= self._step and certainty >= self._certainty:
+            self.writer, self._certainty, self._step = writer, certainty, event.integer("step")

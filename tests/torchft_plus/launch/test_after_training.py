@@ -1,0 +1,156 @@
+"""The time after the last step: the launcher waits for the scripts, and its verdict follows the writer's fate."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from launching import scripted
+from policy_driver import GRACE_MS, STOP, A, B, C, Policy, exited, gone, start, terminated
+
+from lighthouse.history.summary_text import summary_lines
+from torchft_plus.launch.event_folder import read_history
+from torchft_plus.launch.policy.interface import Emit, End, Finishing, Kill, Progressed
+
+LIMIT_MS = 14_400_000
+SLOW_SAVE = "time.sleep(1); Path('model').touch()"
+
+
+def completed(name: str) -> Finishing:
+    return Finishing(name, completed=True)
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        [completed(A), completed(B), exited(B, 0, 0, True), exited(B, 1, 0, True), gone(B)],
+        [exited(B, 0, 0, True), exited(B, 1, 0, True), gone(B), completed(A)],
+        [exited(B, 0, 0, True), exited(B, 1, 0, True), gone(B), Progressed(A), Finishing(A)],
+        [exited(A, 1, 0, True), exited(B, 0, 0, True), exited(B, 1, 0, True), gone(B)],
+    ],
+    ids=["shut down first", "read after the other's exit", "about to finish", "one rank has exited"],
+)
+def test_a_group_at_its_end_is_killed_only_at_the_limit(events: list) -> None:
+    policy = Policy((A, B), ranks=2, trained="ab")
+    assert policy.at(5, *events) == []
+    killing, kill = policy.next_at(5 + LIMIT_MS)
+    assert isinstance(killing, Emit) and "finish_timeout_s = 14400" in killing.fields["reason"]
+    assert kill == Kill(A) and policy.at(LIMIT_MS + 9, gone(A)) == [End(True, "all groups have ended")]
+
+
+def test_a_restarted_group_is_stopped_while_the_others_still_save() -> None:
+    policy = Policy(trained="ab")
+    assert policy.at(5, completed(A)) == []
+    assert policy.at(6, completed(B)) == terminated(C)
+
+
+def test_a_completed_group_is_restarted_only_if_training_goes_on() -> None:
+    policy = Policy((A, B), trained="ab")
+    policy.at(5, completed(A))
+    assert policy.die(A, 6, 1) == [Kill(A)] and policy.deadline_ms() is None
+    policy.at(7, Finishing(A))
+    assert policy.next_at(7) == [start(A)]
+
+
+def test_a_group_with_more_steps_to_take_gets_the_usual_grace() -> None:
+    policy = Policy((A, B), trained="ab")
+    policy.at(5, Finishing(B))
+    policy.finish(A, 6)
+    policy.at(7, Finishing(B, at_end=False))
+    assert policy.next_at(7 + GRACE_MS) == terminated(B)
+
+
+def test_a_stop_does_not_wait_for_the_limit() -> None:
+    policy = Policy((A,), trained="a")
+    policy.at(5, completed(A), STOP)
+    assert policy.next_at(5 + GRACE_MS) == [Kill(A)]
+
+
+def test_a_launcher_that_adopts_the_run_keeps_the_limit() -> None:
+    policy, successor = Policy((A, B), trained="ab"), Policy((A, B))
+    policy.at(5, completed(A), completed(B))
+    policy.finish(B, 6)
+    successor.restore(json.loads(json.dumps(policy.save(0))), 0, 1_000)
+    assert successor.at(1_000, completed(A)) == [] and successor.deadline_ms() == 5 + LIMIT_MS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ranks", "after"),
+    [
+        (1, f"end()\nif not GROUP: wait_for_exit(1); {SLOW_SAVE}"),
+        (2, f"if not (GROUP or RANK): wait_for_exit(1); wait_for_exit(0, 1); {SLOW_SAVE}\nend('', True)"),
+    ],
+    ids=["after shutdown", "without shutdown"],
+)
+def test_a_slow_final_save_is_waited_for(tmp_path: Path, ranks: int, after: str) -> None:
+    table = f"stop_grace_s = 0.2\nranks_per_replica = {ranks}"
+    status, output = scripted(tmp_path, table, AFTER=after).finish()
+    assert status == 0 and (tmp_path / "model").exists() and "killed" not in output, output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("table", "after"),
+    [
+        ("", "end()\nif not GROUP: wait_for_exit(1); die()"),
+        ("", "end()\nif not GROUP: raise OSError('disk full')"),
+        ("", "if not GROUP: die() if LIFE == 1 else time.sleep(50)\nwait_for_exit(0); end()"),
+        ("ranks_per_replica = 2", "end()\nif (GROUP, RANK) == (0, 1): wait_for_exit(0); sys.exit(1)"),
+        (
+            "",
+            "if GROUP: emit('took_over', step=5, previous='replica_0', complete=True)\nend(); sys.exit(GROUP)",
+        ),
+        ("replicas = 1", "end(''); sys.exit(1)"),
+    ],
+    ids=["killed", "raises", "before its end", "another rank", "after a takeover", "the only group"],
+)
+def test_a_writer_that_fails_gives_status_8(tmp_path: Path, table: str, after: str) -> None:
+    run = scripted(tmp_path, table, AFTER=after)
+    status, output = run.finish()
+    assert status == 8 and "Exit status 8: the output may be missing" in output, output
+    assert "LIFE" in after or all(spawn["life"] == 1 for spawn in run.events("spawn"))
+    assert summary_lines(read_history(run.folder).summary())[-1] == output.splitlines()[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("group", "expected"), [(0, 8), (1, 0)], ids=["the writer", "another group"])
+def test_a_script_that_never_ends_is_announced_and_killed(tmp_path: Path, group: int, expected: int) -> None:
+    status, output = scripted(
+        tmp_path, "finish_timeout_s = 2", AFTER=f"end(); time.sleep(50 * (GROUP == {group}))"
+    ).finish()
+    assert status == expected and "Waiting for the script of replica_" in output, output
+    assert f"replica_{group} is killed: its script did not end within launch.finish_timeout_s = 2" in output
+    assert "all promises kept" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("complete", [True, False])
+def test_a_takeover_replaces_the_writer(tmp_path: Path, complete: bool) -> None:
+    after = f"""
+if not GROUP: end(); die()
+wait_for_exit(0); emit('took_over', step=5, previous='replica_0', complete={complete}); end()"""
+    run = scripted(tmp_path, AFTER=after)
+    status, output = run.finish()
+    assert status == 0 and len(run.events("spawn")) == 2, output
+    assert ("the script's own code" in output.splitlines()[-1]) != complete
+
+
+@pytest.mark.slow
+def test_a_refusal_after_training_ends_the_run_with_its_sentence(tmp_path: Path) -> None:
+    run = scripted(tmp_path, AFTER="end(); print('torchft-plus: this is a second Manager.'); sys.exit(2)")
+    status, output = run.finish()
+    assert status == 2 and len(run.events("spawn")) == 2, output
+    assert "this is a second Manager" in run.summary()["reason"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("groups", "exiting"), [(1, True), (2, False)])
+def test_a_shutdown_in_the_middle_of_training_is_no_end(tmp_path: Path, groups: int, exiting: bool) -> None:
+    step = f"""
+if (GROUP, LIFE, step) == (0, 1, 2): end(exiting={exiting}); sys.exit(1)
+if (GROUP, step) == (1, 2): wait_for_exit(0)"""
+    run = scripted(tmp_path, f"replicas = {groups}", STEP=step)
+    status, output = run.finish()
+    assert status == 0 and len(run.events("spawn")) == groups + 1, output

@@ -1,0 +1,102 @@
+"""Follows the end of a run: which groups have finished training, and whether the job's output was written. Pure.
+
+A script may work for a long time after its last step, to save, evaluate or upload. The policy waits for such a group,
+and does not restart one that has completed training.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from lighthouse.history.output import writer_failed
+from lighthouse.history.progress import Activity, ReplicaProgress
+from lighthouse.history.run import RunHistory
+from torchft_plus.launch.incarnations import Incarnation
+from torchft_plus.launch.policy.groups import Phase, SupervisedGroup
+from torchft_plus.launch.policy.interface import End, Finishing
+from torchft_plus.launch.policy.scaling import names_of
+
+FIRST_NOTICE_S, NOTICE_EVERY_S = 3.0, 300.0
+
+
+class FinishWatch:
+    """Derives ``Finishing`` events from the history, so that a launcher that adopts the run reaches the same result.
+
+    Args:
+        history: the run's history, which the caller keeps up to date.
+        steps: the committed step at which the run ends, if the run file says so.
+        limit_s: ``launch.finish_timeout_s``.
+    """
+
+    def __init__(self, history: RunHistory, steps: int | None, limit_s: float) -> None:
+        self._history, self._steps, self._limit_s = history, steps, limit_s
+        self._told: dict[str, Finishing] = {}
+        """The last event for each incarnation that is at its end, by the incarnation's id."""
+        self._notice_at_s: float | None = None
+
+    def poll(self, current: Mapping[str, Incarnation]) -> list[Finishing]:
+        """Return the changes since the last call. Groups that completed come last, since they may end the others."""
+        replicas, step = self._history.progress.replicas, self._history.record.step
+        last_step = step if self._steps is None else self._steps
+        is_reached = self._steps is not None and step >= self._steps
+        if not (self._told or is_reached or any(one.done for one in replicas.values())):
+            return []
+        logged = {
+            one.id: replicas[name]
+            for name, one in current.items()
+            if name in replicas and replicas[name].logged_incarnation == one.id
+        }
+        is_over = is_reached or any(one.done and one.step >= last_step for one in logged.values())
+        before, self._told = self._told, {}
+        changes: list[Finishing] = []
+        for incarnation, one in logged.items():
+            has_shut_down = bool(one.done) and not one.exiting
+            at_end = has_shut_down or (is_over and self._holds_last_step(one, last_step))
+            event = Finishing(one.replica_id, at_end, has_shut_down and one.step >= max(1, last_step))
+            if at_end:
+                self._told[incarnation] = event
+            if self._told.get(incarnation) != before.get(incarnation):
+                changes.append(event)
+        return sorted(changes, key=lambda event: event.completed)
+
+    def is_at_end(self, incarnation: Incarnation) -> bool:
+        """Return whether the incarnation has no more steps to take."""
+        return incarnation.id in self._told
+
+    def has_completed(self, incarnation: Incarnation) -> bool:
+        """Return whether the incarnation has shut its Manager down after the run's last step."""
+        return self.is_at_end(incarnation) and self._told[incarnation.id].completed
+
+    def notice(self, groups: Mapping[str, SupervisedGroup], now_s: float) -> str:
+        """Return the message that says what the launcher is waiting for, if one is due."""
+        awaited = [one for one in groups.values() if one.phase is Phase.RUNNING and one.incarnation.finishing]
+        if not awaited or self._notice_at_s is None:
+            self._notice_at_s = now_s + min(FIRST_NOTICE_S, self._limit_s / 2) if awaited else None
+        if self._notice_at_s is None or now_s < self._notice_at_s:
+            return ""
+        self._notice_at_s, writer = now_s + NOTICE_EVERY_S, self._history.record.output.writer
+        writes = f" {writer} writes the job's output." * any(one.replica_id == writer for one in awaited)
+        return (
+            f"Waiting for the script of {names_of(awaited)} to end after its last step, for up to"
+            f" launch.finish_timeout_s = {self._limit_s:g}.{writes}"
+        )
+
+    def judge(self, end: End, groups: Mapping[str, SupervisedGroup]) -> End:
+        """Add the reason why the output may be missing, unless the writer's script has succeeded on all its ranks.
+
+        If the groups named no writer, any group will do.
+        """
+        writer = groups.get(self._history.record.output.writer)
+        needed = list(groups.values()) if writer is None else [writer]
+        if not end.finished or any(one.phase is Phase.FINISHED for one in needed):
+            return end
+        why = "no group's script ran to its end" if writer is None else writer_failed(writer.replica_id)
+        limit = f" within launch.finish_timeout_s = {self._limit_s:g}"
+        return replace(end, lost_output=why + limit * any(one.incarnation.overran for one in needed))
+
+    def _holds_last_step(self, one: ReplicaProgress, last_step: int) -> bool:
+        if one.replica_id == self._history.record.output.writer:
+            return True
+        # A group that resumed from the last step's checkpoint has nothing to commit.
+        return one.step >= last_step if one.committed or one.done else one.state is Activity.TRAINING
