@@ -22,6 +22,8 @@ class LogFile:
 
     ``logging``'s rotating handler is unsuitable: on a full disk it keeps failed writes in its buffer, and splits
     lines.
+
+    If an earlier writer was killed in the middle of a line, this one begins on a new line.
     """
 
     def __init__(self, path: Path, limit_bytes: int) -> None:
@@ -32,11 +34,14 @@ class LogFile:
         self._descriptor: int | None = None
         self._size_bytes = 0
         self._torn = False
+        """Whether this writer's last write was cut short."""
+        self._separator = b"\n" if _ends_within_line(path) else b""
+        """What must precede this writer's first byte. Empty once something has been written."""
         self.append(b"")
 
     def append(self, data: bytes) -> bool:
         """Write ``data``. Return False if it was not written completely."""
-        data = b" [torn]\n" + data if self._torn else data
+        data = b" [torn]\n" + data if self._torn else self._separator + data
         try:
             if self._size_bytes and self._size_bytes + len(data) > self._limit_bytes:
                 self.close()
@@ -51,7 +56,7 @@ class LogFile:
             self.error = error.strerror or str(error)
             return False
         self._size_bytes += written
-        self._torn = written < len(data)
+        self._torn, self._separator = written < len(data), b""
         self.error = "No space left on device" if self._torn else self.error
         return not self._torn
 
@@ -61,3 +66,15 @@ class LogFile:
         if descriptor is not None:
             with contextlib.suppress(OSError):
                 os.close(descriptor)
+
+
+def _ends_within_line(path: Path) -> bool:
+    """SIGKILL can cut even a single ``write`` short, at a page boundary."""
+    try:
+        if not path.is_file():  # Opening a named pipe would block.
+            return False
+        with path.open("rb") as file:
+            file.seek(-1, os.SEEK_END)  # Fails if the file is empty.
+            return file.read(1) != b"\n"
+    except OSError:
+        return False

@@ -49,6 +49,17 @@ def clusters(folder: Path, make_one: Callable[..., Cluster]) -> Iterator[MakeClu
         print(cluster.logs())  # pytest shows it only on failure
 
 
+def parse_events(text: str) -> list[Event]:
+    """Parse an event log. A kill may cut a line short, but must not damage the next writer's first line."""
+    found = []
+    for line in text.split("\n")[:-1]:
+        try:
+            found.append(json.loads(line))
+        except ValueError:
+            assert '{"time": ' not in line[1:], f"two events share a line: {line}"
+    return found
+
+
 class Timeout(AssertionError):
     pass
 
@@ -217,8 +228,7 @@ class Cluster:
         path = self.events_folder / name
         if not path.exists():
             return []
-        lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
-        found = [json.loads(line) for line in lines if line.endswith("\n")]
+        found = parse_events(path.read_text(encoding="utf-8"))
         return [event for event in found if kind is None or event["kind"] == kind]
 
     def step(self, replica: str) -> int:

@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+import os
 import random
 from pathlib import Path
+
+import pytest
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.log_file import LIMIT_VARIABLE
@@ -50,6 +53,25 @@ def test_a_torn_line_of_a_killed_process_is_passed_over(tmp_path: Path) -> None:
     assert (event.kind, event.time, event.integer("step")) == ("in_sync", 2.0, 3)
     assert (event.number("none"), event.text("step"), event.integer("kind", 5)) == (0.0, "", 5)
     follower.close()
+
+
+@pytest.mark.parametrize(("missing", "commits"), [(0, 2), (1, 2), (2, 1), (40, 1)])
+def test_a_successor_begins_on_a_new_line(missing: int, commits: int, tmp_path: Path) -> None:
+    path = tmp_path / "replica_0.0.jsonl"
+    killed = EventLog(path, "replica_0.0")
+    killed.emit("commit", step=1)
+    killed.emit("commit", step=2)
+    killed.close()
+    os.truncate(path, path.stat().st_size - missing)
+    follower = EventFollower(tmp_path)
+    events = follower.read()
+    successor = EventLog(path, "replica_0.0")
+    successor.emit("start")
+    successor.close()
+    events += follower.read()
+    follower.close()
+    assert [event.kind for event in events] == ["commit"] * commits + ["start"]
+    assert path.read_bytes().count(b"\n") == 3
 
 
 def test_progress_knows_an_old_life_from_a_new_one(tmp_path: Path) -> None:
