@@ -28,6 +28,8 @@ HOLD_S = 0.45
 """Events are held this long so that they can be ordered. Senders flush every 0.2 s."""
 FOLD_EVERY_S = 0.1
 MOST_WAITING = 100_000
+MOST_REPLACED = 1_000
+"""How many replaced processes are remembered by name, so that their late events are not taken for a new sender's."""
 FOLDED_AT_ONCE = 100
 """About two milliseconds of work, after which the event loop gets control back."""
 
@@ -59,6 +61,9 @@ class JobHistory:
         self._waiting: list[tuple[float, int, Event]] = []
         self._numbers = itertools.count()
         self._senders: OrderedDict[Process | None, _Sender] = OrderedDict()
+        """The launcher (None) and the processes that have not been replaced, least recently heard first."""
+        self._replaced: OrderedDict[Process, None] = OrderedDict()
+        """The latest processes whose successors have started. None of them is in ``_senders`` or ``_newest``."""
         self._newest: dict[str, Process] = {}
         """The sender of each group's last event "start". A replaced process may still report its exit later."""
 
@@ -70,6 +75,11 @@ class JobHistory:
         """Add a batch from a group's leader, or from a launcher if ``process`` is None."""
         if process is not None and not process.incarnation:
             process = self._newest.get(process.replica_id, process)
+        if process is not None and process in self._replaced:
+            for event in _parse(process.replica_id, events.lines):
+                if event.kind == "crashed":
+                    logger.warning("%s", wire.shorten(crash_message(event)))
+            return
         sender = self._senders[process] = self._senders.pop(process, None) or _Sender()
         if len(self._senders) > 2 * MOST_GROUPS:
             forgotten = self._senders.popitem(last=False)[0]
@@ -81,7 +91,7 @@ class JobHistory:
             sender.next_line = max(sender.next_line, events.first_line + len(events.lines))
         for event in _parse("launcher" if process is None else process.replica_id, events.lines):
             if process is not None and event.kind == "start":
-                self._newest[process.replica_id] = process
+                self._started(process)
             elif event.kind == "crashed":
                 logger.warning("%s", wire.shorten(crash_message(event)))
             elif process is None and event.kind == "answer":
@@ -104,6 +114,16 @@ class JobHistory:
                 logger.debug("ignoring an invalid %r event from %s: %r", event.kind, event.replica_id, error)
                 self.run.record.unseen_events += 1
         return True
+
+    def _started(self, process: Process) -> None:
+        """Make ``process`` its group's sender, and drop what was kept for each rank of its predecessor."""
+        predecessor = self._newest.get(process.replica_id, process)
+        self._newest[process.replica_id] = process
+        if predecessor != process:
+            self._senders.pop(predecessor, None)
+            self._replaced[predecessor] = None
+            if len(self._replaced) > MOST_REPLACED:
+                self._replaced.popitem(last=False)
 
     def _describe(self, event: Event) -> None:
         """Handle the ``run`` event that a launcher repeats with every batch. Unless it adopted a run, start a new

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import gc
+import json
 import pickle
 import pwd
+import time
+import tracemalloc
 
 import pytest
 
 from lighthouse import cli
+from lighthouse.common import wire
 from lighthouse.common.messages import Fault, Head, Hello, Position, Process, QuorumRequest
 from lighthouse.common.wire import MAX_NUMBER
 from lighthouse.core.ids import COUNTER_BITS, epoch_of
 from lighthouse.core.interface import Connected, CoreConfig, ExitSeen, Received
 from lighthouse.core.quorum_core import QuorumCore
+from lighthouse.server import histories
 
 YEAR_S = 31_557_600
 
@@ -51,3 +57,26 @@ def test_a_core_is_no_larger_after_a_month_of_deaths_than_after_two_weeks() -> N
         core.handle(ExitSeen(other), death)
         sizes += [len(pickle.dumps(core))] if death % 7_200 == 0 else []
     assert sizes[1] < 1.02 * sizes[0]
+
+
+def test_a_history_keeps_nothing_for_the_ranks_of_dead_incarnations(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(histories, "HOLD_S", -60)
+    history, sizes = histories.JobHistory(), []
+    monkeypatch.setattr(history.run, "add", lambda event: None)
+    start = json.dumps({"time": time.time(), "kind": "start"}).encode()
+    ranks = tuple((rank, start) for rank in range(256))
+    tracemalloc.start()
+    try:
+        for life in range(20):
+            history.received(Process("a", str(life)), wire.Events(0, ranks, time.time()))
+            while history.fold():
+                pass
+            gc.collect()
+            sizes.append(tracemalloc.get_traced_memory()[0])
+    finally:
+        tracemalloc.stop()
+    assert (sizes[19] - sizes[9]) / 10 < 1_000
+
+    late = json.dumps({"time": time.time(), "kind": "end"}).encode()
+    history.received(Process("a", "3"), wire.Events(len(ranks), ((0, late),), time.time()))
+    assert history.run.record.unseen_events == 0
