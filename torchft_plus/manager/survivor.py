@@ -13,6 +13,7 @@ import gc
 import json
 import logging
 import os
+import re
 import select
 import sys
 import threading
@@ -35,9 +36,15 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 ORDER_S = 2.0
-"""How long to wait for the launcher's order.
+"""How long a rank waits for the launcher's order if nothing shows that another rank has failed.
 
-The launcher detects a death within milliseconds, so if no order arrives, no other rank has died.
+The launcher detects a death within milliseconds, so if no order arrives, the exception is this rank's own.
+"""
+PEER_EXIT_S = 30.0
+"""How long a rank waits for the order once another rank has failed.
+
+A rank that raises breaks its connections at once, but the order follows only its exit: after ``ORDER_S``, its exit
+handlers, and the release of its memory.
 """
 UNWIND_S = 60.0
 """The deadline for unwinding.
@@ -89,7 +96,8 @@ def run(program: Callable[[], T]) -> T:
                 incarnation.lost or f"{type(error).__name__}: {error}".splitlines()[0][:500]
             )
             _break_connections(incarnation)
-            if not select.select([0], [], [], ORDER_S)[0]:
+            peer_failed = bool(incarnation.lost) or _is_connection_error(error)
+            if not select.select([0], [], [], PEER_EXIT_S if peer_failed else ORDER_S)[0]:
                 if incarnation.lost:
                     exit_status.end_now(
                         f"{incarnation.lost}; exiting so that the launcher restarts the group"
@@ -135,6 +143,12 @@ def keep_shard(state: StateRegistry, head: Head) -> None:
         for parameter in (one for group in optimizer.param_groups for one in group["params"]):
             # The garbage collector cannot see a cycle through these hooks, and a reducer forms one.
             (parameter._post_accumulate_grad_hooks or {}).clear()
+
+
+def _is_connection_error(error: BaseException) -> bool:
+    """Return True if a collective failed for lack of a peer. That may happen before the agent has noticed the loss."""
+    text = "".join(traceback.format_exception(error))  # With its causes: a pipeline stage wraps the error.
+    return re.search(r"gloo.*(by peer|Broken pipe)|ncclRemoteError", text) is not None
 
 
 def _break_connections(incarnation: _Incarnation) -> None:
