@@ -1,20 +1,20 @@
-"""Hours of a bad cluster in one run of the real launcher: kills, SIGTERMs, saves, NaNs, a disk that fills, no Lighthouse."""
+"""One run of the real launcher through kills, SIGTERMs, saves, NaNs, a full disk and the loss of the Lighthouse."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from cluster import ROOT, until
+from cluster import ROOT, parse_events, until
 
 pytestmark = pytest.mark.e2e
 RUN = """
@@ -27,9 +27,10 @@ module = "weeks_trainer"
 log_limit_mb = 2
 max_group_failures = 1000
 """
-TRAINER = {"STEP_MS": 60, "NAN_EVERY": 97, "SAVE_EVERY": 150, "VALIDATE_EVERY": 230, "SAVE_MS": 400}
+GROUPS = ["replica_0", "replica_1", "replica_2"]
+TRAINER = {"STEP_MS": 30, "NAN_EVERY": 47, "SAVE_EVERY": 70, "VALIDATE_EVERY": 110, "SAVE_MS": 400}
 FAULTS = ["kill", "full disk", "lighthouse", "terminate", "kill", "kill", "kill", "kill"]
-FAULT_COUNT = int(os.environ.get("SOAK_FAULTS", "4"))
+FAULT_COUNT = int(os.environ.get("SOAK_FAULTS", "16"))
 """scripts/soak sets a large number."""
 
 
@@ -44,96 +45,139 @@ def disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "-l", path], check=True)
 
 
+@dataclass
+class Trainer:
+    """What one training process has logged so far."""
+
+    group: str
+    pid: int
+    bytes_read: int = 0
+    kinds: Counter[str] = field(default_factory=Counter)
+    step: int = 0
+    """The last step to which it has contributed."""
+
+
 class Soak:
-    """The launcher, watched through what it prints and through /proc: its disk may be full."""
+    """A run, observed through /proc and through copies of the trainers' events, because its own disk may be full."""
 
     def __init__(self, home: Path, disk: Path) -> None:
-        self.disk, self.stop, self.output = disk, home / "stop", home / "output"
+        self.disk, self.stop, self.output, self.copies = disk, home / "stop", home / "output", home / "copies"
+        self.trainers: dict[Path, Trainer] = {}
+        """All processes so far, oldest first."""
+        self.injected: Counter[str] = Counter()
+        """The faults that were injected, and from which the run has recovered."""
         (home / "run.toml").write_text(RUN)
-        environment = {
-            f"TRAINER_{name}": str(value) for name, value in {**TRAINER, "STOP": self.stop}.items()
-        }
+        settings = {**TRAINER, "STOP": self.stop, "COPIES": self.copies}
+        environment = {f"TRAINER_{name}": str(value) for name, value in settings.items()}
         environment["PYTHONPATH"] = f"{ROOT}:{Path(__file__).parent}"
-        command = [
-            sys.executable,
-            "-m",
-            "torchft_plus",
-            "run",
-            home / "run.toml",
-            "--launch.folder",
-            disk / "run",
-        ]
+        command = [sys.executable, "-m", "torchft_plus", "run", home / "run.toml"]
+        command += ["--launch.folder", disk / "run"]
         with self.output.open("w") as file:
             self.launcher = subprocess.Popen(command, env=os.environ | environment, stdout=file, stderr=file)
 
-    def pid(self, name: str) -> int:
-        wanted = ["-f", " -m lighthouse "] if name == "lighthouse" else ["-x", f"{name}.0"]
-        return int(subprocess.check_output(["pgrep", "-P", str(self.launcher.pid), *wanted]))
+    def read_events(self) -> None:
+        for path in self.copies.glob("*.jsonl"):
+            group, pid = path.stem.split(".")
+            trainer = self.trainers.setdefault(path, Trainer(group, int(pid)))
+            with path.open("rb") as file:
+                file.seek(trainer.bytes_read)
+                data = file.read()
+            trainer.bytes_read += data.rfind(b"\n") + 1
+            for event in parse_events(data.decode()):
+                trainer.kinds[event["kind"]] += 1
+                if event["kind"] == "commit" and event["contributed"]:
+                    trainer.step = event["step"]
 
-    def wait_for(self, pattern: str, since: int = 0) -> None:
-        def printed() -> bool:
-            assert self.launcher.poll() is None, self.output.read_text()[-3000:]
-            return re.search(pattern, self.output.read_text()[since:], re.DOTALL) is not None
+    def newest(self, group: str) -> Trainer:
+        return next(
+            (one for one in reversed(self.trainers.values()) if one.group == group), Trainer(group, 0)
+        )
 
-        until(printed, 180, f"{self.output} has no {pattern!r}")
+    def count(self, kind: str) -> int:
+        return sum(trainer.kinds[kind] for trainer in self.trainers.values())
 
-    def strike(self, fault: str, victim: str) -> None:
-        """Returns when the run has got over it."""
-        since, ballast = len(self.output.read_text()), self.disk / "ballast"
+    def wait_until(self, condition: Callable[[], object], failure: str) -> None:
+        def holds() -> bool:
+            assert self.launcher.poll() is None, "the launcher has exited"
+            self.read_events()
+            return bool(condition())
+
+        until(holds, 180, failure)
+
+    def train(self, steps: int) -> None:
+        """Wait until every group has contributed to a step that is ``steps`` ahead."""
+        goal = self.newest(GROUPS[0]).step + steps
+        self.wait_until(lambda: all(self.newest(one).step >= goal for one in GROUPS), f"no step {goal}")
+
+    def inject(self, fault: str, victim: str) -> None:
+        """Return when a new process of ``victim`` has contributed to a step."""
+        old, ballast = self.newest(victim), self.disk / "ballast"
         if fault == "full disk":
             with contextlib.suppress(OSError):
                 ballast.write_bytes(bytes(16 << 20))
-            self.wait_for("logs could not be written", since)
+            self.train(20)  # Enough events to fill the last page of each log.
         if fault in ("lighthouse", "full disk"):
-            os.kill(self.pid("lighthouse"), signal.SIGKILL)
-        os.kill(self.pid(victim), signal.SIGTERM if fault == "terminate" else signal.SIGKILL)
-        self.wait_for(f"{victim} is restarted.*{victim} is in sync again", since)
+            command = ["pgrep", "-P", str(self.launcher.pid), "-f", " -m lighthouse "]
+            os.kill(int(subprocess.check_output(command)), signal.SIGKILL)
+        os.kill(old.pid, signal.SIGTERM if fault == "terminate" else signal.SIGKILL)
+        self.wait_until(
+            lambda: self.newest(victim) is not old and self.newest(victim).step,
+            f"{victim} did not return after the fault {fault!r}",
+        )
         ballast.unlink(missing_ok=True)
+        self.train(2)
+        self.injected[fault] += 1
 
     def footprints(self) -> list[tuple[int, int]]:
-        """Megabytes of memory and open files of the launcher, and of the group that is never struck."""
-        folders = [Path(f"/proc/{pid}") for pid in (self.launcher.pid, self.pid("replica_0"))]
+        """Return the memory in MB and the open files of the launcher, and of the group that is never killed."""
+        folders = [Path(f"/proc/{pid}") for pid in (self.launcher.pid, self.newest(GROUPS[0]).pid)]
         return [
             (int((one / "statm").read_text().split()[1]) // 256, len(os.listdir(one / "fd")))
             for one in folders
         ]
 
     def finish(self) -> dict:
-        step = max(map(int, re.findall(r"step (\d+)", self.output.read_text())))
-        self.stop.with_suffix(".new").write_text(str(step + 40))
+        self.stop.with_suffix(".new").write_text(str(self.newest(GROUPS[0]).step + 40))
         self.stop.with_suffix(".new").replace(self.stop)
-        assert self.launcher.wait(180) == 0, self.output.read_text()[-6000:]
+        assert self.launcher.wait(180) == 0
+        self.read_events()
         return json.loads((self.disk / "run" / "summary.json").read_text())
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300 + 60 * FAULT_COUNT)
-def test_every_fault_is_survived_and_told_and_nothing_grows(tmp_path: Path, disk: Path) -> None:
-    count = FAULT_COUNT
-    soak, faults = Soak(tmp_path, disk), (FAULTS * count)[:count]
+@pytest.mark.parametrize(
+    "count", [4, pytest.param(FAULT_COUNT, marks=pytest.mark.long)], ids=["short", "full"]
+)
+def test_every_fault_is_survived_and_reported_and_nothing_grows(
+    count: int, tmp_path: Path, disk: Path
+) -> None:
+    soak, footprints = Soak(tmp_path, disk), []
     try:
-        soak.wait_for("replica_2 training")
-        footprints = []
-        for number, fault in enumerate(faults):
-            soak.strike(fault, f"replica_{1 + number % 2}")
+        soak.train(3)
+        for number, fault in enumerate((FAULTS * count)[:count]):
+            soak.inject(fault, GROUPS[1 + number % 2])
             footprints.append(soak.footprints())
-        soak.wait_for(r"s  step (1[6-9]\d|[2-9]\d\d|\d{4})")  # Wait until the events include a save.
+        soak.wait_until(lambda: soak.count("busy") and soak.count("nonfinite"), "no save and no NaN")
         summary = soak.finish()
     finally:
         soak.launcher.kill()
         soak.launcher.wait()
-    output, made = soak.output.read_text(), Counter(faults)
-    print(output.rpartition("\n\n")[2], footprints[count // 4], footprints[-1])
+        print(soak.output.read_text()[-6000:])
+    print("MB and open files, early and late:", footprints[count // 4], footprints[-1])
+
+    injected = soak.injected
+    assert injected.keys() == set(FAULTS) and injected.total() == count
+    assert len(soak.trainers) == len(GROUPS) + count
     assert summary["digests"]["compared"] > count and not summary["digests"]["unequal"]
-    told = Counter(failure["what"].split(" ", 1)[1] for failure in summary["failures"])
-    assert told == {"died (SIGKILL)": count - made["terminate"], "was asked to leave": made["terminate"]}
+    reported = Counter("SIGKILL" in failure["what"] for failure in summary["failures"])
+    assert reported == {True: count - injected["terminate"], False: injected["terminate"]}
     incidents: Counter[str] = Counter()
     for incident in summary["incidents"]:
         incidents[incident["kind"]] += incident["count"]
-    assert incidents["exit"] == made["lighthouse"] + made["full disk"]
-    assert incidents["nonfinite"] == output.count("are not finite") > 0
-    assert incidents["away"] == output.count("the other groups continue without it")
-    assert incidents["dropped"] and incidents["busy"]
+    assert incidents["exit"] == injected["lighthouse"] + injected["full disk"]
+    assert incidents["nonfinite"] == soak.count("nonfinite")
+    assert incidents["away"] == soak.count("away")
+    assert incidents["dropped"] and incidents["busy"] and not incidents["crashed"]
     for (early_mb, early_files), (late_mb, late_files) in zip(
         footprints[count // 4], footprints[-1], strict=True
     ):

@@ -2,7 +2,8 @@
 
 NAN="5-7" (its loss is NaN in these steps), NAN_EVERY, SAVE_AT or SAVE_EVERY and SAVE_MS, VALIDATE_EVERY, HANG_AT,
 SAVE_UNTIL (a file: a save lasts until it exists),
-READ_MS (of one batch), STATE_EVERY, FILES (its limit of descriptors), STOP (a file that holds the last step). Each
+READ_MS (of one batch), STATE_EVERY, FILES (its limit of descriptors), STOP (a file that holds the last step),
+COPIES (a folder in which each process keeps a copy of its events, whatever happens to the run's disk). Each
 batch is its own number; the event ``trained`` lists the committed ones.
 """
 
@@ -20,6 +21,8 @@ import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 from trainer import build_model, setting
 
+from lighthouse.common.events import EventLog
+from lighthouse.common.log_file import LIMIT_VARIABLE
 from torchft_plus import CommittedStream, DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
 
 
@@ -51,7 +54,20 @@ def last_step() -> int:
     return int(stop.read_text()) if stop.exists() else setting("STEPS", 10**9)
 
 
+def copy_events(folder: Path) -> None:
+    name, emit = os.environ["REPLICA_ID"], EventLog.emit
+    copy = EventLog(folder / f"{name}.{os.getpid()}.jsonl", name, {LIMIT_VARIABLE: str(1 << 40)})
+
+    def emit_twice(log: EventLog, kind: str, **fields: object) -> None:
+        emit(log, kind, **fields)
+        emit(copy, kind, **fields)
+
+    EventLog.emit = emit_twice
+
+
 def main() -> None:
+    if copies := os.environ.get("TRAINER_COPIES"):
+        copy_events(Path(copies))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     torch.set_num_threads(1)
     if files := setting("FILES", 0):
