@@ -13,7 +13,8 @@ def write_reduction(out: Writer, loop: Loop, flavour: str) -> None:
     out.add("reduced = [one for one in parameters if one.grad is not None]")
     if flavour == "ddp":
         with out.block("for one in reduced:"):
-            out.add("dist.all_reduce(one.grad)", "one.grad /= dist.get_world_size()")
+            # torch's DDP also divides first, because a sum in float16 may overflow where the average does not.
+            out.add("one.grad /= dist.get_world_size()", "dist.all_reduce(one.grad)")
         return
     op = "" if loop.calls.op == "avg" else ", reduce_op=ReduceOp.SUM"
     if loop.calls.how in ("flat", "twice", "timeout"):

@@ -33,6 +33,17 @@ def test_plain_loops_are_torchs_ddp(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
+def test_a_loop_whose_sum_would_overflow_float16_matches_torch(tmp_path: Path) -> None:
+    seed = next(
+        loop.seed
+        for loop in map(draw, itertools.count())
+        if loop.loss.huge and loop.style == "calls" and beyond(loop) is None
+    )
+    check(tmp_path, first=seed, count=1)
+
+
+@pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_sixty_plain_loops_are_torchs_ddp(tmp_path: Path) -> None:
     check(tmp_path, first=FIRST_SEED + 10_000, count=60)
