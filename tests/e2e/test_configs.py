@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 import subprocess
@@ -12,6 +13,7 @@ import pytest
 from cluster import ROOT, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.titan, pytest.mark.timeout(400)]
+STALLED_S = 300
 
 
 @pytest.fixture(scope="session")
@@ -29,6 +31,33 @@ def launch(config: str, assets: Path, folder: Path, *more: str) -> list[str]:
     ]  # fmt: skip
 
 
+def run_to_the_end(command: list[str], folder: Path) -> str:
+    """Run the launcher for as long as it commits steps, however slow the machine is. Return its output."""
+    output = folder.with_name("output")
+
+    def commits() -> int:
+        return sum(
+            path.read_text().count('"kind": "commit"') for path in folder.glob("events/replica_*.jsonl")
+        )
+
+    with output.open("w") as file:
+        launcher = subprocess.Popen(command, cwd=ROOT, stdout=file, stderr=file)
+    try:
+        status, seen = None, -1
+        while status is None:
+            before, seen = seen, commits()
+            assert seen > before, f"no step was committed in {STALLED_S} s"
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                status = launcher.wait(STALLED_S)
+    finally:
+        launcher.kill()
+        launcher.wait()
+        print(output.read_text()[-9000:])
+    assert status == 0
+    return output.read_text()
+
+
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     ("config", "steps", "start", "more"),
     [
@@ -54,8 +83,7 @@ def test_a_shipped_run_survives_its_kill(
 ) -> None:
     folder = tmp_path / "run"
     command = launch(config, assets, folder, "--training.steps", str(steps), *more.split())
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=380)
-    assert ended.returncode == 0, ended.stdout[-6000:] + ended.stderr[-3000:]
+    run_to_the_end(command, folder)
     summary = json.loads((folder / "summary.json").read_text())
     assert (summary["steps"], summary["lost_steps"]) == (steps, [])
     assert summary["digests"]["compared"] >= steps // 4 and summary["digests"]["unequal"] == 0
@@ -65,15 +93,15 @@ def test_a_shipped_run_survives_its_kill(
 
 
 @pytest.mark.long
+@pytest.mark.timeout(3600)
 def test_diloco_survives_its_kills(assets: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     command = launch("llama3_debug_cpu_diloco.toml", assets, folder, "--training.steps", "400")
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=390)
-    assert ended.returncode == 0, ended.stdout[-6000:] + ended.stderr[-3000:]
+    output = run_to_the_end(command, folder)
     summary = json.loads((folder / "summary.json").read_text())
     assert (summary["steps"], summary["steps_per_commit"], summary["lost_steps"]) == (20, 20, [])
     assert summary["digests"]["compared"] >= 19 and summary["digests"]["unequal"] == 0
-    assert "Inner steps lost by survivors: 0." in ended.stdout
+    assert "Inner steps lost by survivors: 0." in output
 
 
 @pytest.mark.long

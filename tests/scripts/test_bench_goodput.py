@@ -8,11 +8,13 @@ import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from benchmarks.__main__ import main
 from benchmarks.goodput import bench as goodput
+from benchmarks.goodput import scenarios
 from benchmarks.goodput.account import (
     Absence,
     Committed,
@@ -23,7 +25,7 @@ from benchmarks.goodput.account import (
 )
 from benchmarks.goodput.checkpoint_worker import Checkpoint
 from benchmarks.goodput.jobs import TorchrunRanks
-from benchmarks.systems.journal import Attempt
+from benchmarks.systems.journal import Attempt, Journal
 from benchmarks.systems.workload import Workload
 
 NAMES = ("a", "b", "c")
@@ -169,6 +171,31 @@ def test_torchft_may_lose_its_survivors_but_ours_may_not() -> None:
     died = {"went_on": False, "survivors_died": 2, "ended_s": 60.0}
     assert goodput.failures(_result(rows, [_outcome("torchft default", **died)])) == []
     assert len(goodput.failures(_result([], [_outcome("torchft_plus", **died)]))) == 1
+
+
+@pytest.mark.parametrize(
+    ("step_s", "stalls_at_s", "went_on"),
+    [(0.1, 999, True), (3.0, 999, True), (0.1, 0, False), (0.1, 5, False)],
+)
+def test_slow_survivors_have_continued_and_stalled_ones_have_not(
+    step_s: float, stalls_at_s: float, went_on: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Plays a scenario in virtual time. ``stalls_at_s`` counts from the fault."""
+    names, journal, now_s, step = ["replica_0", "replica_1", "replica_2"], Journal(), 0.0, 0
+
+    def sleep(seconds: float) -> None:
+        nonlocal now_s, step
+        now_s += seconds
+        while (step + 1) * step_s <= min(now_s, scenarios.NORMAL_S + stalls_at_s):
+            step += 1
+            for name in names[::2]:
+                journal.add(name, dict(time=step * step_s, step=step, committed=True, participants=2, crc=1))
+
+    monkeypatch.setattr(scenarios, "time", SimpleNamespace(monotonic=lambda: now_s, sleep=sleep))
+    monkeypatch.setattr(scenarios, "SETTLED_COMMITS", 0)
+    workers = {"replica_1": SimpleNamespace(send=lambda **order: None, name="replica_1", log="")}
+    groups = SimpleNamespace(names=names, journal=journal, workers=workers, alive=bool, start_missing=bool)
+    assert scenarios._Play("gil", "torchft_plus", groups, 10.0, 20.0).run().went_on is went_on
 
 
 def test_a_checkpoint_is_replaced_as_a_whole(tmp_path: Path) -> None:

@@ -27,8 +27,8 @@ VICTIM = "replica_1"
 SYSTEMS = {"torchft_plus": "plus", "torchft default": "torchft", "torchft tuned": "torchft-tuned"}
 SETTLED_COMMITS, AFTER_COMMITS = 10, 10
 NORMAL_S, WINDOW_S, WATCH_S = 10.0, 30.0, 75.0
-"""The undisturbed period, the measured window after the fault, and the longest wait for the survivors to resume or
-exit. torchft's longest timeout is 60 s.
+"""The undisturbed period, the measured window after the fault, and the longest wait for a survivor's next commit or
+its exit. torchft's longest timeout is 60 s.
 """
 POLL_S = 0.05
 
@@ -139,7 +139,7 @@ class _Play:
     def _watch(self) -> float:
         """Wait until the window is over and all survivors have resumed or exited, or time out. Return the time."""
         undo = self._scenario.end
-        while (now := time.monotonic()) < self._fault + self._watch_s:
+        while (now := time.monotonic()) < self._silent_since() + self._watch_s:
             if undo is not None and now >= self._fault + FAULT_S:
                 undo(self._groups)
                 undo = None
@@ -147,15 +147,24 @@ class _Play:
             if not living:
                 self._ended = self._ended or now
                 break
-            if now >= self._fault + self._window_s and undo is None and self._go_on(living, now):
+            if now >= self._fault + self._window_s and undo is None and self._go_on(living):
                 break
             time.sleep(POLL_S)
         return time.monotonic()
 
-    def _go_on(self, living: list[str], now: float) -> bool:
-        """Whether all have committed recently."""
-        recent = now - self._window_s / 3
-        return all(len(self._groups.journal.commits(one, recent, 1)) >= AFTER_COMMITS for one in living)
+    def _silent_since(self) -> float:
+        """Return the last commit of the live survivor that has been silent longest, or the time of the fault."""
+        journal, living = self._groups.journal, filter(self._groups.alive, self._survivors)
+        last = (
+            max((one.time for one in journal.commits(name, self._fault, 1)), default=self._fault)
+            for name in living
+        )
+        return min(last, default=time.monotonic())
+
+    def _go_on(self, living: list[str]) -> bool:
+        """Whether all have committed some steps in the last third of the window or after it, however slowly."""
+        late = self._fault + self._window_s * 2 / 3
+        return all(len(self._groups.journal.commits(one, late, 1)) >= AFTER_COMMITS for one in living)
 
     def _outcome(self, normal: float, watched: float) -> Aftermath:
         journal, fault = self._groups.journal, self._fault
@@ -174,7 +183,7 @@ class _Play:
             longest_gap_s=max((self._gap_s(one, watched) for one in living), default=None),
             steps_lost=sum(not a.committed for one in self._survivors for a in journal.since(one, fault)),
             survivors_died=len(self._survivors) - len(living),
-            went_on=bool(living) and self._go_on(living, watched),
+            went_on=bool(living) and self._go_on(living),
             ended_s=None if self._ended is None else self._ended - fault,
             victim_back_s=min(back) - fault if back else None,
             digests_differ=journal.disagreements()[0],
