@@ -233,6 +233,22 @@ def test_paths_are_left_for_the_cluster_to_expand(call: Call, line: str) -> None
         ("host: {metadata: {labels: {day: 2026-01-01}}}", "is not one YAML document"),
         ("host: {container: {env: {A: b}}}", "host.container.env in a pod patch must be a list"),
         ("all: {spec: {containers: [{name: agent}]}}", "use all.container"),
+        pytest.param(
+            "a0: &a0 [1]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 10}]\n" for n in range(9)),
+            "with its aliases expanded",
+            id="nested aliases",
+        ),
+        pytest.param(
+            "a0: &a0 {a: 1}\n"
+            + "".join(f"a{n + 1}: &a{n + 1} {{<<: [{f'*a{n},' * 10}]}}\n" for n in range(9)),
+            "with its aliases expanded",
+            id="nested merges",
+        ),
+        pytest.param(
+            f"a: &a {'x' * 9_000}\nb: [{'*a,' * 900}]", "with its aliases expanded", id="long alias"
+        ),
+        ("a: &a [*a]", "with its aliases expanded"),
+        pytest.param("#" * 200_000, "larger than 128 KiB", id="large file"),
     ],
 )
 def test_a_wrong_pod_patch_is_refused(call: Call, patch: str, message: str) -> None:

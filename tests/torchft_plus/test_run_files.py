@@ -133,6 +133,14 @@ REFUSED = {
     "interpreter": (file(command=json.dumps([sys.executable, "nope.py"])), "there is no nope.py"),
     "shell": (file(command='["bash", "-eo", "pipefail", "nope.sh"]'), "there is no nope.sh"),
     "module": (file(command='["python", "-um", "json.nope"]'), "'json.nope', which cannot be imported"),
+    "nul": (file(launch='folder = "a\\u0000b"'), "launch.folder is 'a\\x00b', but a path cannot"),
+    "long-name": (file(launch=f"folder = '{'a' * 300}'"), "launch.folder is too long"),
+    "long-path": (file(rest=f"[lighthouse]\nstore = '{'a/' * 2500}'"), "lighthouse.store is too long"),
+    "long-key": (file("a" * 900_000 + " = 1"), "is not a known key"),
+    "patterns": (
+        file(rest="".join(f"[[chaos]]\nat_step = 1\nkill = 'replica_[0{n}]'\n" for n in range(201))),
+        "more than 200 different patterns",
+    ),
     "no-script": (file(command='["python", "-u"]'), "nothing to run"),
 }
 
@@ -141,7 +149,20 @@ REFUSED = {
 @pytest.mark.parametrize(("text", "part"), REFUSED.values(), ids=REFUSED)
 def test_refusals(check, command, text, part):
     (line,) = check(text, status=2, command=command)
+    assert len(line) < 4_100
     assert part in line and sorted(os.listdir()) == ["run.toml", "w.py"]
+
+
+@pytest.mark.slow
+def test_the_largest_tables_are_checked_in_linear_time():
+    """A quadratic check takes minutes, and runs into the limit of every test."""
+    entries = "".join(
+        f"[[chaos]]\nat_step=1\nkill='{one}'\n" for n in range(10_000) for one in (f"replica_{n}", "rep*")
+    )
+    assert len(load(file(rest=entries), "--launch.replicas=10000").chaos) == 20_000
+    pools = "".join(f"[[launch.workers]]\nname='w{n}'\ncommand=['w']\n" for n in range(10_001))
+    with pytest.raises(ConfigError, match="10001 workers in all"):
+        load(file(rest=pools))
 
 
 def test_a_deep_override_is_refused(check):

@@ -28,7 +28,7 @@ from torchft_plus.launch.run import load_for_launch
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.render import LAUNCHER_PORT, kubernetes, skypilot, slurm
 from torchft_plus.render.outputs import output_folders
-from torchft_plus.render.pod_patch import parse_patch
+from torchft_plus.render.pod_patch import MAX_PATCH_BYTES, parse_patch
 
 _LABEL = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
 _QUALIFIED_NAME = rf"({_LABEL}(\.{_LABEL})*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{{0,61}}[A-Za-z0-9])?"
@@ -292,7 +292,13 @@ def _memory_gib(processes: int, gpus: int) -> int:
 
 def _read_patch(path: Path) -> kubernetes.Object:
     try:
-        return parse_patch(toml_file.decode(path.read_bytes()), f"the pod patch {path}")
+        with path.open("rb") as file:
+            data = file.read(MAX_PATCH_BYTES + 1)
+        if len(data) > MAX_PATCH_BYTES:
+            raise ConfigError(
+                f"the pod patch {path} is larger than {MAX_PATCH_BYTES >> 10} KiB, which is the limit."
+            )
+        return parse_patch(toml_file.decode(data), f"the pod patch {path}")
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(
             f"the pod patch {path} cannot be read: {getattr(error, 'strerror', error)}."
@@ -415,10 +421,11 @@ def _examples_parser() -> Parser:
 
 
 def _examples(options: argparse.Namespace) -> int:
-    shipped = Path(__file__).parents[1] / "shipped"
+    package = Path(__file__).parents[1]
+    shipped = package / "shipped"  # setup.py creates it. A checkout has the originals instead.
     places = {
-        shipped / "configs": options.folder / "configs",
-        shipped / "examples": options.folder / "docs" / "examples",
+        shipped / name.name if shipped.is_dir() else package.parent / name: options.folder / name
+        for name in (Path("configs"), Path("docs/examples"))
     }
     if taken := [str(target) for target in places.values() if target.exists()]:
         raise ConfigError(f"{taken[0]} already exists: choose another folder.")

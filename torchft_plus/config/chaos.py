@@ -2,9 +2,9 @@
 
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 
-from collections.abc import Sequence
+import fnmatch
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from fnmatch import fnmatchcase
 
 from lighthouse.common.event_schema import events_of
 from lighthouse.compat.events import RENAMED_KINDS
@@ -16,6 +16,10 @@ SIGNALS = {"kill": "SIGKILL", "stop": "SIGSTOP", "terminate": "SIGTERM", "resume
 DEFAULT_FOR_S = 5.0
 DEFAULT_FACTOR = 3.0
 DEFAULT_JITTER = 0.5
+
+
+MAX_PATTERNS = 200
+"""The most distinct targets that are drawn. Each is matched against the names of all groups and workers."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,9 +80,11 @@ def is_drawn(group: str) -> bool:
     return group == "random" or any(sign in group for sign in "*?[")
 
 
-def selected(group: str, replica_ids: Sequence[str]) -> list[str]:
+def selected(group: str, replica_ids: Collection[str]) -> list[str]:
     """Return the ``replica_ids`` that ``group`` matches."""
-    return [name for name in replica_ids if group == "random" or fnmatchcase(name, group)]
+    if not is_drawn(group):
+        return [group] if group in replica_ids else []
+    return list(replica_ids) if group == "random" else fnmatch.filter(replica_ids, group)
 
 
 def respell_chaos(entry: Chaos, where: str) -> tuple[Chaos, list[str]]:
@@ -124,7 +130,28 @@ def check_chaos(entry: Chaos, where: str, steps: int | None) -> None:
         )
 
 
-def is_for_workers(entry: Chaos, name: str, workers: Sequence[str], replica_ids: Sequence[str]) -> bool:
+def check_targets(
+    entries: Sequence[Chaos],
+    replica_ids: Collection[str],
+    workers: Collection[str],
+    ranks: int,
+    own_lighthouse: bool,
+) -> None:
+    """Raise ConfigError unless the target of each entry exists, and can take its fault."""
+    if len({entry.target for entry in entries if is_drawn(entry.target.partition(".")[0])}) > MAX_PATTERNS:
+        raise ConfigError(f"[[chaos]] has more than {MAX_PATTERNS} different patterns, which is the limit.")
+    checked: set[tuple[str, bool, bool]] = set()
+    for index, entry in enumerate(entries):
+        name, case = (
+            f"chaos[{index}].{entry.action}",
+            (entry.target, entry.action in SIGNALS, entry.at_event is None),
+        )
+        if case not in checked and not is_for_workers(entry, name, workers, replica_ids):
+            check_target(entry, name, replica_ids, ranks, own_lighthouse)
+        checked.add(case)
+
+
+def is_for_workers(entry: Chaos, name: str, workers: Collection[str], replica_ids: Collection[str]) -> bool:
     """Return whether the entry targets workers. Raises ConfigError if it cannot. ``name`` is the key, for the message."""
     if entry.target == "random" or not selected(entry.target, workers):
         return False
@@ -139,7 +166,7 @@ def is_for_workers(entry: Chaos, name: str, workers: Sequence[str], replica_ids:
 
 
 def check_target(
-    entry: Chaos, name: str, replica_ids: Sequence[str], ranks: int, own_lighthouse: bool
+    entry: Chaos, name: str, replica_ids: Collection[str], ranks: int, own_lighthouse: bool
 ) -> None:
     """Raise ConfigError unless the entry's target exists in the run. ``name`` is the key, for the message."""
     group, _, rank = entry.target.partition(".")

@@ -25,6 +25,18 @@ def is_path_key(key: str) -> bool:
     return _PATH_KEY.search(key) is not None
 
 
+def _checked(path: str, key: str) -> str:
+    """Return ``path``, or raise ConfigError if Linux cannot have a file of that name."""
+    if "\0" in path:
+        raise ConfigError(f"{key} is {path!r}, but a path cannot contain a NUL character: remove it.")
+    data = path.encode(errors="replace")
+    if "://" not in path and (len(data) > 4095 or max(map(len, data.split(b"/"))) > 255):
+        raise ConfigError(
+            f"{key} is too long: a path has at most 4,095 bytes, and each name in it at most 255."
+        )
+    return path
+
+
 @dataclass
 class Expander:
     """Expands paths with the variables of ``environment``.
@@ -40,7 +52,7 @@ class Expander:
     def path(self, text: str, key: str) -> str:
         """Expand the value of ``key``. Raises ConfigError."""
         try:
-            return self._expand(text, key)
+            return _checked(self._expand(_checked(text, key), key), key)
         except LookupError as error:
             problem = f"{key} is {text!r}, but {error}"
             if not self.elsewhere:

@@ -20,7 +20,7 @@ from torchft_plus.communicators.backends import BACKENDS
 from torchft_plus.compat.keys import OldFaultTolerance, OldLaunch, deprecated_keys
 from torchft_plus.config import toml_file
 from torchft_plus.config.batch import BatchOptions, check_batch
-from torchft_plus.config.chaos import Chaos, check_chaos, check_target, is_for_workers, respell_chaos
+from torchft_plus.config.chaos import Chaos, check_chaos, check_targets, respell_chaos
 from torchft_plus.config.cluster import ClusterOptions, check_cluster
 from torchft_plus.config.options import Options
 from torchft_plus.config.paths import Expander
@@ -542,17 +542,13 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         )
     entries: list[Chaos] = []
     warnings: list[str] = []
-    replica_ids = run.all_replica_ids
     for index, written in enumerate(run.chaos):
         check_chaos(written, f"chaos[{index}]", run.steps)
         entry, renamed = respell_chaos(written, f"chaos[{index}]")
-        name = f"chaos[{index}].{entry.action}"
-        if not is_for_workers(
-            entry, name, [one for pool in launch.workers for one in pool.names], replica_ids
-        ):
-            check_target(entry, name, replica_ids, launch.ranks_per_replica, not table.lighthouse)
         entries.append(entry)
         warnings += renamed
+    workers = {one for pool in launch.workers for one in pool.names}
+    check_targets(entries, set(run.all_replica_ids), workers, launch.ranks_per_replica, not table.lighthouse)
     complete = replace(table, group_size=launch.most_replicas)
     _check_fault_tolerance(complete)
     return replace(run, fault_tolerance=complete, chaos=tuple(entries), warnings=tuple(warnings))

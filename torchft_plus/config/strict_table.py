@@ -14,10 +14,16 @@ T = TypeVar("T")
 
 Override = tuple[str, str, str | None]
 """(section, key, value as text; None for a bare flag)"""
+_MOST_CHARACTERS = 4_000
 
 
 class ConfigError(ValueError):
     """The run file or an override is invalid. The message names the key and the fix."""
+
+    def __str__(self) -> str:
+        """Return the message. If it quotes a huge key or value, leave out its middle."""
+        text, half = super().__str__(), _MOST_CHARACTERS // 2
+        return text if len(text) <= _MOST_CHARACTERS else f"{text[:half]} ... {text[-half:]}"
 
 
 def number(default: Any, least: float, above: bool = False, most: float = math.inf) -> Any:

@@ -89,6 +89,7 @@ class WorkerLayout:
 
 def check_workers(pools: Sequence[WorkerPool]) -> None:
     """Raise ConfigError unless each entry has a command and a distinct name."""
+    taken = {"replica"}
     for index, pool in enumerate(pools):
         where = f"launch.workers[{index}]"
         if not re.fullmatch(r"[a-z](\w{0,30}[a-z0-9])?", pool.name, re.ASCII) or not pool.name.islower():
@@ -96,8 +97,9 @@ def check_workers(pools: Sequence[WorkerPool]) -> None:
                 f"{where}.name is {pool.name!r}, expected up to 32 lowercase letters, digits and inner underscores,"
                 ' starting with a letter, such as "rollout".'
             )
-        if pool.name in ("replica", *(earlier.name for earlier in pools[:index])):
+        if pool.name in taken:
             raise ConfigError(f"{where}.name is {pool.name!r}, which is already in use: choose another.")
+        taken.add(pool.name)
         if not pool.command or any("\0" in word for word in pool.command):
             raise ConfigError(f'{where}.command must name a program, such as ["python", "worker.py"].')
         if pool.hosts > pool.count:
