@@ -7,6 +7,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from torchft_plus.compat import name_clash as _name_clash  # noqa: F401  # pyright: ignore[reportUnusedImport]
+
+# isort: split
 from lighthouse import __version__ as __version__
 from lighthouse.common.messages import Head as Head
 from torchft_plus.compat.names import HOMES, look_up

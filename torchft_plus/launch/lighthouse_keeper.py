@@ -7,6 +7,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+import lighthouse
 from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.history.event import Event
 from torchft_plus.config import RunFile
@@ -77,8 +78,11 @@ class LighthouseKeeper:
         """Return the Lighthouse's command line."""
         store = self._table.store or str(self._folder / "lighthouse.sqlite")
         page = ["--http-bind", self._table.http_bind] if self._table.http_bind else []
+        # "-m" searches the current folder first, where the user may have a module of the same name.
+        in_checkout = Path("lighthouse").resolve() == Path(lighthouse.__file__).resolve().parent
         return [
             sys.executable,
+            *([] if in_checkout else ["-P"]),
             "-m",
             "lighthouse",
             "--bind",
