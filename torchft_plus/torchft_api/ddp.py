@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
@@ -13,6 +13,7 @@ from weakref import WeakSet
 import torch
 from torch import nn
 
+from torchft_plus.compat import prefixed_checkpoints, stock_trainer
 from torchft_plus.reduce.backward import current_task, untraced
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.fingerprints import version
@@ -208,6 +209,17 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             yield
         finally:
             self.require_backward_grad_sync = before
+
+    def named_children(self) -> Iterator[tuple[str, nn.Module]]:
+        """As in ``nn.Module``. torch's ``get_state_dict`` and ``set_state_dict`` call this before they load anything."""
+        prefixed_checkpoints.install()
+        return super().named_children()
+
+    def state_dict(self, *arguments: Any, **named: Any) -> Any:
+        """As in ``nn.Module``, except that Hugging Face's Trainer gets the inner module's keys when it saves the model."""
+        if stock_trainer.saves_pretrained(self.module):
+            return self.module.state_dict(*arguments, **named)
+        return super().state_dict(*arguments, **named)
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *arguments: Any, **named: Any) -> Any:
         """Load a state dict like ``nn.Module``. Also accepts the inner module's keys, without the "module." prefix."""
