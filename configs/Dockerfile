@@ -16,13 +16,13 @@ RUN python -m pip show --quiet torch || python -m pip install --no-cache-dir ${T
 RUN case "${GPU}" in rocm) field=hip;; cuda) field=cuda;; "") exit 0;; *) echo "GPU must be rocm or cuda"; exit 1;; esac \
     && python -c "import sys, torch; sys.exit(0 if torch.version.$field else 'torch is not built for ${GPU}: change BASE')"
 WORKDIR /workspace
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml setup.py README.md LICENSE ./
 COPY lighthouse lighthouse
 COPY torchft_plus torchft_plus
 COPY configs configs
 COPY docs/examples docs/examples
 # For torch 2.13 or 2.14, use titan03.
-ARG EXTRA=titan
+ARG EXTRA=titan04
 # Without these constraints, pip would silently replace a torch that is too old, or a prerelease, by PyPI's CUDA build.
 RUN python -m pip list --format=freeze | grep -iE '^(torch|torchvision|torchaudio|[a-z_-]*triton[a-z_-]*)==' > constraints.txt \
     && python -m pip install --no-cache-dir --constraint constraints.txt ".[${EXTRA}]"

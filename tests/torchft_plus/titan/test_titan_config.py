@@ -189,10 +189,17 @@ def test_the_extras_allow_only_versions_that_pass_the_check() -> None:
         "torch": ["2.12.0", "2.13.0", "2.14.1", "2.15.0", "2.16.0"],
         "tokenizers": ["0.22.0", "1.0.1"],
     }
-    for extra, adapter in (("titan", (0, 4)), ("titan03", (0, 3)), ("titan02", (0, 2))):
+    for extra, adapter in (("titan04", (0, 4)), ("titan03", (0, 3)), ("titan02", (0, 2))):
         allowed = {one.name: one.specifier for one in map(Requirement, extras[extra])}
         sets = itertools.product(*(allowed[name].filter(found) for name, found in candidates.items()))
         assert {versions.check(*one) for one in sets} == {adapter}
+
+    # pip keeps an installed package that the extra allows.
+    allowed = {one.name: one.specifier for one in map(Requirement, extras["titan"])}
+    assert "torch" not in allowed
+    assert list(allowed["torchtitan"].filter(candidates["torchtitan"])) == ["0.2.2", "0.3.0", "0.4.0"]
+    with pytest.raises(ConfigError, match=r'or keep torch and pip install "torchtitan==0\.3'):
+        versions.check("0.4.0", "2.13.0")
 
 
 @pytest.mark.parametrize("problem", ["version", "file", "key", "environment"])

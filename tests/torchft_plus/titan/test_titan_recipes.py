@@ -57,6 +57,21 @@ def stock(name):
     return getattr(importlib.import_module(f"torchtitan.{module}"), attribute)
 
 
+@pytest.mark.parametrize(
+    ("line", "is_for_0_3"),
+    [
+        ("import torchtitan.models.llama3.config_registry", True),
+        ("from torchtitan.models.llama3 import removed_in_0_4", True),
+        ("import not_installed", False),
+    ],
+)
+def test_a_recipe_for_0_3_is_told_how_to_get_that_version(line, is_for_0_3):
+    Path("my_recipes.py").write_text(line)
+    with pytest.raises(ConfigError, match="cannot be called") as caught:
+        configured(RECIPE)
+    assert (".[titan03]" in str(caught.value)) == is_for_0_3
+
+
 # --- tables ------------------------------------------------------------------------------------------------------------
 
 

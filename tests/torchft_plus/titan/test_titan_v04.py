@@ -104,7 +104,10 @@ def test_a_checkpoint_of_torchtitan_0_3_is_refused_with_the_cause(runs, initial)
     process = runs.start("group", 8, "--model.flavor=tiny", "--checkpoint.enable", *more, groups=2)
     assert process.wait(200) == 2, runs.tails()
     refusal = runs.log("group").rpartition("torchft-plus: ")[2]
-    assert "Missing key" in refusal and "torchtitan version" in refusal
+    if initial:
+        assert "Missing key" in refusal and "torchtitan version" in refusal
+    else:
+        assert "torchtitan 0.3 wrote it" in refusal and 'pip install ".[titan03]"' in refusal
     assert (stored / ".metadata").exists() and not runs.events("replica_0", "commit")
 
 

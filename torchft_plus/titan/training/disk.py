@@ -20,6 +20,7 @@ from torchft_plus.manager.job.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.job.storage_errors import cause_of
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
+from torchft_plus.titan.training.checkpoint_origin import other_version_advice
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.port import CheckpointPort
 
@@ -85,6 +86,8 @@ class Disk:
         except FormatError as error:
             raise ConfigError(f"training cannot resume from {path}: {error}.") from error
         except CheckpointException as error:
+            if _is_mismatch(error) and (advice := other_version_advice(path)):
+                raise ConfigError(f"training cannot resume from {path}: {advice}") from error
             if _is_mismatch(error) or os.path.exists(f"{path}/model.safetensors.index.json"):
                 raise ConfigError(
                     f"training cannot resume from {path} ({cause_of(error)}). That checkpoint is from another model,"

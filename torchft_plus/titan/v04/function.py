@@ -87,8 +87,17 @@ def _find(function: str) -> tuple[Callable[..., Any], list[str]]:
                     )
                     return recipe, [] if one == module else [warning]
         except ImportError as error:
-            raise ConfigError(f"{function} cannot be called: {error}") from error
+            raise ConfigError(f"{function} cannot be called: {error}{_version_hint(error)}") from error
     raise ConfigError(f"{function} cannot be called: function {name!r} not found in {' or '.join(modules)}.")
+
+
+def _version_hint(error: ImportError) -> str:
+    if (error.name or "").partition(".")[0] != "torchtitan":
+        return ""
+    return (
+        '. If the recipe was written for torchtitan 0.3, port it to 0.4 or run pip install ".[titan03]" in a clone of'
+        " torchft-plus."
+    )
 
 
 def _build(function: str, recipe: Callable[..., Any], values: dict[str, Any]) -> Any:
