@@ -85,8 +85,8 @@ def describe(stack: Stack) -> str:
         f"{names} on {where} {'is' if len(stack.ranks) == 1 else 'are'}",
         _STATES.get(stack.state) or _VERBS.get(stack.doing),
         stack.place and f"at {stack.place}",
-        stack.inside and stack.doing is not Doing.WAITING and f"(inside {stack.inside})",
-        stack.doing is Doing.UNKNOWN and "at an unknown place",
+        f"(inside {stack.inside})" if stack.inside and stack.doing is not Doing.WAITING else "",
+        "at an unknown place" if stack.doing is Doing.UNKNOWN else "",
         stack.note and f"({stack.note})",
     ]
     return " ".join(part for part in parts if part)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
+from itertools import dropwhile
 from typing import Any, NamedTuple, cast
 
 from lighthouse.core.forming import natural
@@ -17,6 +18,7 @@ MOST_FRAMES, MOST_THREADS = 48, 3
 _PLUMBING = (PYTHON, "torch", "torchft_plus", "lighthouse")
 _WAITS = tuple(f"torchft_plus/{name}/" for name in ("manager", "communicators", "reduce"))
 _INJECTED = "torchft_plus/manager/hangs.py"
+_ZYGOTE = "torchft_plus/launch/host/zygote.py"
 _DISPATCH = ("torch/_ops.py", "torch/_library/", "torch/_compile.py", "torch/_dynamo/", "torch/utils/_")
 
 
@@ -134,6 +136,8 @@ def stack_of(
     rank: RankName, training: Sequence[Frame], others: Iterable[Sequence[Frame]], state: str
 ) -> Stack:
     """Build a rank's stack, of bounded size, from the frames of its training thread and of its other threads."""
+    # These frames depend on how the process was started.
+    training = list(dropwhile(lambda one: one.library == PYTHON or one.file == _ZYGOTE, training)) or training
     frames, place = tuple(training[-MOST_FRAMES:]), _place_of(training)
     if place is not None and place not in frames:
         frames = (place, *frames[1:])
@@ -169,7 +173,9 @@ def by_suspicion(stacks: Iterable[Stack], suspects: Collection[str] = ()) -> lis
     groups = {rank.replica_id for rank in named}
 
     def key(stack: Stack) -> tuple[object, ...]:
-        return stack.doing, named.isdisjoint(stack.ranks), len(stack.ranks), _order(stack.ranks[0])
+        # Among ranks in different collectives, the one whose script made the call itself is the likelier culprit.
+        depth = len(stack.frames) - len(stack.calls)
+        return stack.doing, named.isdisjoint(stack.ranks), len(stack.ranks), depth, _order(stack.ranks[0])
 
     return [
         stack

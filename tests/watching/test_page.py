@@ -20,13 +20,16 @@ from urllib.parse import urlsplit
 import jsonschema
 import pytest
 from cluster_run import PROGRAM, ROOT, ClusterRun, kill
-from made_up import begin, event, history_of, step, with_a_death
+from made_up import BEGAN, begin, event, history_of, step, with_a_death
 from run_security import TOKEN, make_tls
 from terminal import terminal
 
 from lighthouse.common.security import Security
+from lighthouse.history.event import Event
 from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
+from lighthouse.history.stack_text import event_fields
+from lighthouse.history.stacks import Frame, RankName, Stack
 from lighthouse.page.document import document
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.launch.launcher_page import LauncherPage
@@ -268,6 +271,33 @@ def test_a_thousand_groups_with_names_that_are_markup(browser: Any) -> None:
         page.get_by_label("Filter").fill("<img")
         assert rows.all_inner_texts()[0].startswith(names[0])
         assert page.locator("img, b").count() == 0 and wrong == []
+
+
+def test_stacks_name_the_place_of_a_hang_and_stay_text(browser: Any) -> None:
+    names, main = ["replica_0", "replica_1"], Frame("/src/train.py", 90, "<module>")
+    stuck = Frame("/src/<img src=x onerror=alert(1)></script>.py", 42, "load_batch")
+    waiting = Frame("torchft_plus/manager/agent/mailbox.py", 93, "wait", "torchft_plus")
+    stacks = [
+        Stack((RankName("replica_1", 1, "node7"),), (main, stuck)),
+        Stack((RankName("replica_0", 0, "node6"), RankName("replica_0", 1, "node6")), (main, waiting)),
+    ]
+    found = Event(
+        "launcher", 0, BEGAN + 20, "stacks", fields=event_fields(stacks, "overdue", 8, "step 9 is overdue")
+    )
+    history = history_of(begin(names, 99), *(step(names, n, 2 + n) for n in range(1, 9)), [found])
+    jsonschema.validate(
+        json.loads(json.dumps(report_of(history))), json.loads((ROOT / "docs/report.schema.json").read_text())
+    )
+    with served(history) as (link, _):
+        page, wrong = visit(browser, link)
+        title = page.locator("#stacks summary")
+        assert title.inner_text().endswith(
+            f"step 9 is overdue: replica_1.1 on node7 is at {stuck.file}:42 in load_batch"
+        )
+        title.click()
+        assert "replica_0.0, replica_0.1 on node6 are waiting" in page.locator("#stacks pre").inner_text()
+        assert page.locator("img").count() == 0 and wrong == []
+        check_looks(page)
 
 
 def test_the_scale_button_sends_a_valid_number(browser: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -51,6 +51,20 @@ def test_a_collective_that_one_rank_enters_alone_is_the_cause() -> None:
     assert order({"a.0": WAITS, "a.1": GATHERS, "b.0": WAITS})[0] == ["a.1"]
 
 
+def test_a_collective_of_the_script_comes_before_one_of_a_library() -> None:
+    direct = [MAIN, (f"{SITE}/torch/distributed/distributed_c10d.py", 9, "all_reduce")]
+    assert order({"a.0": [MAIN, LOAD, *GATHERS[1:]], "a.1": direct}, "a.0", "a.1")[0] == ["a.1"]
+
+
+def test_a_forked_rank_equals_one_that_started_cold() -> None:
+    forked = [
+        ("<frozen runpy>", 1, "run"),
+        (f"{HOMES['torchft_plus']}/launch/host/zygote.py", 9, "run"),
+        MAIN,
+    ]
+    assert order({"a.0": forked, "b.0": [MAIN]}) == [["a.0", "b.0"]]
+
+
 def test_the_minority_comes_first_among_ranks_that_work() -> None:
     assert order({"a.0": [MAIN], "a.1": [MAIN], "b.0": [MAIN, LOAD]}) == [["b.0"], ["a.0", "a.1"]]
 

@@ -1,0 +1,36 @@
+"""The stacks of a group that spans two hosts, each with an agent of its own."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable
+
+import pytest
+from cluster_run import PROGRAM, TOKEN, ClusterRun
+
+from torchft_plus.launch.host.ports import PortPicker
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(400)]
+
+
+def test_every_host_is_asked_and_a_frozen_one_is_named(make_run: Callable[..., ClusterRun]) -> None:
+    address, hosts = f"127.0.0.1:{PortPicker().pick()}", ("host-0-0", "host-0-1")
+    keys = f'backend = "agents"\nbind = "{address}"\nranks_per_replica = 2\nhosts_per_replica = 2'
+    run = make_run(1, keys, timeout_ms=360_000)
+    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
+    command = [*PROGRAM, "agent", "run.toml", "--launcher", address, "--folder", "elsewhere", "--host"]
+    agents = [run.start(host, [*command, host]) for host in hosts]
+    run.launch()
+    run.await_all()
+
+    os.kill(pid := run.events("replica_0.1", "start")[0]["pid"], signal.SIGSTOP)
+    lines = run.tool("stacks", "run").splitlines()
+    assert lines[0].startswith("replica_0.1 on host-0-1 is stopped at ") and "stand_in.py:" in lines[0]
+    assert any(line.startswith("replica_0.0 on host-0-0 is ") and "stand_in.py:" in line for line in lines)
+
+    agents[1].send_signal(signal.SIGSTOP)
+    text = run.tool("stacks", "run")
+    agents[1].send_signal(signal.SIGCONT)
+    os.kill(pid, signal.SIGCONT)
+    assert "replica_0.1 on host-0-1 is at an unknown place (its host did not answer)" in text
