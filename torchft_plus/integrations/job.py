@@ -17,6 +17,7 @@ from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.integrations.sharding import ShardedModel
 from torchft_plus.integrations.support import refuse
 from torchft_plus.manager.job.held_values import HeldValues
+from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.script.schedulers import schedulers_of
 from torchft_plus.state.joiner.fsdp import reshard_all
@@ -28,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 PROGRESS_FILE = "torchft_plus.json"
 """Holds ``Manager.progress()`` in a checkpoint folder."""
-_STOP, _DECISIONS = "job stop", "job decisions "
+_STOP, _DECISIONS = "stop", "decisions"
 
 
 class Job:
@@ -153,15 +154,15 @@ class Job:
 
     def before_backward(self) -> None:
         """Add this group's decisions to the step."""
+        notes = job_of(self.manager).notes
         if self._stop_requested:
-            self.manager.average_scalars({_STOP: 1})
+            notes.add(_STOP)
         if self.up_to_date and (text := json.dumps(self._get_decisions())) != self._decisions:
-            # The text is sent as a scalar's name. Its value ranks the writer's version first.
-            self.manager.average_scalars({_DECISIONS + text: self.manager.is_writer()})
+            notes.offer(_DECISIONS, text, priority=int(self.manager.is_writer()))
 
     def after_backward(self) -> None:
         """Adopt the decisions that came with the step."""
-        outcome, averages = self.manager.last_outcome, self.manager.scalar_averages
+        outcome, notes = self.manager.last_outcome, job_of(self.manager).notes
         if self.manager.in_step or outcome is None:
             raise SettingsError(
                 "the last backward of a step did not finish it: compute the loss with the prepared model, and run "
@@ -171,12 +172,11 @@ class Job:
         if outcome.refused:
             self._held.hold(self.manager.state)
             return
-        if _STOP in averages:
+        if notes.total(_STOP):
             self.stopping, self._stop_requested = True, False
-        offers = [(rank, name) for name, rank in averages.items() if name.startswith(_DECISIONS)]
-        if offers:
-            self._decisions = max(offers)[1].removeprefix(_DECISIONS)
-        if (offers or not was_up_to_date) and self._decisions != "null":
+        if offered := notes.chosen(_DECISIONS):
+            self._decisions = offered
+        if (offered or not was_up_to_date) and self._decisions != "null":
             self._set_decisions(json.loads(self._decisions))
 
     def finish(self) -> None:

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import logging
 
+from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.torchft_api.manager import Manager
 
 logger = logging.getLogger(__name__)
 
-_MISCOUNTS, _FINISHED = "job miscounts", "job finished"
+_MISCOUNTS, _FINISHED = "miscounts", "finished"
 _FIX = "end the loop on accelerator.completed_steps, or with set_trigger() and check_trigger()"
 
 
@@ -22,7 +23,7 @@ class StepCounterGuard:
     """Ends the loop of a group that has missed steps when the other groups end theirs, or else raises an error."""
 
     def __init__(self, manager: Manager) -> None:
-        self._manager = manager
+        self._manager, self._notes = manager, job_of(manager).notes
         self.knows_step = False
         """The script has had access to the run's step, so its loop is trusted."""
         self.counted = 0
@@ -33,21 +34,21 @@ class StepCounterGuard:
     def before_backward(self) -> None:
         """Tell the other groups if the script's counter is wrong."""
         if self._miscounts():
-            self._manager.average_scalars({_MISCOUNTS: 1})
+            self._notes.add(_MISCOUNTS)
 
     def after_backward(self) -> None:
         """Count the step, and set ``finished``."""
         self.counted += 1
-        self.finished = _FINISHED in self._manager.scalar_averages
+        self.finished = self._notes.total(_FINISHED) > 0
         if self.finished:
             self._warn()
 
     def stop_others(self) -> None:
         """Call when the script has left its loop. Stops the groups whose counters are wrong, if this group's is right."""
         manager = self._manager
-        if _MISCOUNTS in manager.scalar_averages and not (self.finished or self._miscounts()):
+        if self._notes.total(_MISCOUNTS) and not (self.finished or self._miscounts()):
             manager.ensure_step()
-            manager.average_scalars({_FINISHED: 1})
+            self._notes.add(_FINISHED)
             manager.should_commit()
             self.finished = True
             self._warn()

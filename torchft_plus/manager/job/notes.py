@@ -37,13 +37,13 @@ class Notes:
 
     def offer(self, key: str, value: object, priority: int = 0) -> None:
         """Propose a JSON value for ``key``. See ``chosen``."""
-        self._append(_OFFER + json.dumps([key, priority, json.dumps(value)]), 1.0)
+        self._append(_OFFER + json.dumps([key, priority, value]), 1.0)
 
     def chosen(self, key: str, default: Any = None) -> Any:
         """Return the last step's offer with the highest priority, or ``default``. All ranks break a tie alike."""
-        offers = [json.loads(name.removeprefix(_OFFER)) for name in self._received if name.startswith(_OFFER)]
-        ranked = [(priority, text) for name, priority, text in offers if name == key]
-        return json.loads(max(ranked)[1]) if ranked else default
+        texts = sorted(name.removeprefix(_OFFER) for name in self._received if name.startswith(_OFFER))
+        offers = [(priority, value) for name, priority, value in map(json.loads, texts) if name == key]
+        return max(offers, key=lambda offer: offer[0])[1] if offers else default
 
     def average(self, name: str, number: float | torch.Tensor) -> None:
         """Include ``number`` in the script's average of this name. See ``averages``."""
