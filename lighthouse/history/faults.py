@@ -26,6 +26,8 @@ FAULTS = {
     "terminate": FaultKind("asked to leave", "ends"),
     "kill_host": FaultKind("lost its host", "ends"),
     "out_of_memory": FaultKind("ran out of memory", "ends"),
+    "hang": FaultKind("hung", "ends"),
+    "hang_gil": FaultKind("hung with the GIL held", "ends"),
     "hold_gil": FaultKind("held the GIL"),
     "cut": FaultKind("was cut off"),
     "reset": FaultKind("had its connections reset"),

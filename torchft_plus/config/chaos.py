@@ -40,6 +40,8 @@ class Chaos:
     terminate: str | None = None
     kill_host: str | None = None
     out_of_memory: str | None = None
+    hang: str | None = None
+    hang_gil: str | None = None
     hold_gil: str | None = None
     cut: str | None = None
     reset: str | None = None

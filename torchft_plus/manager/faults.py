@@ -24,6 +24,7 @@ import torch
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
 from torchft_plus.communicators.base import Communicator
 from torchft_plus.communicators.gloo_sockets import break_connections, connections
+from torchft_plus.manager.hangs import Hang
 from torchft_plus.process import fault_orders
 from torchft_plus.state.donor import session
 from torchft_plus.state.model.memory import bytes_of, local_tensor
@@ -69,8 +70,8 @@ class Slowdown:
         self._began_s = time.monotonic() if phase == "compute" else None
 
 
-slowdown: Slowdown | None = None
-"""The last ``slow_compute`` fault. ``Runtime.touch`` passes it the training thread's phases."""
+slowdown: Slowdown | Hang | None = None
+"""The last ``slow_compute``, ``hang`` or ``hang_gil`` fault. ``Runtime.touch`` passes it the training thread's phases."""
 
 
 def listen(state: StateRegistry, communicator: Callable[[], Communicator | None]) -> None:
@@ -103,8 +104,12 @@ def _serve(pipe: int) -> None:
             logger.warning("injected: %s", action)
             if action == "slow_compute":
                 slowdown = Slowdown(float(for_s), float(factor[0]))
-                continue
-            threading.Thread(target=_FAULTS[action], args=(float(for_s),), name=action, daemon=True).start()
+            elif action in ("hang", "hang_gil"):
+                slowdown = Hang(holds_gil=action == "hang_gil")
+            else:
+                threading.Thread(
+                    target=_FAULTS[action], args=(float(for_s),), name=action, daemon=True
+                ).start()
 
 
 def _hold_gil(for_s: float) -> None:

@@ -127,7 +127,9 @@ def test_each_kind_gets_from_its_key_into_the_summary(name: str) -> None:
     record.add(Event("launcher", 0, 2.0, "chaos", fields={"action": one.action, "target": one.target}))
     (told,) = [failure.what for failure in record.absences.failures] or record.incidents
     assert told.startswith(f"replica_1 {FAULTS[name].participle}")
-    assert one.ends_target == (name in ("kill", "terminate", "kill_host", "out_of_memory"))
+    assert one.ends_target == (
+        name in ("kill", "terminate", "kill_host", "out_of_memory", "hang", "hang_gil")
+    )
 
 
 @pytest.mark.e2e
