@@ -3,6 +3,7 @@
 Usage: manager_first.py FOLDER GROUPS [--init] [--gpu] [--nccl] [--no-set-device]
 """
 
+import logging
 import os
 import sys
 from pathlib import Path
@@ -44,6 +45,7 @@ def assert_trained(folder, data_ranks):
 def main(folder, groups, *flags):
     import torchft_plus as ft
 
+    logging.basicConfig(level=logging.INFO)
     manager = ft.Manager(ft.ProcessGroupNCCL() if "--nccl" in flags else None, min_replica_size=int(groups))
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if "--gpu" in flags else torch.device("cpu")
     if "--gpu" in flags and "--no-set-device" not in flags:

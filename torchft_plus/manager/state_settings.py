@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 
 from lighthouse.rpc import is_loopback
+from torchft_plus.communicators.backends import VARIABLE
 from torchft_plus.communicators.bind import numeric
 from torchft_plus.device.interfaces import nearest_interface, pci_address
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -39,12 +40,10 @@ class StateSettings:
     ) -> StateSettings:
         """Resolve the settings for this host. Raise SettingsError if one is invalid."""
         try:
-            hosts, why = _hosts(
-                settings,
-                gpu,
-                settings.state_interfaces,
-                int(environment.get("LOCAL_RANK", settings.group_rank)),
-            )
+            local_rank = int(environment.get("LOCAL_RANK", settings.group_rank))
+            if gpu is None and environment.get(VARIABLE) and (gpus := torch.cuda.device_count()):
+                gpu = torch.device("cuda", local_rank % gpus)  # The script has not chosen its GPU yet.
+            hosts, why = _hosts(settings, gpu, settings.state_interfaces, local_rank)
             return cls(
                 hosts,
                 why,

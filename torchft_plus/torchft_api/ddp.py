@@ -173,7 +173,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         """Identity and version of each gradient after such a task, by parameter index."""
         manager.attach(self.reducer)
         manager.training_loop.models.append(self)
-        manager.ranks.never_average(shared)
+        manager.script_state.declared.unaveraged += shared
         local = [one.name for one in persistent if buffers == "local"]
         manager.script_state.adopt_model(module, local, advanced_by_optimizer=bool(shared))
 
@@ -273,7 +273,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         """Take note of the final model, just before the first step."""
         self.reducer.note_replaced(self.module)
         if self.reducer.module is None:  # Otherwise ``attach`` has seen the module.
-            self._manager.ranks.add_model(self.module, "local")
+            self._manager.script_state.declared.add_model(self.module, "local")
 
     def leave_overflows_to_scaler(self) -> None:
         """Stop sampling for non-finite gradients: the GradScalers of all groups must see overflows to lower their scale."""

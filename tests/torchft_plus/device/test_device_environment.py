@@ -207,6 +207,10 @@ def test_an_interface_that_nobody_chose_has_the_usual_one_beside_it(
     remote, gpu = replace(_settings(), bind_host="192.0.2.1"), torch.device("cuda", 0)
     assert StateSettings.resolve(remote, gpu).hosts == ("127.0.0.1", "192.0.2.1")
     assert StateSettings.resolve(replace(remote, bind_was_given=True), gpu).hosts == ("192.0.2.1",)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    before_set_device = {"LOCAL_RANK": "3", "TORCHFT_PLUS_PROCESS_GROUP": "nccl"}
+    assert StateSettings.resolve(remote, None, before_set_device).why.endswith("nearest to cuda:3")
+    assert StateSettings.resolve(remote, None, {"LOCAL_RANK": "3"}).hosts == ("192.0.2.1",)
     security = Security.resolve({"TORCHFT_PLUS_TOKEN": "a token that is long enough".replace(" ", "-")})
     server = StateServer(StateRegistry(), second_host="127.0.0.2", security=security)
     server.pin(Head(1, 1), 2)

@@ -101,7 +101,7 @@ class Calls:
         if tensor.device.type != self._device.type or tensor.device.index not in (None, self._device.index):
             raise ValueError(
                 f"the tensor is on {tensor.device}, but this rank's NCCL communicator is on {self._device}: move the tensor,"
-                " or call torch.cuda.set_device before creating the Manager"
+                " or call torch.cuda.set_device before the first step"
             )
         if (
             tensor.layout != torch.strided

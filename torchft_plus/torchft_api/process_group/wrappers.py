@@ -290,9 +290,9 @@ class ProcessGroupGloo(ProcessGroup):
 class ProcessGroupNCCL(ProcessGroup):
     """A process group between replicas that uses NCCL, or RCCL in a ROCm build of torch.
 
-    Tensors must be on the GPU that was current when the group was first configured or passed to a Manager. A collective
-    is ordered after the work on the caller's current stream. ``wait`` blocks the host until the collective has
-    finished, and raises if it failed.
+    Tensors must be on the GPU that was current when the group was first configured. A Manager uses the GPU of its
+    model, or else the one that is current at the first step. A collective is ordered after the work on the caller's
+    current stream. ``wait`` blocks the host until the collective has finished, and raises if it failed.
     """
 
     backend_name = "nccl"

@@ -1,0 +1,38 @@
+"""A Manager that is created before the script has chosen its GPU uses NCCL, on the model's GPU."""
+
+import re
+
+import manager_first
+import pytest
+from test_manager_first import launch, torchrun
+
+pytestmark = pytest.mark.timeout(300)
+NCCL = "--fault_tolerance.process_group=nccl"
+long = pytest.mark.long
+
+
+@pytest.mark.parametrize(
+    ("ranks", "flags", "settings"),
+    [
+        pytest.param(2, ["--init"], [NCCL], id="init_process_group later"),
+        pytest.param(1, [], [], id="one rank, no backend named", marks=long),
+        pytest.param(2, ["--nccl", "--no-set-device"], [], id="only the model names the GPU", marks=long),
+    ],
+)
+def test_under_the_launcher(tmp_path, ranks, flags, settings):
+    logs = launch(tmp_path, ["--gpu", *flags], ranks, ["--launch.gpus_per_rank=1", *settings])
+    manager_first.assert_trained(tmp_path, 2 * ranks)
+    used = re.findall(r"using NCCL \S+ between replicas on cuda:(\d)", logs)
+    assert set(used) == set(map(str, range(ranks))) and "VIOLATION" not in logs
+
+
+@long
+def test_under_torchrun(tmp_path):
+    torchrun(tmp_path, ["--gpu", "--nccl", "--init"])
+    manager_first.assert_trained(tmp_path, 2)
+
+
+@long
+def test_a_model_on_the_cpu_trains_although_the_run_file_names_nccl(tmp_path):
+    assert "the model is on the CPU: using gloo" in launch(tmp_path, [], 1, [NCCL])
+    manager_first.assert_trained(tmp_path, 2)
