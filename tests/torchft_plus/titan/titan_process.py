@@ -68,6 +68,7 @@ class RefusingManager:
         self.positions: dict[str, int] = {}
         self.parameters: list[torch.nn.Parameter] = []
         self.last_outcome: StepOutcome | None = None
+        self._job = SimpleNamespace()
         self._refuse = refuse
         self._attempt = self._step = 0
 
@@ -108,8 +109,8 @@ class RefusingManager:
     def current_step(self) -> int:
         return self._step
 
-    def participating_rank(self) -> int:
-        return 0
+    def is_writer_group(self) -> bool:
+        return True
 
     def quorum_id(self) -> int:
         return 1
