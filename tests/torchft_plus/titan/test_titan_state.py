@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from torch.distributed.checkpoint.api import CheckpointException
 
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.training.checkpoint import KEY, OUTER, CommittedCheckpoints, SavedHead
 from torchft_plus.titan.training.outer_state import OuterState
@@ -19,14 +19,12 @@ def test_saved_head_survives_its_text() -> None:
     assert SavedHead.from_text(saved.to_text()) == saved
 
 
-def test_positions_of_another_cut_of_the_data_are_dropped_and_that_is_said(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_another_number_of_shares_is_refused_unless_the_data_may_restart() -> None:
     saved = SavedHead(7, 5, 4, {"0": 7})
-    assert saved.for_shares(4) == saved
-    with caplog.at_level(logging.WARNING):
-        assert saved.for_shares(8) == SavedHead(7, 5, 8, {})
-    assert "every group reads its share from the beginning" in caplog.text
+    assert saved.for_shares(4, may_restart=False) == saved.for_shares(4, may_restart=True) == saved
+    with pytest.raises(ConfigError, match=r"4 shares .* this run has 8"):
+        saved.for_shares(8, may_restart=False)
+    assert saved.for_shares(8, may_restart=True) == SavedHead(7, 5, 8, {})
 
 
 def test_a_head_in_other_units_is_the_last_one_that_is_not_ahead() -> None:

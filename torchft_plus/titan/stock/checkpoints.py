@@ -33,7 +33,9 @@ class StockCheckpoints:
         self._saving = 0
         self._unfinished_since: dict[str, float] = {}
         self.set_entry("dataloader", None)
-        if "dataloader" in (excluded := getattr(checkpointer, "exclude_from_loading", [])):
+        excluded = getattr(checkpointer, "exclude_from_loading", [])
+        self.restarts_data = "dataloader" in excluded
+        if self.restarts_data:
             excluded.remove("dataloader")
         if (queue := getattr(checkpointer, "purge_queue", None)) is not None:
             put = queue.put

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -11,10 +10,9 @@ from typing import Any
 from torch.distributed.checkpoint.api import CheckpointException
 
 from lighthouse.common.formats import check_format
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.training.outer_state import OuterState
 from torchft_plus.titan.training.port import CheckpointPort
-
-logger = logging.getLogger(__name__)
 
 FORMAT = 1
 """The format version of all our entries. It is inside the text of ``KEY``, because torch cannot load optional keys."""
@@ -41,16 +39,22 @@ class SavedHead:
     metrics: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The id and the counters of the run."""
 
-    def for_shares(self, shares: int) -> SavedHead:
-        """Adapt to a run with ``shares`` data shares. If the number differs, warn and reset the data positions."""
-        if self.shares == shares and (self.positions or self.step == 0):
+    def for_shares(self, shares: int, may_restart: bool) -> SavedHead:
+        """Adapt to a run with ``shares`` data shares. With another number, ``may_restart`` drops the data positions.
+
+        Raises:
+            ConfigError: The number differs, so that the run would train on the same batches again.
+        """
+        if self.shares == shares:
             return self
-        logger.warning(
-            "the checkpoint of step %d holds no data positions for %d shares: every group reads its share from the"
-            " beginning",
-            self.step,
-            shares,
-        )
+        if self.positions and not may_restart:
+            raise ConfigError(
+                f"the checkpoint holds the data positions of {self.shares} shares (groups x data-parallel ranks of a"
+                f" group), but this run has {shares}, so it would train on the same batches again. Resume with the"
+                ' layout that wrote it, or add "dataloader" to the checkpoint\'s exclude_from_loading to read the data'
+                ' from the beginning. With fault_tolerance.batch = "constant" and a fixed global batch, the number of'
+                " groups may change."
+            )
         return replace(self, shares=shares, positions={})
 
     def for_steps_per_commit(self, steps_per_commit: int) -> SavedHead:

@@ -50,6 +50,8 @@ class CheckpointPort(Protocol):
 
     folder: str
     load_only: bool
+    restarts_data: bool
+    """The user excludes the dataloader from loading, and so accepts that data is read again."""
 
     def complete_steps(self) -> list[int]:
         """Return the steps of the completely written checkpoints, newest first."""

@@ -74,6 +74,8 @@ class Session:
         self._stand_ins: Iterator[Batch] | None = None
         self._saved: SavedHead | None = None
         self._saved_readers: dict[str, Any] = {}
+        self._data_doubt = ""
+        """Why the loaded checkpoint may not continue the data where it was, or an empty string."""
         self._warms_up = self._timeouts_lowered = False
 
     # --- set-up ------------------------------------------------------------------------------------------------------
@@ -173,6 +175,11 @@ class Session:
                 declare_own_share(manager.events, "TorchTitan's data loader", self.plugin.group_size)
             for text in self._disk.warnings:
                 self.context.warn(text)
+            if self._data_doubt and dist.get_rank() == 0:
+                logger.warning("%s", self._data_doubt)
+                manager.events.emit(
+                    "samples_lost", data=self.reader.name, start=0, end=0, text=self._data_doubt
+                )
             if self.relies_on_peers:
                 manager.rely_on_peers()
             if (saved := self._saved) is not None:
@@ -330,14 +337,21 @@ class Session:
             saved = SavedHead(step, 0, self._shares, {self.reader.name: step * self.context.batches_per_step})
         else:
             saved = SavedHead(step, 0)
-        self._saved = saved.for_shares(self._shares).for_steps_per_commit(self._mode.steps_per_commit)
+        may_restart = self.port.checkpoints is not None and self.port.checkpoints.restarts_data
+        saved = saved.for_shares(self._shares, may_restart)
+        self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
         layout, readers = from_stored(state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]"))
         self._saved_readers = readers if layout == self._data_layout and self._saved.positions else {}
-        if layout is not None and layout != self._data_layout and self._saved.positions:
-            logger.warning(
-                "the checkpoint of step %d was written with another parallelism, dataloader or torchtitan version:"
-                " each share skips its saved number of batches, which may not be the same samples",
-                step,
+        self._data_doubt = ""
+        if saved.step and not saved.positions:
+            self._data_doubt = (
+                f"the checkpoint of step {step} holds no data positions for {self._shares} shares: every group reads its"
+                " share from the beginning"
+            )
+        elif layout is not None and layout != self._data_layout and saved.positions:
+            self._data_doubt = (
+                f"the checkpoint of step {step} was written with another parallelism, dataloader or torchtitan version:"
+                " each share skips its saved number of batches, which may not be the same samples"
             )
 
     @property
