@@ -179,7 +179,7 @@ class Absences:
         how = event.text("signal") or f"exit status {event.integer('status')}"
         what, timeline = f"{group}.{event.integer('rank')} died ({how})", self._open(group)
         if event.kind == "killing":
-            what = f"{group} was killed by the launcher"
+            what = f"{group} {'hung and ' * (event.text('cause') == 'hung')}was killed by the launcher"
         if timeline is None or timeline.has("restarted") or timeline.busy:
             self._fail(event, what, runs_on=False)
         elif timeline.runs_on:

@@ -19,14 +19,15 @@ class Output:
         self._certainty = 0
         """0 if another group named the writer, 1 if it named itself, and 2 if it took over."""
         self._step = 0
-        self._reservations: list[str] = []
+        self._gaps: dict[str, int] = {}
+        """A caveat for each takeover that skipped some of the script's own code, with its step."""
 
     def add(self, event: Event) -> None:
         """Process one event."""
         if event.kind == "commit" and event.integer("step") > self._step:
-            self.writer, self._certainty, self._reservations = "", 0, []
+            self.writer, self._certainty, self._step = "", 0, event.integer("step")
         elif event.kind == "announce" and event.text("cause") == "total_loss":
-            self._step = 0  # The steps that follow have been committed before.
+            self._step = self._certainty = 0  # The steps that follow have been committed before.
         elif event.kind == "end" and event.fields.get("done") and (writer := event.text("writer")):
             self._name(writer, int(writer == event.replica_id), event)
         elif event.kind == "took_over":
@@ -35,13 +36,13 @@ class Output:
                 f"{event.replica_id} took over the output from {event.text('previous')}, which died in the script's"
                 " own code, so whatever that code writes may be missing"
             )
-            if not event.fields.get("complete") and text not in self._reservations:
-                self._reservations.append(text)
+            if not event.fields.get("complete"):
+                self._gaps[text] = event.integer("step")
 
     def reservations(self) -> list[str]:
         """Return the caveats for the verdict."""
-        return list(self._reservations)
+        return [text for text, step in self._gaps.items() if step >= self._step]
 
     def _name(self, writer: str, certainty: int, event: Event) -> None:
-        if event.integer("step") >= self._step and certainty >= self._certainty:
+        if (event.integer("step"), certainty) >= (self._step, self._certainty):
             self.writer, self._certainty, self._step = writer, certainty, event.integer("step")

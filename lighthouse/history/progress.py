@@ -7,6 +7,7 @@ from enum import Enum
 
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind
+from lighthouse.history.pulse import Pulse
 
 
 class Activity(Enum):
@@ -60,6 +61,8 @@ class ReplicaProgress:
     """A rank of the current incarnation has logged an exception or a non-zero exit status."""
     removed: bool = False
     """The run has been scaled down, and no longer includes this group."""
+    pulse: Pulse = field(default_factory=Pulse)
+    """Of ``logged_incarnation``."""
 
 
 @dataclass(slots=True)
@@ -106,7 +109,7 @@ class RunProgress:
         return frozenset(
             name
             for name, one in self.replicas.items()
-            if one.state not in in_touch or (self.members and name not in self.members)
+            if one.state not in in_touch or one.pulse.is_stuck or (self.members and name not in self.members)
         )
 
     def apply(self, event: Event) -> None:
@@ -118,6 +121,7 @@ class RunProgress:
             self.members = {name.partition("/")[0] for name in event.texts("members")}
         elif event.kind == "lost":
             self._lost(event)
+        self._take_pulse(event)
         replica = self.replicas.get(event.replica_id)
         if replica is None:
             return
@@ -162,6 +166,16 @@ class RunProgress:
                 replica.state, replica.exited = Activity.LEFT, True
             case _:
                 pass
+
+    def _take_pulse(self, event: Event) -> None:
+        if (replica := self.replicas.get(event.replica_id)) is not None:
+            if event.kind == "start" and event.group_rank == 0:
+                replica.pulse = Pulse()
+            replica.pulse.of_group(event)
+        elif event.replica_id == "lighthouse":
+            replica = self.replicas.get(event.subject)
+            if replica is not None and event.text("incarnation") == replica.logged_incarnation:
+                replica.pulse.of_lighthouse(event)
 
     def _adopt(self, quorum: Event) -> None:
         """A group that trained and is missing from a new quorum is down, whether or not the Lighthouse's log is at hand."""

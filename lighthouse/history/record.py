@@ -262,7 +262,18 @@ class RunRecord:
         since.
         """
         group, kind = event.subject, event.kind
-        if kind in ("chaos", "host", "exit", "spawn", "start", "catching_up", "away", "nonfinite", "lost"):
+        if kind in (
+            "chaos",
+            "host",
+            "killing",
+            "exit",
+            "spawn",
+            "start",
+            "catching_up",
+            "away",
+            "nonfinite",
+            "lost",
+        ):
             self._surviving.discard(group)
         elif kind == "divergence":
             self._surviving -= set(event.texts("condemned"))

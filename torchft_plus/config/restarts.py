@@ -24,6 +24,10 @@ class RestartOptions:
     """Stop restarting a group after this many consecutive restarts in which it contributed to no new step."""
     finish_timeout_s: float = number(14_400.0, 0, above=True)
     """Seconds that a script may take after its last step, for example to save, evaluate or upload."""
+    evicted_timeout_s: float | None = number(None, 0)
+    """Seconds without progress after which a group outside the quorum is killed. By default ``timeout_ms``; 0: never."""
+    hang_timeout_s: float | None = number(None, 0)
+    """The same for a stuck group that may hold the only state. By default twice ``busy_timeout_ms``; 0: never."""
     max_failed_audits: int = number(2, 1)
     """A host whose group has failed this many audits is excluded permanently."""
     restart_delay_ms: int = number(100, 0)

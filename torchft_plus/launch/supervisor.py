@@ -7,6 +7,7 @@ Lighthouse go through a separate thread, so the loop never waits for the network
 from __future__ import annotations
 
 import contextlib
+import math
 import select
 import signal
 import time
@@ -32,10 +33,12 @@ from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, descri
 from torchft_plus.launch.finish_watch import FinishWatch
 from torchft_plus.launch.fleet import Arrival
 from torchft_plus.launch.handover import read_handover, write_handover
+from torchft_plus.launch.host.main import leave_grace_s
 from torchft_plus.launch.host_checks import HostChecks
 from torchft_plus.launch.host_watch import HostWatch
 from torchft_plus.launch.incarnations import Incarnation, Incarnations, signal_name
 from torchft_plus.launch.lighthouse_keeper import LISTEN_DEADLINE_S, LighthouseKeeper
+from torchft_plus.launch.lighthouse_probe import LighthouseProbe
 from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.interface import (
@@ -71,6 +74,7 @@ from torchft_plus.launch.remote_fleet import Superseded
 from torchft_plus.launch.slow_watch import SlowWatch
 from torchft_plus.launch.stack_collector import StackCollector
 from torchft_plus.launch.start_watch import StartWatch
+from torchft_plus.launch.watchdog import Watchdog
 from torchft_plus.launch.workers import Workers
 from torchft_plus.pb import host_pb2 as pb
 
@@ -140,8 +144,10 @@ class Supervisor:
         self._fleet = make_fleet(run, folder, environment, security, self._log, history.hosts)
         external = run.fault_tolerance.lighthouse
         self._keeper = None if external else LighthouseKeeper(run, folder, environment)
-        self._reporter = LighthouseReporter(
-            lambda: self._keeper.address if self._keeper else external, run.fault_tolerance.job_id, security
+        job_id = run.fault_tolerance.job_id
+        self._reporter = LighthouseReporter(self._lighthouse_address, job_id, security)
+        self._probe = LighthouseProbe(
+            self._lighthouse_address, job_id, security, run.fault_tolerance.timeouts
         )
         self._incarnations = Incarnations(run.all_replica_ids, self._fleet, self._log, self._reporter.report)
         wanted = history.scale.texts("groups") if history.scale else run.replica_ids
@@ -183,6 +189,18 @@ class Supervisor:
             self._fleet, self._incarnations, history.progress, self._log, run.launch.ranks_per_host
         )
         self._finish = FinishWatch(history, run.commits, run.launch.restarts.finish_timeout_s)
+        self._watchdog = Watchdog(
+            run,
+            history,
+            self._policy,
+            self._incarnations,
+            self._fleet,
+            self._probe,
+            self._finish,
+            self._on_standstill,
+        )
+        self._kill_at_s: float | None = None
+        """Once ``launch.deadline_s`` has passed: when the groups that are left are killed."""
         self._slow_watch = SlowWatch(run.launch.restarts.slow_after_s)
         self._checks = HostChecks(
             run.launch.restarts, self._fleet, self._incarnations, self._log, self._decide
@@ -223,6 +241,7 @@ class Supervisor:
                 self._judge(signals[0] if signals else 0), self._last_lines | self._workers.last_lines
             )
         finally:
+            self._probe.close()
             self._reporter.close()
             self._end_all()
             if not self._leaves_ranks:
@@ -273,15 +292,14 @@ class Supervisor:
     # --- the loop -------------------------------------------------------------------------------------------
 
     def _loop(self) -> None:
-        deadline_s, handled_signals = self._run.launch.deadline_s, 0
+        handled_signals = 0
         while self._end is None:
             self._wait()
             now_s = time.monotonic()
             if len(self._signals) > handled_signals:
                 handled_signals += 1
                 self._stop_by_signal(now_s)
-            if deadline_s and now_s >= self._began_s + deadline_s:
-                self._stop_once(f"The run did not end within launch.deadline_s = {deadline_s:g}.", now_s)
+            self._watch_deadline(now_s)
             if self._chaos.finished:
                 self._stop_once(self._chaos.finished, now_s)
             try:
@@ -291,6 +309,7 @@ class Supervisor:
                 return
             self._hosts.watch_silent(self._fleet.silences(now_s), self._history.progress, now_s)
             self._watch_incarnations(now_s)
+            self._watch_hangs(now_s)
             for text in (self._start_watch.warning(now_s), self._finish.notice(self._policy.groups, now_s)):
                 if text:
                     self._observer.say(text)
@@ -321,6 +340,17 @@ class Supervisor:
             write_handover(self._folder, state)
         except OSError as error:
             self._observer.say(f"The launcher cannot save its state for a successor: {error}.")
+
+    def _watch_deadline(self, now_s: float) -> None:
+        """Stop the run at its deadline, and kill the groups after the grace period, even if they are busy."""
+        deadline_s = self._run.launch.deadline_s
+        reason = f"The run did not end within launch.deadline_s = {deadline_s:g}."
+        if self._kill_at_s is None and deadline_s and now_s >= self._began_s + deadline_s:
+            self._kill_at_s = now_s + leave_grace_s(self._run)
+            self._stop_once(reason, now_s)
+        elif self._kill_at_s is not None and now_s >= self._kill_at_s:
+            self._kill_at_s = math.inf
+            self._decide(StopRequested(f"{reason} The groups that are left are killed."), now_s)
 
     def _stop_by_signal(self, now_s: float) -> None:
         name = signal.Signals(self._signals[0]).name
@@ -515,6 +545,15 @@ class Supervisor:
             if incarnation.is_gone and incarnation.once("gone"):
                 self._decide(GroupGone(incarnation.replica_id, incarnation.injected), now_s)
 
+    def _watch_hangs(self, now_s: float) -> None:
+        for hung in self._watchdog.poll(now_s):
+            self._stacks.before_kill([hung.replica_id], hung.reason, now_s)
+            self._decide(hung, now_s)
+
+    def _on_standstill(self, warning: str, groups: list[str], now_s: float) -> None:
+        self._observer.say(f"WARNING: {warning}")
+        self._stacks.before_kill(groups, "no group makes progress", now_s)
+
     def _on_exit(self, incarnation: Incarnation, exit_: pb.RankExit, alone: bool, now_s: float) -> None:
         status, host = exit_.status, incarnation.hosts[exit_.rank // self._run.launch.ranks_per_host]
         is_failure = (
@@ -655,11 +694,23 @@ class Supervisor:
         with contextlib.suppress(OSError):
             publish(self._address_file, ",".join(candidates(address)))
 
+    def _lighthouse_address(self) -> str:
+        return self._keeper.address if self._keeper else self._run.fault_tolerance.lighthouse
+
     def _watch_lighthouse(self, now_s: float) -> None:
-        status = self._keeper.poll(now_s) if self._keeper is not None else None
-        if status is not None:
+        if self._keeper is None:
+            return
+        if (status := self._keeper.poll(now_s)) is not None:
             self._log.emit("exit", replica_id="lighthouse", status=max(status, 0), signal=signal_name(status))
             self._observer.say("The Lighthouse died and is being restarted; training continues without it.")
+        elif self._probe.is_frozen:
+            self._observer.say(
+                f"The Lighthouse has not answered for {self._probe.patience_s:g} s, and is killed."
+            )
+            self._keeper.signal(signal.SIGKILL)
+        else:
+            return
+        self._probe.excused_until_s = now_s + LISTEN_DEADLINE_S
 
     def _end_workers(self, most_signals: int) -> None:
         """Give the workers the grace period to exit, unless the launcher gets more than ``most_signals`` in all."""

@@ -12,7 +12,7 @@ from rich.text import Text
 
 from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
-from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
+from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress, RunProgress
 from lighthouse.history.run import RunHistory
 from lighthouse.history.stack_text import REQUESTED, stacks_message
 from lighthouse.history.stragglers import slow_message
@@ -218,7 +218,7 @@ class View:
     def _status(self, history: RunHistory) -> list[Text]:
         """Return one line for the run, and one for each state in which groups differ from it."""
         progress = history.progress
-        training = [one for one in progress.replicas.values() if one.state is Activity.TRAINING]
+        training = [one for one in progress.replicas.values() if not self._difference(one, progress)]
         parts = [
             f"step {progress.step * self._steps_per_commit}" + (f"/{self._steps}" if self._steps else "")
         ]
@@ -239,8 +239,10 @@ class View:
 
     def _difference(self, replica: ReplicaProgress, progress: RunProgress) -> str:
         """Describe a group's state, or return an empty string if it is training with the others."""
+        if replica.pulse.is_stuck and replica.state in (*CONNECTED, Activity.LOST):
+            return "stuck"
         if replica.state is Activity.TRAINING:
-            return ""
+            return "waiting for other groups" if replica.pulse.waits else ""
         if replica.state is Activity.LEFT:
             return f"{'finished' if replica.done else 'left'} at step {replica.step * self._steps_per_commit}"
         return replica.state.value

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atorchft_plus/v1/host.proto\x12\x0ftorchft_plus.v1\"Y\n\tHostHello\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07session\x18\x03 \x01(\t\x12\x0f\n\x07machine\x18\x04 \x01(\t\x12\x0b\n\x03pid\x18\x05 \x01(\r\"<\n\x08RankExit\x12\x0c\n\x04rank\x18\x01 \x01(\r\x12\x0e\n\x06status\x18\x02 \x01(\x05\x12\x12\n\nlast_lines\x18\x03 \x03(\t\"\xc3\x01\n\x10IncarnationState\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0c\n\x04pids\x18\x02 \x03(\r\x12\x13\n\x0bmaster_port\x18\x03 \x01(\r\x12\x0e\n\x06\x66orked\x18\x04 \x01(\x08\x12\r\n\x05ready\x18\x05 \x01(\x08\x12(\n\x05\x65xits\x18\x06 \x03(\x0b\x32\x19.torchft_plus.v1.RankExit\x12\x0c\n\x04over\x18\x07 \x01(\x08\x12\x0c\n\x04gone\x18\x08 \x01(\x08\x12\x12\n\nterminated\x18\t \x01(\x08\"&\n\tEventLine\x12\x0b\n\x03log\x18\x01 \x01(\t\x12\x0c\n\x04line\x18\x02 \x01(\x0c\"-\n\x0b\x43heckResult\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x02 \x01(\t\"\x87\x02\n\nHostReport\x12)\n\x05hello\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.HostHello\x12)\n\x05lines\x18\x02 \x03(\x0b\x32\x1a.torchft_plus.v1.EventLine\x12\x12\n\nfirst_line\x18\x03 \x01(\x04\x12\x37\n\x0cincarnations\x18\x04 \x03(\x0b\x32!.torchft_plus.v1.IncarnationState\x12\x18\n\x10\x61ll_incarnations\x18\x05 \x01(\x08\x12\x0e\n\x06sent_s\x18\x06 \x01(\x01\x12,\n\x06\x63hecks\x18\x07 \x03(\x0b\x32\x1c.torchft_plus.v1.CheckResult\"\xc1\x01\n\x10StartIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x15\n\rreplica_index\x18\x02 \x01(\r\x12\x11\n\thost_rank\x18\x03 \x01(\r\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x13\n\x0bmaster_host\x18\x05 \x01(\t\x12\x13\n\x0bmaster_port\x18\x06 \x01(\r\x12\x0e\n\x06number\x18\x07 \x01(\r\x12\x13\n\x0bpredecessor\x18\x08 \x01(\t\x12\x11\n\tdead_rank\x18\t \x01(\r\"]\n\x0bStartWorker\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\r\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x0e\n\x06number\x18\x05 \x01(\r\"7\n\x10\x42\x65ginIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\r\"T\n\x11SignalIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06signal\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x42\x07\n\x05_rank\"m\n\x0bInjectFault\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05\x66or_s\x18\x04 \x01(\x01\x12\x0e\n\x06\x66\x61\x63tor\x18\x05 \x01(\x01\x42\x07\n\x05_rank\"6\n\tCheckHost\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x0c\n\x04slot\x18\x03 \x01(\r\"\x94\x01\n\rCollectStacks\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12:\n\x06groups\x18\x03 \x03(\x0b\x32*.torchft_plus.v1.CollectStacks.GroupsEntry\x1a-\n\x0bGroupsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"F\n\rLauncherState\x12\x12\n\nlighthouse\x18\x01 \x01(\t\x12\x0c\n\x04\x63\x61lm\x18\x02 \x01(\x08\x12\x13\n\x0blines_taken\x18\x03 \x01(\x04\"\xcb\x03\n\tHostOrder\x12\x32\n\x05start\x18\x01 \x01(\x0b\x32!.torchft_plus.v1.StartIncarnationH\x00\x12\x32\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32!.torchft_plus.v1.BeginIncarnationH\x00\x12\x34\n\x06signal\x18\x03 \x01(\x0b\x32\".torchft_plus.v1.SignalIncarnationH\x00\x12.\n\x06inject\x18\x04 \x01(\x0b\x32\x1c.torchft_plus.v1.InjectFaultH\x00\x12\x11\n\x07\x64iscard\x18\x05 \x01(\tH\x00\x12/\n\x05state\x18\x06 \x01(\x0b\x32\x1e.torchft_plus.v1.LauncherStateH\x00\x12\x0f\n\x05leave\x18\x07 \x01(\tH\x00\x12+\n\x05\x63heck\x18\x08 \x01(\x0b\x32\x1a.torchft_plus.v1.CheckHostH\x00\x12\x34\n\x0cstart_worker\x18\t \x01(\x0b\x32\x1c.torchft_plus.v1.StartWorkerH\x00\x12\x30\n\x06stacks\x18\n \x01(\x0b\x32\x1e.torchft_plus.v1.CollectStacksH\x00\x42\x06\n\x04\x62ody2Q\n\x08Launcher\x12\x45\n\x06\x41ttend\x12\x1b.torchft_plus.v1.HostReport\x1a\x1a.torchft_plus.v1.HostOrder(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atorchft_plus/v1/host.proto\x12\x0ftorchft_plus.v1\"Y\n\tHostHello\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0f\n\x07session\x18\x03 \x01(\t\x12\x0f\n\x07machine\x18\x04 \x01(\t\x12\x0b\n\x03pid\x18\x05 \x01(\r\"<\n\x08RankExit\x12\x0c\n\x04rank\x18\x01 \x01(\r\x12\x0e\n\x06status\x18\x02 \x01(\x05\x12\x12\n\nlast_lines\x18\x03 \x03(\t\"\xe9\x01\n\x10IncarnationState\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0c\n\x04pids\x18\x02 \x03(\r\x12\x13\n\x0bmaster_port\x18\x03 \x01(\r\x12\x0e\n\x06\x66orked\x18\x04 \x01(\x08\x12\r\n\x05ready\x18\x05 \x01(\x08\x12(\n\x05\x65xits\x18\x06 \x03(\x0b\x32\x19.torchft_plus.v1.RankExit\x12\x0c\n\x04over\x18\x07 \x01(\x08\x12\x0c\n\x04gone\x18\x08 \x01(\x08\x12\x12\n\nterminated\x18\t \x01(\x08\x12\x13\n\x0bmoved_bytes\x18\n \x01(\x04\x12\x0f\n\x07stopped\x18\x0b \x01(\x08\"&\n\tEventLine\x12\x0b\n\x03log\x18\x01 \x01(\t\x12\x0c\n\x04line\x18\x02 \x01(\x0c\"-\n\x0b\x43heckResult\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x02 \x01(\t\"\x87\x02\n\nHostReport\x12)\n\x05hello\x18\x01 \x01(\x0b\x32\x1a.torchft_plus.v1.HostHello\x12)\n\x05lines\x18\x02 \x03(\x0b\x32\x1a.torchft_plus.v1.EventLine\x12\x12\n\nfirst_line\x18\x03 \x01(\x04\x12\x37\n\x0cincarnations\x18\x04 \x03(\x0b\x32!.torchft_plus.v1.IncarnationState\x12\x18\n\x10\x61ll_incarnations\x18\x05 \x01(\x08\x12\x0e\n\x06sent_s\x18\x06 \x01(\x01\x12,\n\x06\x63hecks\x18\x07 \x03(\x0b\x32\x1c.torchft_plus.v1.CheckResult\"\xc1\x01\n\x10StartIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x15\n\rreplica_index\x18\x02 \x01(\r\x12\x11\n\thost_rank\x18\x03 \x01(\r\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x13\n\x0bmaster_host\x18\x05 \x01(\t\x12\x13\n\x0bmaster_port\x18\x06 \x01(\r\x12\x0e\n\x06number\x18\x07 \x01(\r\x12\x13\n\x0bpredecessor\x18\x08 \x01(\t\x12\x11\n\tdead_rank\x18\t \x01(\r\"]\n\x0bStartWorker\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\r\x12\x0c\n\x04slot\x18\x04 \x01(\r\x12\x0e\n\x06number\x18\x05 \x01(\r\"7\n\x10\x42\x65ginIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\r\"T\n\x11SignalIncarnation\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06signal\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x42\x07\n\x05_rank\"m\n\x0bInjectFault\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x11\n\x04rank\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05\x66or_s\x18\x04 \x01(\x01\x12\x0e\n\x06\x66\x61\x63tor\x18\x05 \x01(\x01\x42\x07\n\x05_rank\"6\n\tCheckHost\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x0c\n\x04slot\x18\x03 \x01(\r\"\x94\x01\n\rCollectStacks\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12:\n\x06groups\x18\x03 \x03(\x0b\x32*.torchft_plus.v1.CollectStacks.GroupsEntry\x1a-\n\x0bGroupsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"F\n\rLauncherState\x12\x12\n\nlighthouse\x18\x01 \x01(\t\x12\x0c\n\x04\x63\x61lm\x18\x02 \x01(\x08\x12\x13\n\x0blines_taken\x18\x03 \x01(\x04\"\xde\x03\n\tHostOrder\x12\x32\n\x05start\x18\x01 \x01(\x0b\x32!.torchft_plus.v1.StartIncarnationH\x00\x12\x32\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32!.torchft_plus.v1.BeginIncarnationH\x00\x12\x34\n\x06signal\x18\x03 \x01(\x0b\x32\".torchft_plus.v1.SignalIncarnationH\x00\x12.\n\x06inject\x18\x04 \x01(\x0b\x32\x1c.torchft_plus.v1.InjectFaultH\x00\x12\x11\n\x07\x64iscard\x18\x05 \x01(\tH\x00\x12/\n\x05state\x18\x06 \x01(\x0b\x32\x1e.torchft_plus.v1.LauncherStateH\x00\x12\x0f\n\x05leave\x18\x07 \x01(\tH\x00\x12+\n\x05\x63heck\x18\x08 \x01(\x0b\x32\x1a.torchft_plus.v1.CheckHostH\x00\x12\x34\n\x0cstart_worker\x18\t \x01(\x0b\x32\x1c.torchft_plus.v1.StartWorkerH\x00\x12\x30\n\x06stacks\x18\n \x01(\x0b\x32\x1e.torchft_plus.v1.CollectStacksH\x00\x12\x11\n\x07measure\x18\x0b \x01(\tH\x00\x42\x06\n\x04\x62ody2Q\n\x08Launcher\x12\x45\n\x06\x41ttend\x12\x1b.torchft_plus.v1.HostReport\x1a\x1a.torchft_plus.v1.HostOrder(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,33 +38,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RANKEXIT']._serialized_start=138
   _globals['_RANKEXIT']._serialized_end=198
   _globals['_INCARNATIONSTATE']._serialized_start=201
-  _globals['_INCARNATIONSTATE']._serialized_end=396
-  _globals['_EVENTLINE']._serialized_start=398
-  _globals['_EVENTLINE']._serialized_end=436
-  _globals['_CHECKRESULT']._serialized_start=438
-  _globals['_CHECKRESULT']._serialized_end=483
-  _globals['_HOSTREPORT']._serialized_start=486
-  _globals['_HOSTREPORT']._serialized_end=749
-  _globals['_STARTINCARNATION']._serialized_start=752
-  _globals['_STARTINCARNATION']._serialized_end=945
-  _globals['_STARTWORKER']._serialized_start=947
-  _globals['_STARTWORKER']._serialized_end=1040
-  _globals['_BEGININCARNATION']._serialized_start=1042
-  _globals['_BEGININCARNATION']._serialized_end=1097
-  _globals['_SIGNALINCARNATION']._serialized_start=1099
-  _globals['_SIGNALINCARNATION']._serialized_end=1183
-  _globals['_INJECTFAULT']._serialized_start=1185
-  _globals['_INJECTFAULT']._serialized_end=1294
-  _globals['_CHECKHOST']._serialized_start=1296
-  _globals['_CHECKHOST']._serialized_end=1350
-  _globals['_COLLECTSTACKS']._serialized_start=1353
-  _globals['_COLLECTSTACKS']._serialized_end=1501
-  _globals['_COLLECTSTACKS_GROUPSENTRY']._serialized_start=1456
-  _globals['_COLLECTSTACKS_GROUPSENTRY']._serialized_end=1501
-  _globals['_LAUNCHERSTATE']._serialized_start=1503
-  _globals['_LAUNCHERSTATE']._serialized_end=1573
-  _globals['_HOSTORDER']._serialized_start=1576
-  _globals['_HOSTORDER']._serialized_end=2035
-  _globals['_LAUNCHER']._serialized_start=2037
-  _globals['_LAUNCHER']._serialized_end=2118
+  _globals['_INCARNATIONSTATE']._serialized_end=434
+  _globals['_EVENTLINE']._serialized_start=436
+  _globals['_EVENTLINE']._serialized_end=474
+  _globals['_CHECKRESULT']._serialized_start=476
+  _globals['_CHECKRESULT']._serialized_end=521
+  _globals['_HOSTREPORT']._serialized_start=524
+  _globals['_HOSTREPORT']._serialized_end=787
+  _globals['_STARTINCARNATION']._serialized_start=790
+  _globals['_STARTINCARNATION']._serialized_end=983
+  _globals['_STARTWORKER']._serialized_start=985
+  _globals['_STARTWORKER']._serialized_end=1078
+  _globals['_BEGININCARNATION']._serialized_start=1080
+  _globals['_BEGININCARNATION']._serialized_end=1135
+  _globals['_SIGNALINCARNATION']._serialized_start=1137
+  _globals['_SIGNALINCARNATION']._serialized_end=1221
+  _globals['_INJECTFAULT']._serialized_start=1223
+  _globals['_INJECTFAULT']._serialized_end=1332
+  _globals['_CHECKHOST']._serialized_start=1334
+  _globals['_CHECKHOST']._serialized_end=1388
+  _globals['_COLLECTSTACKS']._serialized_start=1391
+  _globals['_COLLECTSTACKS']._serialized_end=1539
+  _globals['_COLLECTSTACKS_GROUPSENTRY']._serialized_start=1494
+  _globals['_COLLECTSTACKS_GROUPSENTRY']._serialized_end=1539
+  _globals['_LAUNCHERSTATE']._serialized_start=1541
+  _globals['_LAUNCHERSTATE']._serialized_end=1611
+  _globals['_HOSTORDER']._serialized_start=1614
+  _globals['_HOSTORDER']._serialized_end=2092
+  _globals['_LAUNCHER']._serialized_start=2094
+  _globals['_LAUNCHER']._serialized_end=2175
 # @@protoc_insertion_point(module_scope)

@@ -30,7 +30,7 @@ class RankExit(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., status: _Optional[int] = ..., last_lines: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class IncarnationState(_message.Message):
-    __slots__ = ("incarnation", "pids", "master_port", "forked", "ready", "exits", "over", "gone", "terminated")
+    __slots__ = ("incarnation", "pids", "master_port", "forked", "ready", "exits", "over", "gone", "terminated", "moved_bytes", "stopped")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     PIDS_FIELD_NUMBER: _ClassVar[int]
     MASTER_PORT_FIELD_NUMBER: _ClassVar[int]
@@ -40,6 +40,8 @@ class IncarnationState(_message.Message):
     OVER_FIELD_NUMBER: _ClassVar[int]
     GONE_FIELD_NUMBER: _ClassVar[int]
     TERMINATED_FIELD_NUMBER: _ClassVar[int]
+    MOVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    STOPPED_FIELD_NUMBER: _ClassVar[int]
     incarnation: str
     pids: _containers.RepeatedScalarFieldContainer[int]
     master_port: int
@@ -49,7 +51,9 @@ class IncarnationState(_message.Message):
     over: bool
     gone: bool
     terminated: bool
-    def __init__(self, incarnation: _Optional[str] = ..., pids: _Optional[_Iterable[int]] = ..., master_port: _Optional[int] = ..., forked: bool = ..., ready: bool = ..., exits: _Optional[_Iterable[_Union[RankExit, _Mapping]]] = ..., over: bool = ..., gone: bool = ..., terminated: bool = ...) -> None: ...
+    moved_bytes: int
+    stopped: bool
+    def __init__(self, incarnation: _Optional[str] = ..., pids: _Optional[_Iterable[int]] = ..., master_port: _Optional[int] = ..., forked: bool = ..., ready: bool = ..., exits: _Optional[_Iterable[_Union[RankExit, _Mapping]]] = ..., over: bool = ..., gone: bool = ..., terminated: bool = ..., moved_bytes: _Optional[int] = ..., stopped: bool = ...) -> None: ...
 
 class EventLine(_message.Message):
     __slots__ = ("log", "line")
@@ -191,7 +195,7 @@ class LauncherState(_message.Message):
     def __init__(self, lighthouse: _Optional[str] = ..., calm: bool = ..., lines_taken: _Optional[int] = ...) -> None: ...
 
 class HostOrder(_message.Message):
-    __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave", "check", "start_worker", "stacks")
+    __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave", "check", "start_worker", "stacks", "measure")
     START_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
@@ -202,6 +206,7 @@ class HostOrder(_message.Message):
     CHECK_FIELD_NUMBER: _ClassVar[int]
     START_WORKER_FIELD_NUMBER: _ClassVar[int]
     STACKS_FIELD_NUMBER: _ClassVar[int]
+    MEASURE_FIELD_NUMBER: _ClassVar[int]
     start: StartIncarnation
     begin: BeginIncarnation
     signal: SignalIncarnation
@@ -212,4 +217,5 @@ class HostOrder(_message.Message):
     check: CheckHost
     start_worker: StartWorker
     stacks: CollectStacks
-    def __init__(self, start: _Optional[_Union[StartIncarnation, _Mapping]] = ..., begin: _Optional[_Union[BeginIncarnation, _Mapping]] = ..., signal: _Optional[_Union[SignalIncarnation, _Mapping]] = ..., inject: _Optional[_Union[InjectFault, _Mapping]] = ..., discard: _Optional[str] = ..., state: _Optional[_Union[LauncherState, _Mapping]] = ..., leave: _Optional[str] = ..., check: _Optional[_Union[CheckHost, _Mapping]] = ..., start_worker: _Optional[_Union[StartWorker, _Mapping]] = ..., stacks: _Optional[_Union[CollectStacks, _Mapping]] = ...) -> None: ...
+    measure: str
+    def __init__(self, start: _Optional[_Union[StartIncarnation, _Mapping]] = ..., begin: _Optional[_Union[BeginIncarnation, _Mapping]] = ..., signal: _Optional[_Union[SignalIncarnation, _Mapping]] = ..., inject: _Optional[_Union[InjectFault, _Mapping]] = ..., discard: _Optional[str] = ..., state: _Optional[_Union[LauncherState, _Mapping]] = ..., leave: _Optional[str] = ..., check: _Optional[_Union[CheckHost, _Mapping]] = ..., start_worker: _Optional[_Union[StartWorker, _Mapping]] = ..., stacks: _Optional[_Union[CollectStacks, _Mapping]] = ..., measure: _Optional[str] = ...) -> None: ...

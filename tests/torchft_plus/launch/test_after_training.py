@@ -9,6 +9,8 @@ import pytest
 from launching import scripted
 from policy_driver import GRACE_MS, STOP, A, B, C, Policy, exited, gone, start, terminated
 
+from lighthouse.history.event import Event
+from lighthouse.history.output import Output
 from lighthouse.history.summary_text import summary_lines
 from torchft_plus.launch.event_folder import read_history
 from torchft_plus.launch.policy.interface import Emit, End, Finishing, Kill, Progressed
@@ -59,6 +61,13 @@ def test_a_group_with_more_steps_to_take_gets_the_usual_grace() -> None:
     policy.finish(A, 6)
     policy.at(7, Finishing(B, at_end=False))
     assert policy.next_at(7 + GRACE_MS) == terminated(B)
+
+
+def test_a_takeover_before_the_last_step_does_not_name_the_final_writer() -> None:
+    output = Output()
+    output.add(Event("b", 0, 0.0, "took_over", fields={"step": 3, "previous": "a", "complete": False}))
+    output.add(Event("b", 0, 0.0, "end", fields={"step": 4, "done": True, "writer": "a"}))
+    assert (output.writer, output.reservations()) == ("a", [])
 
 
 def test_a_stop_does_not_wait_for_the_limit() -> None:

@@ -23,6 +23,7 @@ from torchft_plus.launch.policy.interface import (
     HostLost,
     HostReleased,
     HostUp,
+    Hung,
     Kill,
     Progressed,
     Recheck,
@@ -76,7 +77,8 @@ def test_a_removed_group_stays_away_however_it_ends_and_returns_on_request(statu
     assert only(Start, run.do(Scale("", 4))) == [Start("c", ("3",)), Start("d", ("4",))]
     run.do(Progressed("c"), Progressed("d"))
     effects = run.do(Scale("", 3))
-    assert emitted("scale", effects)[0]["groups"] == ["a", "b", "c"] and effects[1:3] == terminated("d")
+    assert emitted("scale", effects)[0]["groups"] == ["a", "b", "c"] and not only(Terminate, effects)
+    assert run.do(Progressed("d")) == [] and run.do(Progressed("a")) == terminated("d")
     assert run.do(after_ms=10 * GRACE_MS) == [], "a window may be long"
     assert not only(Start, run.leave("d", status)) and run.deadline_ms() is None and run.is_calm()
     assert only(Start, run.do(Scale("", 4))) == [Start("d", ("4",))]
@@ -85,7 +87,7 @@ def test_a_removed_group_stays_away_however_it_ends_and_returns_on_request(statu
 def test_groups_that_hold_no_state_go_first_and_a_leaving_group_can_be_called_back():
     run = Run(running=3)
     run.leave("a", -9)
-    assert only(Terminate, run.do(Scale("", 1))) == [Terminate("c"), Terminate("a")]
+    assert only(Terminate, run.do(Scale("", 1), Progressed("b"))) == [Terminate("a"), Terminate("c")]
     assert not only(Start, run.do(Scale("", 3)))
     assert only(Start, run.leave("c")) == [Start("c", ("3",))]
 
@@ -106,12 +108,14 @@ def history_of(*events):
         (("launcher", "chaos", {"action": "stop", "target": "a"}), "a"),
         (("b", "quorum", {"quorum_id": 2, "members": ["b"], "in_sync": True}), "a"),
         (("a", "catching_up", {}), "a"),
+        (("a", "overdue", {"ranks": [0]}), "a"),
+        (("a", "overdue", {"ranks": []}), "b"),
         (("a", "busy", {"activity": "saving"}), "b"),
     ],
 )
 def test_the_only_group_with_the_newest_state_is_not_removed(event, removed):
     order = Scale("", 1, out_of_sync=history_of(event).progress.out_of_sync)
-    assert only(Terminate, Run().do(order)) == [Terminate(removed)]
+    assert only(Terminate, Run().do(order, Progressed("a"), Progressed("b"))) == [Terminate(removed)]
 
 
 @pytest.mark.parametrize("activities", [["saving"], ["saving", ""]], ids=["saving", "has saved"])
@@ -123,7 +127,22 @@ def test_a_busy_group_that_the_others_have_continued_without_is_removed_first(ac
 
 
 def test_a_group_that_is_being_drained_is_removed_first():
-    assert only(Terminate, Run().do(Drained("a"), Scale("", 1))) == [Terminate("a")]
+    assert only(Terminate, Run().do(Drained("a"), Scale("", 1), Progressed("b"))) == [Terminate("a")]
+
+
+@pytest.mark.parametrize("out_of_sync", ["", "ab"], ids=["not noticed yet", "both are overdue"])
+def test_a_removed_group_trains_on_until_the_hung_one_that_stays_is_back(out_of_sync):
+    run = Run()
+    effects = run.do(Scale("", 1, out_of_sync=frozenset(out_of_sync)), Progressed("b"), Hung("a", "it hangs"))
+    assert not only(Terminate, effects + run.leave("a", -9) + run.do(Progressed("b")))
+    assert run.do(Progressed("a")) == terminated("b")
+
+
+def test_a_removed_group_stays_if_the_other_is_given_up():
+    run = Run("12", max_restarts=0)
+    run.do(Scale("", 1))
+    effects = run.leave("a", 1) + run.do(Progressed("b"))
+    assert not only(Terminate, effects) and "b" in emitted("scale", effects)[0]["groups"]
 
 
 def test_a_frozen_group_does_not_count_as_left_after_an_eviction():
@@ -177,7 +196,7 @@ def test_an_added_group_that_cannot_start_does_not_end_the_run():
 
 def test_a_removed_group_that_cannot_be_killed_does_not_fail_the_run():
     run = Run()
-    run.do(Scale("", 1))
+    run.do(Scale("", 1), Progressed("a"))
     assert run.do(after_ms=LIMITS.busy_timeout_ms) == [Kill("b")]
     run.do(after_ms=60_000)
     assert only(End, run.do(exited("a", 0, 0, True), gone("a"))) == [End(True, "all groups have ended")]
@@ -294,7 +313,7 @@ def test_a_successor_scales_as_its_predecessor_would(seed, monkeypatch):
         if isinstance(events[0], Scale) and not emitted("answer", effects)[0]["refused"]:
             assert sum(one.is_live for one in run.groups.values()) == events[0].replicas
         assert all(
-            one.is_wanted or one.phase in (*ENDED, Phase.STOPPING, Phase.KILLED)
+            one.is_wanted or one.awaits_removal or one.phase in (*ENDED, Phase.STOPPING, Phase.KILLED)
             for one in run.groups.values()
         )
         placed = [host for one in run.groups.values() for host in one.host_names]

@@ -109,6 +109,8 @@ class HostAgent:
                 for child in incarnation.children(_rank_of(order.inject)):
                     fault = order.inject
                     send_fault(self._folder / "events", child.pid, fault.action, fault.for_s, fault.factor)
+            case "measure" if incarnation := self._incarnations.get(order.measure):
+                incarnation.measure()
             case "stacks":
                 self._read_stacks(order.stacks)
             case "check" if self._run.launch.restarts.host_check:

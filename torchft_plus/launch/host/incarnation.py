@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from torchft_plus.launch.host import activity
 from torchft_plus.launch.host.process import ChildProcess
 from torchft_plus.pb import host_pb2 as pb
 from torchft_plus.process import standby
@@ -42,6 +43,7 @@ class HostIncarnation:
         self._unready: set[int] = set()
         self._stands_by = False
         self._heading = ""
+        self._measured = activity.Measurement(0, False)
         self._exits: dict[int, pb.RankExit] = {}
         self._successor: tuple[HostIncarnation, Callable[[], None]] | None = None
 
@@ -92,6 +94,13 @@ class HostIncarnation:
         for child in self.children(rank):
             child.signal(number)
 
+    def measure(self) -> None:
+        """Measure the ranks for the watchdog. What they print is not progress."""
+        children = [child for child in self.children() if not child.reaped]
+        moved_bytes, is_stopped = activity.measure({child.pid for child in children})
+        printed_bytes = sum(child.output.read_bytes for child in children)
+        self._measured = activity.Measurement(max(0, moved_bytes - printed_bytes), is_stopped)
+
     def children(self, rank: int | None = None) -> list[ChildProcess]:
         """Return the processes of all ranks, or of one."""
         return [one.child for number, one in sorted(self.ranks.items()) if rank in (None, number)]
@@ -117,6 +126,8 @@ class HostIncarnation:
             over=self._exits.keys() >= self.ranks.keys(),
             gone=all(child.reaped for child in children),
             terminated=self._terminated,
+            moved_bytes=self._measured.moved_bytes,
+            stopped=self._measured.is_stopped,
         )
 
     def _watch(self, number: int, rank: Rank) -> None:

@@ -89,10 +89,11 @@ def proves_end(status: int) -> bool:
 
 def longest_shutdown_s(run: RunFile) -> float:
     """Return how long an agent may take to exit after SIGTERM."""
-    return _grace_s(run) + _END_S
+    return leave_grace_s(run) + _END_S
 
 
-def _grace_s(run: RunFile) -> float:
+def leave_grace_s(run: RunFile) -> float:
+    """Return how long ranks get after SIGTERM when their end cannot be put off."""
     table = run.fault_tolerance
     return run.launch.stop_grace_s + table.checkpoint_on_sigterm * table.busy_timeout_ms / 1000
 
@@ -150,7 +151,7 @@ class _Service:
 
     def _on_sigterm(self, *_: object) -> None:
         """Drain the host: give its ranks the grace period to exit gracefully, and start no new ones."""
-        self._end_by_s = min(self._end_by_s, time.monotonic() + _grace_s(self._run))
+        self._end_by_s = min(self._end_by_s, time.monotonic() + leave_grace_s(self._run))
         for state in self._agent.poll(time.monotonic(), everything=True):
             self._agent.obey(
                 pb.HostOrder(signal=pb.SignalIncarnation(incarnation=state.incarnation, signal="SIGTERM"))

@@ -30,6 +30,8 @@ class Output:
         self._lock = threading.RLock()
         self._file = LogFile(path, limit_bytes)
         self._tail = b""
+        self.read_bytes = 0
+        """The size of all output so far."""
         self._dropped_bytes = 0
         self._open = True
         threading.Thread(target=self._run, name=f"output of {path.name}", daemon=True).start()
@@ -79,6 +81,7 @@ class Output:
             if not data:
                 self._open = False
                 return
+            self.read_bytes += len(data)
             self._tail = (self._tail + data)[-_TAIL_BYTES:]
             gap = (
                 f"--- {self._dropped_bytes} bytes were dropped: {self._file.error}\n"

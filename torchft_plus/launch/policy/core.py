@@ -41,6 +41,7 @@ from torchft_plus.launch.policy.interface import (
     HostLost,
     HostReleased,
     HostUp,
+    Hung,
     Kill,
     KillStandby,
     Limits,
@@ -139,6 +140,8 @@ class RestartPolicy:
             case Busy(replica_id, begins):
                 allowed_ms = self._limits.busy_timeout_ms if begins else self._limits.stop_grace_ms
                 self.groups[replica_id].incarnation.busy_until_ms = now_ms + allowed_ms
+            case Hung():
+                self._hung(self.groups[event.replica_id], event)
             case StandbyExited(replica_id):
                 self._standby_exited(self.groups[replica_id])
             case Unwound(replica_id):
@@ -194,6 +197,11 @@ class RestartPolicy:
         if not self.is_scaled or self._ending:
             return HostDemand(0, ())
         return self._placement.demand(now_ms, replace_lost)
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the run is ending, so that no group is started any more."""
+        return self._ending
 
     @property
     def is_stopping(self) -> bool:
@@ -289,6 +297,17 @@ class RestartPolicy:
             # A large process takes seconds to exit, and a standby need not wait for that.
             self._begin_incarnation(group)
 
+    def _hung(self, group: SupervisedGroup, event: Hung) -> None:
+        if group.phase not in ACTIVE:
+            return
+        group.suspect = group.hosts[min(event.rank, self._ranks - 1) * len(group.hosts) // self._ranks]
+        if group.phase is Phase.RUNNING and not event.injected:
+            self._charge(group)
+        self._effects.append(
+            Emit("killing", {"replica_id": group.replica_id, "cause": "hung", "reason": event.reason})
+        )
+        self._kill(group)
+
     def _group_gone(self, group: SupervisedGroup, injected: bool) -> None:
         if group.phase is Phase.KILLED:
             self._restart_or_give_up(group)
@@ -307,6 +326,7 @@ class RestartPolicy:
                 self._grant_grace(group)  # The group may have more data than the one that finished first.
             else:
                 self._start_standby(group)
+                self._release_removed(group)
 
     def _charge(self, group: SupervisedGroup) -> None:
         group.failures += 1
@@ -369,12 +389,17 @@ class RestartPolicy:
         text = f"the run already has {count_of(order.replicas, 'group')}"
         if added or removed:
             text = f"scaling to {count_of(order.replicas, 'group')}: {names_of(added or removed)} will "
-            text += "join as soon as possible" if added else "leave after the current step"
+            text += (
+                "join as soon as possible" if added else "leave once the groups that stay have taken a step"
+            )
             self._announce("by an operator")
         if order.warning:
             text += f". Warning: {order.warning}"
+        is_safe = any(
+            one.is_wanted and keeps_training(one, order.out_of_sync) for one in self.groups.values()
+        )
         for group in removed:
-            self._remove(group)
+            self._remove(group, is_needless=is_safe and group.replica_id in order.out_of_sync)
         self._effects.append(Emit("answer", {"id": order.id, "refused": False, "text": text}))
 
     def _refusal(self, order: Scale, added: list[SupervisedGroup], changes: bool) -> str:
@@ -411,11 +436,27 @@ class RestartPolicy:
             group.failures, group.moved, group.moved_for_speed, group.is_new = 0, False, False, True
             self._enter(group, Phase.WAITING, 0)
 
-    def _remove(self, group: SupervisedGroup) -> None:
+    def _remove(self, group: SupervisedGroup, is_needless: bool) -> None:
+        """Remove a group at once if it cannot be the last one that can train. Otherwise ``_release_removed`` does."""
         if group.phase in WAITS:
             self._make_idle(group)
-        elif group.phase is Phase.RUNNING:
+        elif group.phase is Phase.RUNNING and (is_needless or not group.trains):
             self._ask_to_leave(group)
+
+    def _release_removed(self, group: SupervisedGroup) -> None:
+        """Ask the removed groups to leave, if ``group`` stays. Its new step proves that it has not hung before the order."""
+        if self.is_scaled and group.is_wanted and not group.incarnation.drained:
+            for other in self.groups.values():
+                if other.awaits_removal:
+                    self._ask_to_leave(other)
+
+    def _keep_removed(self, failed: SupervisedGroup) -> None:
+        """Take back the removal of the groups that still train, if no group that was to stay is left."""
+        kept = [group for group in self.groups.values() if group.awaits_removal]
+        if kept and not (self._ending or any(group.is_live for group in self.groups.values())):
+            for group in kept:
+                self._add(group)
+            self._announce(f"because {failed.replica_id} did not return")
 
     def _ask_to_leave(self, group: SupervisedGroup) -> None:
         """Stop one group while the run continues. It may have to finish a window, or serve its state to a joiner."""
@@ -612,6 +653,7 @@ class RestartPolicy:
     def _give_up(self, group: SupervisedGroup, why: str) -> None:
         self._enter(group, Phase.STOPPED if group.is_new or group.incarnation.removed else Phase.GIVEN_UP)
         self._effects.append(Say(f"{group.replica_id} {why}, and will not be restarted; see its log."))
+        self._keep_removed(group)
         wanted = [other for other in self.groups.values() if other.is_wanted]
         left = sum(
             other.phase is not Phase.GIVEN_UP and not (other.is_new and other.phase in ENDED)

@@ -98,6 +98,11 @@ class SupervisedGroup:
         return self.is_wanted and self.phase not in ENDED
 
     @property
+    def awaits_removal(self) -> bool:
+        """Whether the group was removed, and trains on until a group that stays has shown that it can."""
+        return self.phase is Phase.RUNNING and self.incarnation.removed and not self.incarnation.finishing
+
+    @property
     def host_names(self) -> tuple[str, ...]:
         """The names of the group's hosts, in rank order."""
         return tuple(host.name for host in self.hosts)

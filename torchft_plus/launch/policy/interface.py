@@ -75,6 +75,17 @@ class Busy:
 
 
 @dataclass(frozen=True, slots=True)
+class Hung:
+    """The watchdog has seen no progress in a group's current incarnation for too long."""
+
+    replica_id: str
+    reason: str
+    rank: int = 0
+    """The rank that is stuck, if that is known."""
+    injected: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class StandbyExited:
     """A rank of a group's standby has exited, and the supervisor has killed its other ranks."""
 
@@ -168,6 +179,7 @@ PolicyEvent = (
     | Progressed
     | Finishing
     | Busy
+    | Hung
     | StandbyExited
     | Unwound
     | Drained

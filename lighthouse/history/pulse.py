@@ -1,0 +1,77 @@
+"""What the events show about whether one incarnation of a group is moving. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from lighthouse.history.event import Event
+
+_SIGNS = frozenset(
+    {
+        "start",
+        "commit",
+        "refused",
+        "resumed",
+        "busy",
+        "phase",
+        "saving",
+        "saved",
+        "not_saved",
+        "took_over",
+        "end",
+    }
+    | {"fetching", "fetched", "caught_up", "in_sync"}
+)
+"""Events that a hung group cannot log. Its agent thread may still log others, such as ``quorum``."""
+
+
+@dataclass(slots=True)
+class Pulse:
+    """The signs of progress of one incarnation, and the reasons to believe that it hangs."""
+
+    signs: int = 0
+    """The number of events so far that show progress."""
+    is_busy: bool = False
+    is_in_phase: bool = False
+    stuck_ranks: tuple[int, ...] = ()
+    """The ranks that its Manager has reported as overdue, until they move again."""
+    waits: bool = False
+    """Whether its step is overdue only because it waits for other groups."""
+    is_out: bool = False
+    """Whether it was evicted, has left or has failed, and has not returned since."""
+    is_unheard: bool = False
+    """Whether the Lighthouse misses its heartbeats. No event shows that, so the launcher's watchdog sets it."""
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the group is known to stand still for a reason of its own."""
+        return bool(self.stuck_ranks) or self.is_unheard
+
+    def of_group(self, event: Event) -> None:
+        """Process an event from the log of one of the group's ranks."""
+        self.signs += event.kind in _SIGNS
+        match event.kind:
+            case "overdue":
+                self.stuck_ranks = tuple(int(rank) for rank in event.texts("ranks") if rank.isdecimal())
+                self.waits = not self.stuck_ranks
+            case "resumed":
+                self.stuck_ranks, self.waits = (), False
+            case "commit":
+                self.stuck_ranks, self.waits, self.is_out = (), False, False
+            case "quorum":
+                self.is_out = False
+            case "busy":
+                self.is_busy = bool(event.text("activity"))
+            case "phase":
+                self.is_in_phase = bool(event.text("name"))
+            case "left":
+                self.is_out = True
+            case "fatal" | "crashed" | "end":
+                self.is_out, self.is_busy, self.is_in_phase = True, False, False
+            case _:
+                pass
+
+    def of_lighthouse(self, event: Event) -> None:
+        """Process an event of the Lighthouse about this incarnation."""
+        if event.kind in ("lost", "connected", "resumed"):
+            self.is_out = event.kind == "lost"

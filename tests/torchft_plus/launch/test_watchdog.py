@@ -1,0 +1,151 @@
+"""The watchdog: its rules on a virtual clock, and the launcher with processes that really hang."""
+
+from __future__ import annotations
+
+import os
+import signal
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from launching import eventually, scripted
+from policy_driver import A, B, Policy, gone, start
+
+from torchft_plus.config import RunFile
+from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Vitals
+from torchft_plus.launch.policy.interface import Emit, Hung, Kill
+from torchft_plus.launch.watchdog import hang_limits
+
+LIMITS = HangLimits(evicted_ms=60_000, hang_ms=3_600_000, busy_ms=1_800_000)
+HEALTHY = Vitals(0, holds_state=True)
+STUCK = replace(HEALTHY, is_suspect=True)
+EVICTED = replace(STUCK, is_out=True)
+JOINER = Vitals(0)
+
+
+def killed_after_s(
+    vitals: Vitals, other: Vitals, limits: HangLimits = LIMITS, moves_until_s: int = 0
+) -> int | None:
+    clocks = HangClocks(limits)
+    for second in range(8_000):
+        both = {"a": replace(vitals, signs=min(second, moves_until_s)), "b": other}
+        if any(one.incarnation == "a" for one in clocks.look(both, False, 1000 * second)):
+            return second
+    return None
+
+
+@pytest.mark.parametrize(
+    ("vitals", "other", "seconds"),
+    [
+        (EVICTED, HEALTHY, 60),
+        (replace(EVICTED, failures=2), HEALTHY, 240),
+        (replace(EVICTED, is_working=True), HEALTHY, 1_860),
+        (EVICTED, JOINER, 3_600),
+        (EVICTED, STUCK, 3_600),
+        (STUCK, STUCK, 3_600),
+        (STUCK, HEALTHY, 3_600),
+        (replace(HEALTHY, is_working=True), STUCK, 5_400),
+        (HEALTHY, EVICTED, None),
+    ],
+    ids=[
+        "evicted",
+        "evicted for the third time in a row",
+        "evicted while busy",
+        "the only holder",
+        "the other holder is stuck",
+        "all are stuck",
+        "still in the quorum",
+        "busy for ever",
+        "only quiet",
+    ],
+)
+def test_when_a_group_is_killed(vitals: Vitals, other: Vitals, seconds: int | None) -> None:
+    assert killed_after_s(vitals, other) == seconds
+
+
+def test_progress_restarts_the_time_and_0_turns_a_limit_off() -> None:
+    assert killed_after_s(EVICTED, HEALTHY, moves_until_s=500) == 560
+    assert killed_after_s(EVICTED, HEALTHY, HangLimits(0, 0, 1)) is None
+
+
+def test_a_pause_of_the_launcher_is_not_counted() -> None:
+    clocks = HangClocks(LIMITS)
+    assert [clocks.look({"a": EVICTED, "b": HEALTHY}, False, now_ms) for now_ms in (0, 10**8)] == [[], []]
+
+
+def test_the_default_limits(tmp_path: Path) -> None:
+    (tmp_path / "run.toml").write_text("[fault_tolerance]\nenable = true\n[launch]\ncommand = ['true']")
+    assert hang_limits(RunFile.load(tmp_path / "run.toml", [])) == LIMITS
+
+
+def test_a_hung_group_is_restarted_like_one_that_died() -> None:
+    policy = Policy((A, B), trained="ab")
+    killing = Emit("killing", {"replica_id": A, "cause": "hung", "reason": "it hangs"})
+    assert policy.at(1, Hung(A, "it hangs"), Hung(A, "it hangs"), gone(A)) == [killing, Kill(A)]
+    assert policy.next_at(1) == [start(A)] and policy.groups[A].failures == 1
+
+
+def pausing(pause: str) -> str:
+    """Return code with which replica_1 pauses in its first incarnation, while replica_0 waits for its last step."""
+    return f"if (GROUP, LIFE, step) == (1, 1, 2): {pause}"
+
+
+EVICT = "emit('overdue', ranks=[0]); wait(lambda: seen('replica_0.0', 'quorum'))"
+GO_ON = "\nif (GROUP, step) == (0, 2): emit('quorum', quorum_id=2, members=['replica_0'], in_sync=True)"
+WRITE = "[(Path('data').write_bytes(bytes(50_000)), time.sleep(0.1)) for _ in range(55)]"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pause", "is_killed"),
+    [
+        (f"{EVICT}; time.sleep(50)", True),
+        (f"{EVICT}; [(print('x' * 50_000), time.sleep(0.1)) for _ in range(500)]", True),
+        ("emit('left'); time.sleep(50)", True),
+        (f"{EVICT}; emit('busy', activity='saving'); os.kill(os.getpid(), signal.SIGSTOP)", True),
+        (f"{EVICT}; emit('busy', activity='saving'); time.sleep(5)", False),
+        (f"{EVICT}; {WRITE}", False),
+    ],
+    ids=["hangs", "only prints", "has left", "frozen while busy", "busy", "writes"],
+)
+def test_an_evicted_group_is_restarted_unless_it_makes_progress(
+    tmp_path: Path, pause: str, is_killed: bool
+) -> None:
+    run = scripted(tmp_path, f"evicted_timeout_s = {1 if is_killed else 4}", STEP=pausing(pause) + GO_ON)
+    status, output = run.finish()
+    assert status == 0 and len(run.events("spawn")) == 2 + is_killed, output
+    whats = [failure["what"] for failure in run.summary()["failures"]]
+    assert any("replica_1 hung and was killed" in what for what in whats) == is_killed, output
+
+
+@pytest.mark.slow
+def test_if_all_groups_hang_the_launcher_warns_and_restarts_them_at_the_longer_limit(tmp_path: Path) -> None:
+    step = "if (LIFE, step) == (1, 2): emit('overdue', ranks=[0]); time.sleep(50)"
+    run = scripted(tmp_path, "evicted_timeout_s = 0.1\nhang_timeout_s = 6", STEP=step)
+    status, output = run.finish()
+    assert status == 0 and [one["cause"] for one in run.events("killing")] == ["hung", "hung"], output
+    assert "WARNING: No group that holds the state is making progress after step 2" in output
+    assert "0 of 2 groups training" in output and output.count("(launch.hang_timeout_s)") >= 2
+
+
+@pytest.mark.slow
+def test_the_deadline_ends_a_group_that_is_busy_and_ignores_sigterm(tmp_path: Path) -> None:
+    step = "signal.signal(signal.SIGTERM, signal.SIG_IGN); emit('busy', activity='saving'); time.sleep(600)"
+    run = scripted(tmp_path, "deadline_s = 3\nstop_grace_s = 0.5", STEP=step)
+    status, output = run.finish()
+    assert status == 1 and "launch.deadline_s = 3" in output and not run.left_behind(), output
+
+
+@pytest.mark.slow
+def test_a_frozen_lighthouse_is_replaced(tmp_path: Path) -> None:
+    after = "wait(lambda: len(seen('lighthouse', 'listening')) == 2); end()"
+    run = scripted(tmp_path, lighthouse=True, fault_tolerance="timeout_ms = 20000", AFTER=after)
+    eventually(lambda: run.events("commit"))
+    os.kill(
+        next(one["pids"][0] for one in run.events("spawn") if one["replica_id"] == "lighthouse"),
+        signal.SIGSTOP,
+    )
+    status, output = run.finish()
+    assert status == 0 and "The Lighthouse has not answered for 5 s" in output and not run.left_behind(), (
+        output
+    )

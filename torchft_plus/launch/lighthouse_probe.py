@@ -1,0 +1,85 @@
+"""Asks the Lighthouse, on a separate thread, whether it still answers and whose heartbeats it gets."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+
+from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
+from lighthouse.common.security import Security
+from lighthouse.common.timeouts import Timeouts
+
+_EVERY_S = 1.0
+_SHORTEST_PATIENCE_S = 5.0
+_NO_JOB = "launcher-probe"
+"""The status of an unknown job costs the Lighthouse nothing, however large the run is."""
+
+
+class LighthouseProbe:
+    """Calls the Lighthouse once a second.
+
+    Args:
+        address: returns the Lighthouse's current address, or an empty string while it has none.
+        job_id: the job.
+        security: the credentials for the Lighthouse.
+        timeouts: the run's timeouts.
+    """
+
+    def __init__(
+        self, address: Callable[[], str], job_id: str, security: Security, timeouts: Timeouts
+    ) -> None:
+        self._address, self._job_id, self._security = address, job_id, security
+        self._heartbeat_timeout_ms = timeouts.heartbeat_timeout_ms
+        self.patience_s = max(_SHORTEST_PATIENCE_S, timeouts.timeout_ms / 4000)
+        """A Lighthouse that has not answered for this long counts as frozen."""
+        self.excused_until_s = 0.0
+        """Calls that fail before this time do not count, because the Lighthouse is starting. An answer resets it."""
+        self.asks = False
+        """Whether the calls ask for the job's members."""
+        self._heard: tuple[float, frozenset[str]] = (float("-inf"), frozenset())
+        """When the members were last asked for, and the incarnations whose heartbeats were arriving."""
+        self._failed_s: tuple[float, float] | None = None
+        """When the first and the last of the calls began that have failed in a row."""
+        self._closing = threading.Event()
+        threading.Thread(target=self._run, name="lighthouse-probe", daemon=True).start()
+
+    def has_missed(self, incarnation: str, since_s: float) -> bool:
+        """Return whether an answer newer than ``since_s`` shows that the incarnation sends no heartbeats."""
+        asked_s, heard = self._heard
+        return asked_s >= since_s and incarnation not in heard
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether all calls have failed for ``patience_s``."""
+        failed_s = self._failed_s
+        return (
+            failed_s is not None and failed_s[1] - max(failed_s[0], self.excused_until_s) >= self.patience_s
+        )
+
+    def close(self) -> None:
+        """Make no further call."""
+        self._closing.set()
+
+    def _run(self) -> None:
+        while not self._closing.wait(_EVERY_S):
+            if address := self._address():
+                self._call(address, self.asks, time.monotonic())
+
+    def _call(self, address: str, asks: bool, began_s: float) -> None:
+        try:
+            job_id = self._job_id if asks else _NO_JOB
+            reply = fetch_status(
+                address, job_id, timeout_s=self.patience_s / 2, security=self._security, wait=False
+            )
+        except (LighthouseUnreachable, LighthouseRefused, ValueError):
+            self._failed_s = (began_s if self._failed_s is None else self._failed_s[0], began_s)
+            self._heard = (float("-inf"), frozenset())
+            return
+        self._failed_s, self.excused_until_s = None, 0.0
+        if asks:
+            peers = (peer for job in reply.jobs for peer in job.peers)
+            heard = (
+                peer.process.incarnation for peer in peers if peer.silent_ms <= self._heartbeat_timeout_ms
+            )
+            self._heard = (began_s, frozenset(heard))

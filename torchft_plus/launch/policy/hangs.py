@@ -1,0 +1,113 @@
+"""Decides when a group that makes no progress is killed. Pure.
+
+Silence alone proves nothing: a DiLoCo window logs no event, and a healthy group may wait for hours. A group is a *suspect*
+only while its Manager reports it as stuck, the Lighthouse has evicted it or misses it, or it has left. Its time runs from
+then, and starts again with each sign of progress.
+
+A suspect that the run does not need gets the short limit. Any other may hold the only state, and may only be evaluating, so
+it gets the long one. Both double with each failure in a row, so that a pause that recurs in each incarnation gets its time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from torchft_plus.launch.policy.budgets import doubled
+
+LONGEST_TICK_MS = 2_000
+"""A longer time between two looks is not counted, because the launcher was paused and has missed what happened."""
+
+
+@dataclass(frozen=True, slots=True)
+class HangLimits:
+    """The watchdog's limits. 0 means that there is none."""
+
+    evicted_ms: int
+    hang_ms: int
+    busy_ms: int
+    """The time for which a ``busy`` or ``phase`` block counts as progress."""
+
+
+@dataclass(frozen=True, slots=True)
+class Vitals:
+    """What is known about one running incarnation."""
+
+    signs: int
+    """Changes with each event that shows progress, and whenever data has moved to or from storage."""
+    is_suspect: bool = False
+    is_out: bool = False
+    """Whether it is in no quorum."""
+    is_working: bool = False
+    """Whether it is in a ``busy`` or ``phase`` block, and its processes are not stopped."""
+    holds_state: bool = False
+    failures: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Overrun:
+    """A suspect has reached its limit."""
+
+    incarnation: str
+    limit_ms: int
+    is_evicted: bool
+    """Whether that was the short limit."""
+
+
+@dataclass(slots=True)
+class _Clock:
+    signs: int
+    still_ms: int = 0
+    """The time without progress, since it became a suspect or began to work."""
+    out_ms: int = 0
+    """The part of ``still_ms`` in which the run did not need it."""
+
+
+class HangClocks:
+    """Measures how long each suspect has made no progress."""
+
+    def __init__(self, limits: HangLimits) -> None:
+        self._limits = limits
+        self._clocks: dict[str, _Clock] = {}
+        self._looked_ms: int | None = None
+        self.standstill_ms = 0
+        """How long all groups that hold the state have made no progress."""
+
+    def look(self, vitals: Mapping[str, Vitals], is_over: bool, now_ms: int) -> list[Overrun]:
+        """Advance the clocks, and return the suspects that have reached their limit.
+
+        Args:
+            vitals: the incarnations to watch, by their ids. The clocks of all others are dropped.
+            is_over: whether training is over, so that no group's state is needed.
+            now_ms: the time.
+        """
+        passed_ms = 0 if self._looked_ms is None else min(now_ms - self._looked_ms, LONGEST_TICK_MS)
+        before, self._clocks, self._looked_ms = self._clocks, {}, now_ms
+        is_safe = is_over or any(one.holds_state and not one.is_suspect for one in vitals.values())
+        overruns: list[Overrun] = []
+        for name, one in vitals.items():
+            if not (one.is_suspect or one.is_working):
+                continue
+            clock = self._clocks[name] = _Clock(one.signs)
+            if (old := before.get(name)) is not None and old.signs == one.signs:
+                clock.still_ms = old.still_ms + passed_ms
+                clock.out_ms = old.out_ms + passed_ms if is_safe and one.is_suspect and one.is_out else 0
+            for spent_ms, limit_ms, is_evicted in (
+                (clock.out_ms, self._limits.evicted_ms, True),
+                (clock.still_ms, self._limits.hang_ms, False),
+            ):
+                limit_ms = doubled(limit_ms, one.failures)
+                if limit_ms and spent_ms >= limit_ms + one.is_working * self._limits.busy_ms:
+                    overruns.append(Overrun(name, limit_ms, is_evicted))
+                    break
+        still_ms = (
+            self._clocks[name].still_ms - one.is_working * self._limits.busy_ms if name in self._clocks else 0
+            for name, one in vitals.items()
+            if one.holds_state
+        )
+        self.standstill_ms = 0 if is_over else max(0, min(still_ms, default=0))
+        return overruns
+
+    def runs(self, incarnation: str) -> bool:
+        """Return whether an incarnation's time was running at the last look."""
+        return incarnation in self._clocks

@@ -1,0 +1,177 @@
+"""The watchdog: finds groups that hang, from outside their processes, and has the policy restart them.
+
+It gathers what the events, the Lighthouse and the hosts know about each running group. ``policy.hangs`` has the rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from lighthouse.history.progress import ReplicaProgress
+from lighthouse.history.run import RunHistory
+from torchft_plus.config import RunFile
+from torchft_plus.launch.finish_watch import FinishWatch
+from torchft_plus.launch.fleet import Fleet
+from torchft_plus.launch.incarnations import Incarnation, Incarnations
+from torchft_plus.launch.lighthouse_probe import LighthouseProbe
+from torchft_plus.launch.policy.core import RestartPolicy
+from torchft_plus.launch.policy.groups import ACTIVE, SupervisedGroup
+from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Overrun, Vitals
+from torchft_plus.launch.policy.interface import Hung
+from torchft_plus.pb import host_pb2 as pb
+
+LOOK_S = 0.1
+MEASURE_S = 1.0
+MOVED_BYTES = 16 << 10
+"""Less than this between two measurements is not progress. Heartbeats and logs of a hung rank stay far below it."""
+_LONGEST_QUIET_S = 10.0
+
+
+def hang_limits(run: RunFile) -> HangLimits:
+    """Return the watchdog's limits, with the defaults that follow from the run's timeouts."""
+    table, options = run.fault_tolerance, run.launch.restarts
+    busy_ms = max(table.busy_timeout_ms, table.timeout_ms)
+    return HangLimits(
+        table.timeout_ms if options.evicted_timeout_s is None else round(1000 * options.evicted_timeout_s),
+        2 * busy_ms if options.hang_timeout_s is None else round(1000 * options.hang_timeout_s),
+        busy_ms,
+    )
+
+
+@dataclass(slots=True)
+class _Watched:
+    """The watchdog's memory of one incarnation."""
+
+    signs: int
+    signed_s: float
+    """When ``signs`` last changed."""
+    measured_s: float = 0.0
+    moved_bytes: int | None = None
+    """The hosts' last answer, or None until the first of a series has arrived."""
+    moves: int = 0
+    """The number of measurements that showed progress."""
+
+
+class Watchdog:
+    """Watches the current incarnations of all groups.
+
+    Args:
+        run: the run file.
+        history: the run's history, which the caller keeps up to date.
+        policy: the restart policy, which is only read.
+        incarnations: the groups' incarnations.
+        fleet: their hosts.
+        probe: asks the Lighthouse whose heartbeats it gets.
+        finish: knows the groups that are past their last step.
+        warn: called once in each standstill of the whole run, with a message, the groups that hold the state and the time.
+    """
+
+    def __init__(
+        self,
+        run: RunFile,
+        history: RunHistory,
+        policy: RestartPolicy,
+        incarnations: Incarnations,
+        fleet: Fleet,
+        probe: LighthouseProbe,
+        finish: FinishWatch,
+        warn: Callable[[str, list[str], float], None],
+    ) -> None:
+        self._history, self._policy, self._incarnations, self._fleet = history, policy, incarnations, fleet
+        self._probe, self._finish, self._warn = probe, finish, warn
+        self._limits = hang_limits(run)
+        self._clocks = HangClocks(self._limits)
+        self._quiet_s = min(run.fault_tolerance.timeout_ms / 2000, _LONGEST_QUIET_S)
+        """After this time without a sign, the Lighthouse is asked about a group."""
+        self._watched: dict[str, _Watched] = {}
+        self._looked_s = 0.0
+        self._has_warned = False
+
+    def poll(self, now_s: float) -> list[Hung]:
+        """Return the groups that must be killed."""
+        if now_s - self._looked_s < LOOK_S:
+            return []
+        self._looked_s, before, self._watched = now_s, self._watched, {}
+        # Nothing is known about a group on an unreachable host. ``HostWatch`` decides its fate.
+        silent, running = self._fleet.silences(now_s), dict[str, Incarnation]()
+        vitals: dict[str, Vitals] = {}
+        for name, one in self._incarnations.current.items():
+            group, replica = self._policy.groups[name], self._history.progress.replicas.get(name)
+            if group.phase in ACTIVE and replica and not any(host in silent for host in one.hosts):
+                running[one.id] = one
+                self._watched[one.id] = before.get(one.id) or _Watched(replica.pulse.signs, now_s)
+                vitals[one.id] = self._vitals(one, group, replica, now_s)
+        self._probe.asks = any(now_s - one.signed_s >= self._quiet_s for one in self._watched.values())
+        is_over = self._policy.is_ending or any(map(self._finish.is_at_end, running.values()))
+        overruns = self._clocks.look(vitals, is_over, int(1000 * now_s))
+        self._watch_standstill(now_s)
+        return [self._condemn(running[one.incarnation], one) for one in overruns]
+
+    def _vitals(
+        self, one: Incarnation, group: SupervisedGroup, replica: ReplicaProgress, now_s: float
+    ) -> Vitals:
+        pulse, watched, progress = replica.pulse, self._watched[one.id], self._history.progress
+        if pulse.signs != watched.signs:
+            watched.signs, watched.signed_s = pulse.signs, now_s
+            watched.measured_s, watched.moved_bytes = 0.0, None
+        is_at_end = self._finish.is_at_end(one)
+        if now_s - watched.signed_s >= MEASURE_S and (is_at_end or self._clocks.runs(one.id)):
+            self._measure(one, watched, now_s)
+        vitals = Vitals(pulse.signs + watched.moves, holds_state=group.trains, failures=group.failures)
+        if replica.logged_incarnation != one.id:
+            # The program has created a Manager before. The first time, it may have data to prepare.
+            return replace(vitals, is_suspect=group.has_trained)
+        pulse.is_unheard = not replica.exited and self._probe.has_missed(
+            one.id, watched.signed_s + self._quiet_s
+        )
+        is_stopped = watched.moved_bytes is not None and any(part.stopped for part in one.parts.values())
+        if is_at_end and (replica.done or one.replica_id == self._history.record.output.writer):
+            return replace(vitals, is_suspect=is_stopped, is_out=True)  # It has launch.finish_timeout_s.
+        is_out = pulse.is_out or (
+            pulse.is_stuck and bool(progress.members) and one.replica_id not in progress.members
+        )
+        return replace(
+            vitals,
+            is_suspect=is_out or (pulse.is_stuck and not is_at_end),
+            is_out=is_out,
+            is_working=(pulse.is_busy or pulse.is_in_phase) and not is_stopped and (is_out or not is_at_end),
+        )
+
+    def _measure(self, one: Incarnation, watched: _Watched, now_s: float) -> None:
+        """Compare the hosts' last answers with those before, and ask again."""
+        if now_s - watched.measured_s < MEASURE_S:
+            return
+        moved_bytes = sum(part.moved_bytes for part in one.parts.values())
+        if watched.moved_bytes is not None:
+            watched.moves += moved_bytes - watched.moved_bytes >= MOVED_BYTES
+        watched.moved_bytes, watched.measured_s = moved_bytes if watched.measured_s else None, now_s
+        for host in one.hosts:
+            self._fleet.send(host, pb.HostOrder(measure=one.id))
+
+    def _watch_standstill(self, now_s: float) -> None:
+        still_s, limit_s = self._clocks.standstill_ms / 1000, self._limits.hang_ms / 1000
+        is_due = still_s >= min(self._quiet_s, limit_s / 2 or self._quiet_s)
+        if is_due and not self._has_warned:
+            plan = (
+                f"If that lasts for launch.hang_timeout_s = {limit_s:g}, the run restarts from its last checkpoint."
+                if limit_s
+                else "The launcher will not restart it, because launch.hang_timeout_s is 0."
+            )
+            self._warn(
+                f"No group that holds the state is making progress after step {self._history.record.step}. {plan}"
+                " Wrap a long pause in manager.busy().",
+                [name for name, group in self._policy.groups.items() if group.trains],
+                now_s,
+            )
+        self._has_warned = is_due
+
+    def _condemn(self, one: Incarnation, overrun: Overrun) -> Hung:
+        seconds = f"{overrun.limit_ms / 1000:g} s"
+        reason = (
+            f"it has been out of the quorum without progress for {seconds} (launch.evicted_timeout_s)"
+            if overrun.is_evicted
+            else f"it has made no progress for {seconds} (launch.hang_timeout_s)"
+        )
+        ranks = self._history.progress.replicas[one.replica_id].pulse.stuck_ranks
+        return Hung(one.replica_id, reason, min(ranks, default=0), one.injected)
