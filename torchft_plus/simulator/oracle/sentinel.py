@@ -34,7 +34,7 @@ class SentinelOracle:
         slices = self._world.settings.slices
         if not rank.replica.flips or not slices or contributors < 3:
             return
-        if len({_flips(group) for group in self._in_sync(rank.group)}) < 2:
+        if len({_flips(group) for group in self._in_sync(rank.group) if group.alive}) < 2:
             return  # All in-sync groups hold the same state.
         rank.unheeded_commits += 1
         if rank.unheeded_commits > slices + SLACK_COMMITS * max(1, slices):
@@ -95,16 +95,17 @@ class SentinelOracle:
             self._world.fail("P11", f"{rank.name} takes the state of a minority of {len(held)} donors")
 
     def _in_sync(self, group: GroupView) -> list[GroupView]:
-        """Return the members of the group's quorum that are in sync, or were until the current verdict."""
+        """Return the members of the group's quorum that are in sync, or were until the current verdict.
+
+        That includes dead members, because a verdict is drawn from their blocks too.
+        """
         core = group.core
         assert core is not None and core.adopted is not None
         members = {member.process for member in core.adopted.members}
         return [
             other
             for other in self._groups
-            if other.process in members
-            and (other.alive or (other.ended or "").startswith("replicas "))
-            and not any(rank.core.catching_up for rank in other.ranks.values())
+            if other.process in members and not any(rank.core.catching_up for rank in other.ranks.values())
         ]
 
 

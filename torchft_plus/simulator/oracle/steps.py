@@ -80,7 +80,8 @@ class StepOracle:
             self.world.fail("M7", f"{rank.name} ended a step as {how}, but another rank as {other}")
         if outcome.refused:
             self.lost_gradients += own is not None
-            if own is not None and self.world.settings.only_deaths and not rank.replayed:
+            survivor = not (rank.replayed or self._was_evicted_as_joiner(rank, outcome.head))
+            if own is not None and self.world.settings.only_deaths and survivor:
                 self.world.fail(
                     "P3", f"{rank.name} is alive, but its gradient {own} is lost at {outcome.head}"
                 )
@@ -90,6 +91,22 @@ class StepOracle:
         self._check_data(rank, outcome, operation.result, seen)
         self._compare(rank, outcome, operation.result)
         return operation.result
+
+    def _was_evicted_as_joiner(self, rank: RankView, head: Head) -> bool:
+        """Return True if the group joined its last quorum before that of ``head``, which committed nothing (rule L8).
+
+        It may get the state after its eviction, and compute a gradient while the others continue. It is no survivor.
+        """
+        process = rank.group.process
+        earlier = [
+            q for q in self._quorums.values() if q.id < head.quorum_id and q.rank_of(process) is not None
+        ]
+        last = max(earlier, key=lambda quorum: quorum.id, default=None)
+        return (
+            last is not None
+            and any(member.process == process and not member.contributor for member in last.members)
+            and not any(quorum_id == last.id for _, quorum_id, _ in self._commits)
+        )
 
     def leaves(self, rank: RankView, waited_ms: int) -> None:
         """Check that the first rank to leave a group was released by the Lighthouse, or timed out waiting for that."""
