@@ -92,15 +92,20 @@ AWAY = "away"
 """The phase of a busy group that kept the others waiting. Quorums form without it until it returns."""
 FINISHED = "finished"
 """The phase of a group that has finished training."""
+MAX_NAMED_RANKS = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The last observed progress of a group's training thread. ``counter`` increases with any activity."""
+    """The last observed progress of a group's training threads. ``counter`` increases with any activity."""
 
     step: int = 0
     phase: str = ""
     counter: int = 0
+    limit_ms: int = 0
+    """The learned limit, if the group may be evicted at it (rule M20); otherwise 0, and only ``timeout_ms`` applies."""
+    ranks: tuple[int, ...] = ()
+    """Up to ``MAX_NAMED_RANKS`` of the ranks that are furthest behind; empty if the group waits or has one rank."""
 
 
 @dataclass(frozen=True, slots=True)

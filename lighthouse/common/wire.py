@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from lighthouse.common.addresses import NAME_RULE, is_address, is_name
 from lighthouse.common.messages import (
+    MAX_NAMED_RANKS,
     Announce,
     Down,
     Fault,
@@ -363,7 +364,13 @@ def _head_out(head: Head) -> pb.Head:
 
 
 def _progress_out(progress: Progress) -> pb.Progress:
-    return pb.Progress(step=progress.step, phase=progress.phase, counter=progress.counter)
+    return pb.Progress(
+        step=progress.step,
+        phase=progress.phase,
+        counter=progress.counter,
+        limit_ms=progress.limit_ms,
+        ranks=progress.ranks,
+    )
 
 
 def position_out(position: Position) -> pb.Position:
@@ -434,7 +441,9 @@ def _progress_in(progress: pb.Progress, field: str) -> Progress:
     if len(progress.phase) > MAX_NAME_CHARS:
         raise WireError(f"{field}.phase has {len(progress.phase)} characters, more than {MAX_NAME_CHARS}")
     counter = number_in(progress.counter, f"{field}.counter")
-    return Progress(number_in(progress.step, f"{field}.step"), progress.phase, counter)
+    limit_ms = number_in(progress.limit_ms, f"{field}.limit_ms") if progress.limit_ms else 0
+    ranks = tuple(progress.ranks[:MAX_NAMED_RANKS])
+    return Progress(number_in(progress.step, f"{field}.step"), progress.phase, counter, limit_ms, ranks)
 
 
 def _position_in(holder: pb.Hello | pb.QuorumRequest, field: str) -> Position:

@@ -29,6 +29,8 @@ class FailureDetector:
         self._timer = roster.timer
         self._lenient_until_ms = roster.timer.now_ms
         """Until this time, a process may be missing only because the Lighthouse was paused."""
+        self._least_limit_ms = self._config.timeouts.timeout_ms
+        """No process has reported a shorter limit for its progress."""
         limit_ms = self._config.timeouts.heartbeat_timeout_ms
         self._long_silence_ms = max(limit_ms - 2 * self._config.timeouts.heartbeat_interval_ms, limit_ms // 2)
         """Below the heartbeat timeout, because the last heartbeats before a partition arrive at different times."""
@@ -63,9 +65,9 @@ class FailureDetector:
         old, before = peer.position, (peer.overdue, peer.phase == AWAY)
         # This runs for every heartbeat, and dataclasses.replace is slow.
         self._move(peer, Position(old.fenced_id, old.head, old.voted, old.in_sync, old.disk_head, progress))
-        self._timer.poll(
-            self._timer.now_ms + self._config.timeouts.timeout_ms
-        )  # A peer may become overdue by then.
+        # A peer may become overdue by then. This peer's wait can make any other overdue, at that one's limit.
+        self._least_limit_ms = min(self._least_limit_ms, progress.limit_ms or NEVER_MS)
+        self._timer.poll(self._timer.now_ms + self._least_limit_ms)
         return before != (peer.overdue, peer.phase == AWAY)
 
     def _move(self, peer: Peer, position: Position) -> None:
@@ -74,7 +76,9 @@ class FailureDetector:
             peer.moved_ms, peer.waiting_since_ms = self._timer.now_ms, None
             if peer.overdue:
                 peer.overdue = False
-                self._roster.effects.append(Emit(f"{peer.process} is making progress again and may rejoin"))
+                fields = {"replica_id": peer.replica_id, "incarnation": peer.process.incarnation}
+                text = f"{peer.process} is making progress again and may rejoin"
+                self._roster.effects.append(Emit(text, "resumed", fields))
         peer.position = position
         if peer.phase not in WAITING_PHASES:
             peer.waiting_since_ms = None
@@ -141,7 +145,7 @@ class FailureDetector:
         config, now_ms = self._config, self._timer.now_ms
         silent_ms = now_ms - peer.heard_ms
         if peer.suspected:
-            return now_ms, "connection lost, confirmed by a peer"
+            return now_ms, "its process ended or is unreachable"
         if peer.back_by_ms is not None:
             end_ms, why = peer.back_by_ms, f"silent, and not reconnected within {config.restart_grace_ms} ms"
         elif peer.liveness is Liveness.UNHEARD:
@@ -155,7 +159,7 @@ class FailureDetector:
         else:
             end_ms, why = (
                 peer.heard_ms + config.reconnect_grace_ms,
-                f"connection lost for {silent_ms} ms",
+                f"its process ended or has been unreachable for {silent_ms} ms",
             )
         return max(end_ms, self._lenient_until_ms), why
 
@@ -164,20 +168,36 @@ class FailureDetector:
         self._roster.emit_lost(peer.process, reason)
 
     def find_overdue(self) -> None:
-        """Mark peers as overdue if their training is stalled while other peers wait for them (F26)."""
+        """Mark peers as overdue if their training is stalled while other peers wait for them (F26).
+
+        A peer's learned limit applies only while a member waits that has a limit too, and so can continue without it.
+        """
         roster = self._roster
         there = [p for p in roster.peers.values() if p.connected and (roster.is_member(p) or p.request)]
-        since_ms = min(
-            (p.waiting_since_ms for p in there if p.waiting_since_ms is not None), default=NEVER_MS
+        waits = [(p.waiting_since_ms, p) for p in there if p.waiting_since_ms is not None]
+        since_ms = min((since for since, _ in waits), default=NEVER_MS)
+        early_ms = min(
+            (since for since, p in waits if p.position.progress.limit_ms and roster.is_member(p)),
+            default=NEVER_MS,
         )
         for peer in there:
             if peer.overdue or peer.waiting_since_ms is not None or peer.phase in (BUSY, AWAY):
                 continue
-            limit_ms = self._config.timeouts.for_trainer(peer.timeout_ms).timeout_ms
-            if self._timer.poll(max(peer.moved_ms, since_ms) + limit_ms):
-                peer.overdue = True
-                where = f"at step {peer.position.progress.step} for {limit_ms} ms"
-                roster.emit_lost(peer.process, f"training stalled {where} while other groups were waiting")
+            timeout_ms = self._config.timeouts.for_trainer(peer.timeout_ms).timeout_ms
+            learned_ms = peer.position.progress.limit_ms
+            if self._timer.poll(max(peer.moved_ms, since_ms) + timeout_ms):
+                self._evict_stalled(peer, timeout_ms)
+            elif learned_ms and self._timer.poll(max(peer.moved_ms, early_ms) + learned_ms):
+                self._evict_stalled(peer, learned_ms)
+
+    def _evict_stalled(self, peer: Peer, limit_ms: int) -> None:
+        peer.overdue, progress = True, peer.position.progress
+        ranks = list(progress.ranks)
+        on = f" on rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
+        reason = (
+            f"training stalled{on} at step {progress.step} for {limit_ms} ms while other groups were waiting"
+        )
+        self._roster.emit_lost(peer.process, reason, stalled=True, ranks=ranks)
 
     def _is_long_ago(self, heard_ms: int) -> bool:
         return self._timer.now_ms - heard_ms >= self._long_silence_ms

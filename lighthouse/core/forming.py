@@ -73,7 +73,7 @@ class View:
 
 def admissible(peer: Peer, blame: Blame, roster: Roster) -> bool:
     """Return whether ``peer`` may be in a quorum now: it is not overdue (F26), away (M9) or evicted (L8)."""
-    return not peer.overdue and peer.phase != AWAY and not blame.is_out(peer.replica_id, roster.timer.now_ms)
+    return not peer.is_absent and not blame.is_out(peer.replica_id, roster.timer.now_ms)
 
 
 def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
@@ -87,7 +87,7 @@ def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
         return Wait(awaited_text(roster, awaited), view.join_by_ms, awaited)
     # A preempted member stays for a group that is away (F35). Once training has finished, no member needs to stay.
     done = any(p.phase == FINISHED for p in asking)
-    if asking and all(p.leaving or (done and p.phase == AWAY and not roster.is_member(p)) for p in asking):
+    if asking and all(p.leaving or (done and p.is_absent and not roster.is_member(p)) for p in asking):
         return Wait("for a group to join: all groups have left", release_leavers=True)
     plan = _next(view, roster.q_last, roster, blame, asking)
     until_ms = view.first_request_ms + view.config.reconnect_grace_ms

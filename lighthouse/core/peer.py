@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from lighthouse.common.messages import (
+    AWAY,
     Head,
     Hello,
     Member,
@@ -104,6 +105,11 @@ class Peer:
     def leaving(self) -> bool:
         """True if the peer has asked to leave."""
         return self.request is not None and self.request.leaving
+
+    @property
+    def is_absent(self) -> bool:
+        """True if quorums form without the peer because its training thread is stalled or busy."""
+        return self.overdue or self.phase == AWAY
 
     @property
     def phase(self) -> str:

@@ -11,7 +11,6 @@ from collections.abc import Container, Mapping
 from dataclasses import replace
 
 from lighthouse.common.messages import (
-    AWAY,
     Fault,
     Heartbeat,
     Hello,
@@ -516,8 +515,9 @@ class QuorumCore:
         if self._roster.run_has_ended():
             self._decisions.log("all groups have left: the run has ended")
             self._store()
-            for peer in [p for p in self._roster.peers.values() if p.phase == AWAY]:
-                self._roster.retire(peer.process, "the run ended while this group was busy", left=True)
+            for peer in [p for p in self._roster.peers.values() if p.is_absent]:
+                doing = "stalled" if peer.overdue else "busy"
+                self._roster.retire(peer.process, f"the run ended while this group was {doing}", left=True)
 
     def _start_over(self) -> None:
         """Restart all requesting processes after a total loss that left only joiners, without even an initial state."""

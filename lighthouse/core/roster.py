@@ -129,8 +129,8 @@ class Roster:
         self.close(pending, reason)
         self.effects.append(Emit(f"{pending.process} was rejected: {reason}"))
 
-    def emit_lost(self, process: Process, reason: str, left: bool = False) -> None:
+    def emit_lost(self, process: Process, reason: str, left: bool = False, **more: object) -> None:
         """Log that rounds no longer wait for ``process``. ``left`` means that it asked to leave."""
         fields = {"replica_id": process.replica_id, "incarnation": process.incarnation, "reason": reason}
         text = f"{process} left the run ({reason})" if left else f"{process} was evicted: {reason}"
-        self.effects.append(Emit(text, "lost", {**fields, "left": left}))
+        self.effects.append(Emit(text, "lost", {**fields, "left": left, **more}))

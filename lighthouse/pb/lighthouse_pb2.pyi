@@ -68,14 +68,18 @@ class Quorum(_message.Message):
     def __init__(self, id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., base: _Optional[_Union[Head, _Mapping]] = ..., reload: bool = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("step", "phase", "counter")
+    __slots__ = ("step", "phase", "counter", "limit_ms", "ranks")
     STEP_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
     COUNTER_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    RANKS_FIELD_NUMBER: _ClassVar[int]
     step: int
     phase: str
     counter: int
-    def __init__(self, step: _Optional[int] = ..., phase: _Optional[str] = ..., counter: _Optional[int] = ...) -> None: ...
+    limit_ms: int
+    ranks: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, step: _Optional[int] = ..., phase: _Optional[str] = ..., counter: _Optional[int] = ..., limit_ms: _Optional[int] = ..., ranks: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("fenced_id", "head", "voted", "in_sync", "disk_head", "progress")

@@ -40,7 +40,7 @@ def test_the_grace_of_a_broken_stream_begins_when_it_breaks() -> None:
     driver.wait(1_000)
     driver.disconnect("c")
     lost_after(driver, "c", 100)
-    assert driver.round == "c was evicted: connection lost for 100 ms"
+    assert driver.round == "c was evicted: its process ended or has been unreachable for 100 ms"
 
 
 def test_a_member_of_the_stored_quorum_has_three_seconds() -> None:

@@ -36,6 +36,8 @@ class Options(OldOptions):
 
     It also bounds the wait for a reduction or a download that is slow but still moving.
     """
+    early_eviction: Literal["auto", "always", "never"] = "auto"
+    """Whether to evict a hung group at the learned limit, before ``timeout_ms``. "auto": if that cannot change the result."""
     build_timeout_ms: int | None = number(None, 1)
     """Time for building a quorum's communicators, if they need more than a quarter of ``timeout_ms``."""
     bucket_cap_mb: float = number(25.0, 0, above=True)

@@ -11,7 +11,6 @@ from torch import Tensor
 
 from lighthouse.common.addresses import join_address
 from lighthouse.common.events import EventLog
-from lighthouse.common.messages import Progress
 from lighthouse.common.strangers import raise_descriptor_limit
 from torchft_plus.communicators.base import Backend
 from torchft_plus.compat.old_names import limit_steps
@@ -24,6 +23,7 @@ from torchft_plus.manager.agent.event_relay import UnsentEvents
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.agent.mailbox import Mailbox
 from torchft_plus.manager.agent.system import SYSTEM, System
+from torchft_plus.manager.agent.thread_watch import ThreadWatch
 from torchft_plus.manager.agent.transfer_watch import TransferWatch
 from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.manager.state_settings import StateSettings
@@ -109,6 +109,13 @@ class Runtime:
             system,
         )
         dispatcher = Dispatcher(self.mailbox, self.communicators, self.server, self.timeouts)
+        self._progress = ThreadWatch(
+            lambda: (self._phase, self._counter),
+            lambda: self.loop.core,
+            self.mailbox,
+            self.timeouts,
+            system.now_s,
+        ).sample
         self.agent = self._make_agent(dispatcher)
         self.loop = StepLoop(
             self.agent,
@@ -263,11 +270,10 @@ class Runtime:
         store = group_store.connect(settings) if settings.group_world_size > 1 else None
         if settings.group_rank > 0:
             assert store is not None
-            return RankAgent(settings, dispatcher, self.events, store, self._system, self.timeouts)
+            return RankAgent(
+                settings, dispatcher, self.events, store, self._progress, self._system, self.timeouts
+            )
         self._communicator_store, address = serve_store(settings.bind_host, settings.timeouts.timeout_ms)
         return LeaderAgent(
             settings, dispatcher, self.events, store, address, self._progress, self._system, self.timeouts
         )
-
-    def _progress(self) -> Progress:
-        return Progress(self.loop.core.head.step, self._phase, self._counter)

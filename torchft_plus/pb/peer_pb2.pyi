@@ -154,7 +154,7 @@ class RankEvidence(_message.Message):
     def __init__(self, digests: _Optional[_Iterable[_Union[SliceDigest, _Mapping]]] = ..., options: _Optional[int] = ..., names: _Optional[_Iterable[str]] = ..., parts: _Optional[_Iterable[int]] = ..., option_values: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ControlBlock(_message.Message):
-    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds")
+    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -200,6 +200,7 @@ class ControlBlock(_message.Message):
     ON_TRIAL_FIELD_NUMBER: _ClassVar[int]
     BALANCES_FIELD_NUMBER: _ClassVar[int]
     SPEEDS_FIELD_NUMBER: _ClassVar[int]
+    LEAVES_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     step: int
     round: int
@@ -231,7 +232,8 @@ class ControlBlock(_message.Message):
     on_trial: bool
     balances: bool
     speeds: _containers.RepeatedCompositeFieldContainer[GroupSpeed]
-    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ...) -> None: ...
+    leaves: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ...) -> None: ...
 
 class GroupSpeed(_message.Message):
     __slots__ = ("replica_id", "own_us", "units", "tokens")
@@ -636,8 +638,14 @@ class RankLeaveWanted(_message.Message):
     def __init__(self) -> None: ...
 
 class RankHeartbeat(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("step", "phase", "counter")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    PHASE_FIELD_NUMBER: _ClassVar[int]
+    COUNTER_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    phase: str
+    counter: int
+    def __init__(self, step: _Optional[int] = ..., phase: _Optional[str] = ..., counter: _Optional[int] = ...) -> None: ...
 
 class RankBye(_message.Message):
     __slots__ = ()
@@ -648,7 +656,7 @@ class RankFinished(_message.Message):
     def __init__(self) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished")
+    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished", "overdue")
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
@@ -667,6 +675,7 @@ class Command(_message.Message):
     CHECK_FIELD_NUMBER: _ClassVar[int]
     RENEW_FIELD_NUMBER: _ClassVar[int]
     RANK_FINISHED_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_FIELD_NUMBER: _ClassVar[int]
     configure: ConfigureCommand
     abort: AbortCommand
     retry: RetryCommand
@@ -685,7 +694,8 @@ class Command(_message.Message):
     check: CheckCommand
     renew: RenewCommand
     rank_finished: RankFinishedCommand
-    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ...) -> None: ...
+    overdue: OverdueCommand
+    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ..., overdue: _Optional[_Union[OverdueCommand, _Mapping]] = ...) -> None: ...
 
 class SaveCommand(_message.Message):
     __slots__ = ()
@@ -865,9 +875,21 @@ class RankFinishedCommand(_message.Message):
     group_rank: int
     def __init__(self, group_rank: _Optional[int] = ...) -> None: ...
 
+class OverdueCommand(_message.Message):
+    __slots__ = ("step", "limit_ms", "ranks")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    RANKS_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    limit_ms: int
+    ranks: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, step: _Optional[int] = ..., limit_ms: _Optional[int] = ..., ranks: _Optional[_Iterable[int]] = ...) -> None: ...
+
 class LeftCommand(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("asked",)
+    ASKED_FIELD_NUMBER: _ClassVar[int]
+    asked: bool
+    def __init__(self, asked: bool = ...) -> None: ...
 
 class FatalCommand(_message.Message):
     __slots__ = ("reason", "status")

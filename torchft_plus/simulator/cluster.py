@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
-from lighthouse.common.messages import Head
+from lighthouse.common.messages import Head, Process
 from torchft_plus.simulator.content import State
 from torchft_plus.simulator.doubles.collective import Collectives
 from torchft_plus.simulator.doubles.donors import Directory
 from torchft_plus.simulator.network import Life, Network
+from torchft_plus.simulator.oracle.hangs import HangOracle
 from torchft_plus.simulator.oracle.quorums import QuorumOracle
 from torchft_plus.simulator.oracle.sentinel import SentinelOracle
 from torchft_plus.simulator.oracle.steps import StepOracle
@@ -28,8 +30,17 @@ class Cluster:
         self.quorums = QuorumOracle(self.network)
         self.steps = StepOracle(world, self.quorums.by_id)
         self.sentinels = SentinelOracle(world, self.quorums.groups)
+        self.readers: list[Callable[[str, Process, str, Mapping[str, Any]], None]] = [
+            HangOracle(world, self.quorums).read
+        ]
+        """Each is called with the arguments of ``log``."""
         self.checkpoints: dict[str, tuple[Head, State]] = {}
         """The latest checkpoint in each folder."""
+
+    def log(self, writer: str, process: Process, kind: str, fields: Mapping[str, Any]) -> None:
+        """Pass on an event about ``process``, from the log of ``writer``: "lighthouse" or "group"."""
+        for read in self.readers:
+            read(writer, process, kind, fields)
 
     def folder_of(self, replica_id: str) -> str:
         """Return the checkpoint folder of a group."""

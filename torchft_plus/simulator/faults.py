@@ -10,7 +10,7 @@ from torchft_plus.simulator.group import Processes
 from torchft_plus.simulator.launcher import Launcher
 from torchft_plus.simulator.lighthouse_host import Disk
 from torchft_plus.simulator.network import LIGHTHOUSE_ADDRESS, Life
-from torchft_plus.simulator.trainer import Trainer
+from torchft_plus.simulator.trainer import HANG_PLACES, Trainer
 
 PROFILES: dict[str, dict[str, int]] = {
     "crash": {"crash": 8, "rank_death": 2, "crash_between_effects": 6},
@@ -119,6 +119,22 @@ PROFILES: dict[str, dict[str, int]] = {
         "lighthouse_pause": 1,
         "lighthouse_store": 1,
         "store_fails": 1,
+    },
+    "hangs": {"hang_rank": 8, "hang_all": 1, "drain": 2, "drain_in_a_stall": 4, "hang_and_leave": 2},
+    "hangs_and_more": {
+        "hang_rank": 6,
+        "hang_all": 1,
+        "drain": 3,
+        "drain_in_a_stall": 3,
+        "hang_and_leave": 2,
+        "stall": 4,
+        "crash": 3,
+        "pause": 2,
+        "freeze_rank": 1,
+        "save": 2,
+        "no_lighthouse": 2,
+        "break": 1,
+        "lighthouse_crash": 2,
     },
     "all": {
         "crash_between_effects": 3,
@@ -386,6 +402,32 @@ class Faults:
             for trainer in self._one_of(group):
                 self._world.absent, trainer.stall_ms, group.view.hung = 1, 10**9, True
 
+    def _hang_rank(self, group: Processes) -> None:
+        """Hang any rank at any place, until the launcher's watchdog kills its group."""
+        for trainer in self._one_of(group):
+            trainer.hangs_in = self._world.random.choice(HANG_PLACES)
+
+    def _hang_all(self, group: Processes) -> None:
+        """Hang a rank of every group, as when shared storage stalls."""
+        for one in self._launcher.groups.values():
+            for trainer in self._one_of(one):
+                trainer.hangs_in = "loader"
+
+    def _drain(self, group: Processes) -> None:
+        self._launcher.lighthouse.drain(group.process.replica_id)
+
+    def _drain_in_a_stall(self, group: Processes) -> None:
+        """Hang a group, and drain another before the hung one is evicted."""
+        self._hang_rank(group)
+        others = [one for one in self._launcher.groups.values() if one is not group]
+        delay_ms = self._world.between((0, self._world.settings.timeouts.timeout_ms))
+        self._world.scheduler.after(delay_ms, self._strike, "drain", self._world.random.choice(others))
+
+    def _hang_and_leave(self, group: Processes) -> None:
+        """Ask a group to leave at about the time when it hangs."""
+        self._hang_rank(group)
+        self._world.scheduler.after(self._world.between((0, 300)), self._leave, group)
+
     def _save(self, group: Processes) -> None:
         """Keep one rank busy after its step, for up to three times ``timeout_ms``."""
         for trainer in self._one_of(group):
@@ -426,6 +468,7 @@ class Faults:
 
     def _leave(self, group: Processes) -> None:
         """Ask the group to leave gracefully (SIGTERM)."""
+        group.view.preempted = True
         for trainer in group.trainers:
             trainer.runtime.agent.report(pb.RankFrame(leave_wanted=pb.RankLeaveWanted()))
 

@@ -134,6 +134,7 @@ class Group(Processes):
             timeouts=settings.timeouts,
             security=Security(),
             busy_timeout_ms=settings.busy_timeout_ms,
+            early_eviction=settings.early_eviction,
         )
 
     def _meet(self, life: Life, name: str) -> None:

@@ -6,6 +6,7 @@ from lighthouse.common.messages import Process
 from torchft_plus.simulator.cluster import Cluster
 from torchft_plus.simulator.group import Group, Processes
 from torchft_plus.simulator.lighthouse_host import Disk, Lighthouse, WallClock
+from torchft_plus.simulator.watchdog import Watchdog
 
 REPORT_EVERY_MS = 100
 
@@ -23,6 +24,8 @@ class Launcher:
         self.disk = Disk()
         self.clock = WallClock(cluster.world)
         self.start_lighthouse()
+        if self._world.settings.watchdog:
+            cluster.readers.append(Watchdog(self._world, lambda: self.all).read)
 
     def start(self, replica_id: str) -> None:
         """Start a new incarnation of a replica group."""

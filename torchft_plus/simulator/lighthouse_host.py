@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn, cast
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from lighthouse.core.ids import EPOCHS_PER_S
-from lighthouse.core.interface import Connected, Event, Record
+from lighthouse.core.interface import Connected, Emit, Event, Record
 from lighthouse.core.quorum_core import QuorumCore
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.daemon import LighthouseDaemon
 from lighthouse.server.job import Job, Superseded
+from lighthouse.server.orders import give_order
 from lighthouse.server.storage import MemoryStorage, StorageError
 from torchft_plus.simulator.cluster import Cluster
 from torchft_plus.simulator.event_loop import EventLoop
@@ -77,6 +79,16 @@ class Lighthouse:
         self.life.world.trace(self.life.name, "receives a report that {} has exited", process)
         self._loop.create_task(self._daemon.report_exit(process)).add_done_callback(self._ended)
         return True
+
+    def drain(self, replica_id: str) -> None:
+        """Deliver an operator's order to drain a group. It has no effect if the Lighthouse is down or refuses it."""
+        if self.view is not None and self.life.alive and not self.life.paused:
+            least = self.life.world.settings.lighthouse.min_replicas
+            self._loop.enter(self._drain, self.view.job, replica_id, least)
+
+    def _drain(self, job: Job, replica_id: str, min_replicas: int) -> None:
+        with suppress(ValueError):
+            give_order(job, "drain", replica_id, self.life.now_ms, min_replicas)
 
     def load(self, job_id: str) -> Record | None:
         self._touch_disk(0.5)
@@ -208,4 +220,7 @@ class _WatchedJob(Job):
         self._view.core.validate()
         for effect in effects:
             host.cluster.quorums.lighthouse_does(self._view, effect, host.disk.load(self.job_id))
+            if isinstance(effect, Emit) and "incarnation" in effect.fields:
+                process = Process(effect.fields["replica_id"], effect.fields["incarnation"])
+                host.cluster.log("lighthouse", process, effect.kind, effect.fields)
             super().carry_out([effect])

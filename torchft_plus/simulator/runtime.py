@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any, cast
 
 from lighthouse.common.events import EventLog
-from lighthouse.common.messages import Head
+from lighthouse.common.messages import Down, Head
+from lighthouse.common.wire import Order
 from torchft_plus.manager.agent.agent import Agent, RankAgent
 from torchft_plus.manager.agent.dispatcher import Dispatcher
 from torchft_plus.manager.agent.leader import LeaderAgent
@@ -70,11 +71,12 @@ class SimulatedRuntime(Runtime):
     def _make_agent(self, dispatcher: Dispatcher) -> Agent:
         common = (self.settings, dispatcher, self.events, self._store)
         if self.settings.group_rank > 0:
-            return RankAgent(*common, self._system, self.timeouts)
+            return RankAgent(*common, self._progress, self._system, self.timeouts)
         leader = _WatchedLeader(
             *common, f"{self._life.host}:2/secret", self._progress, self._system, self.timeouts
         )
         leader.cluster, leader.group, leader.tree = self._cluster, self._group, self._life.world.settings.tree
+        leader.limit_floor_ms = self._life.world.settings.limit_floor_ms
         return leader
 
 
@@ -86,6 +88,12 @@ class _WatchedLeader(LeaderAgent):
 
     def report_end(self, timeout_ms: int) -> None:
         """Do nothing: the launcher's exit report, which can also be lost, models this call."""
+
+    def _on_lighthouse(self, message: Down | Order) -> None:
+        if isinstance(message, Order) and self.core is not None and self.core.adopted is not None:
+            self.cluster.world.hit("a group is drained")
+            self.group.drained_at = self.group.drained_at or self.core.head
+        super()._on_lighthouse(message)
 
     def _on_report(self, rank: int, frame: pb.RankFrame) -> None:
         if frame.posted.replaced:
@@ -107,6 +115,7 @@ class _WatchedLeader(LeaderAgent):
         life = self.group.leader
         if isinstance(effect, Emit):
             life.world.trace(life.name, "{}: {}", effect.kind, effect.fields)
+            self.cluster.log("group", self.group.process, effect.kind, effect.fields)
             self.cluster.saw(effect.kind, life)
         elif isinstance(effect, SendPeers):
             self.cluster.saw(effect.frame.WhichOneof("body") or "", life)

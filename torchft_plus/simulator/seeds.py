@@ -74,6 +74,8 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
 
 def _fit(settings: Settings) -> Settings:
     """Adjust the settings to the requirements of their profile."""
+    if settings.profile in ("hangs", "hangs_and_more"):
+        return _with_hangs(settings)
     if settings.profile == "shards":
         return _with_constant_batch(settings)
     if settings.profile == "slow_joiners":
@@ -123,6 +125,41 @@ def _fit(settings: Settings) -> Settings:
         timeouts = replace(settings.timeouts, outage_limit_ms=2_000)
         return settings.but(timeouts=timeouts, min_replicas=1, chaos_ms=12_000, restart_timeout_ms=200)
     return settings
+
+
+def _with_hangs(settings: Settings) -> Settings:
+    """Add the launcher's watchdog, and a learned limit that can be shorter than ``timeout_ms``."""
+    random = Random(f"hangs {settings.seed}")
+    settings = settings.but(
+        watchdog=True,
+        limit_floor_ms=400,
+        early_eviction=random.choice(("auto", "auto", "always")),
+        ranks=random.choice((1, 2, 2, 3)),
+        groups=min(settings.groups, 4),
+        expected_replicas=None,
+        operations=random.choice((0, 0, 2)),
+        window=0,
+        faults=min(settings.faults, 8),
+        compute_ms=(30, 90),
+    )
+    if not settings.operations and random.random() < 0.6:
+        settings = settings.but(batch=pb.BatchPolicy(shards=random.randint(2, 4), top_up=True))
+    if settings.profile == "hangs_and_more":
+        return settings
+    return settings.but(
+        only_hangs=True,
+        timeouts=Timeouts(2_000, 20_000, heartbeat_override_ms=300),
+        limit_floor_ms=800,
+        chaos_ms=8_000,
+        faults=min(settings.faults, 4),
+        apply_ms=(0, 30),
+        transfer_ms=(1, 30),
+        delay_ms=(0, 8),
+        slow_message_chance=0.0,
+        slow_reduction_chance=0.0,
+        bad_transfer_chance=0.0,
+        wrong_replay_chance=0.0,
+    )
 
 
 def _with_slow_joiners(settings: Settings) -> Settings:

@@ -20,6 +20,9 @@ from torchft_plus.simulator.oracle.views import RankView
 from torchft_plus.simulator.script import Script
 from torchft_plus.simulator.threads import sleep
 
+HANG_PLACES = ("loader", "forward", "device", "optimizer")
+"""Where a rank can hang. "device" is after the backward pass, before the rank has posted."""
+
 
 class Trainer:
     """Runs steps until an exception is raised. ``meet`` runs a named collective among the group's ranks."""
@@ -30,6 +33,8 @@ class Trainer:
         self.view, self.runtime = view, runtime
         self.stall_ms = 0
         """Extra compute time for the next step."""
+        self.hangs_in = ""
+        """One of ``HANG_PLACES``, at which the thread will hang for ever."""
         self.busy_ms = 0
         """Time spent saving or validating after the next step."""
         self.abstains = False
@@ -79,6 +84,7 @@ class Trainer:
 
     def _step(self) -> None:
         runtime, script = self.runtime, Script(self._life, self.runtime.recorded)
+        self._maybe_hang("loader")
         runtime.touch("start")
         caught_up = self._open()
         runtime.touch("compute")
@@ -104,11 +110,20 @@ class Trainer:
         if not outcome.refused:
             self._apply(outcome, result)
 
+    def _maybe_hang(self, place: str) -> None:
+        if place == self.hangs_in and not self._world.calm:
+            self._world.trace(self._life.name, "hangs in its {}", place)
+            self._world.hit(f"a hang in the {place}")
+            self.view.group.hung = True
+            self.view.group.hung_ranks.add(self.runtime.settings.group_rank)
+            sleep(self._life, 10**9)
+
     def _finish(self) -> StepOutcome:
         if self.abstains:
             self.abstains = False
             self._core.abstain("something went wrong")
         self.runtime.touch("reduce")
+        self._maybe_hang("device")
         own = self._gradients.own
         return self._loop.finish({}, {} if own is None else own.positions, ())
 
@@ -185,6 +200,7 @@ class Trainer:
 
     def _forward(self, stall_ms: int = 0) -> None:
         self._meet("forward")
+        self._maybe_hang("forward")
         pace, step = self._settings.pace, self._core.head.step + 1
         compute_ms = self._world.between(pace.compute_ms)
         for name, first, last, factor in pace.slowdowns:
@@ -215,6 +231,7 @@ class Trainer:
         else:
             self._cluster.sentinels.applied(self.view, len(result))
             if outcome.applied:
+                self._maybe_hang("optimizer")
                 sleep(self._life, self._world.between(self._settings.pace.apply_ms))
                 replica.content, replica.updates = next_content(replica.content, result), replica.updates + 1
         replica.positions.update(outcome.positions)

@@ -6,10 +6,11 @@ from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from random import Random
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn
 
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.interface import CoreConfig
+from torchft_plus.manager.core.step_limit import FLOOR_MS
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.simulator.scheduler import Scheduler
@@ -63,6 +64,10 @@ class Settings:
     lighthouse: CoreConfig = field(default_factory=CoreConfig)
     min_replica_size: int = 1
     busy_timeout_ms: int = 15_000
+    limit_floor_ms: int = FLOOR_MS
+    early_eviction: Literal["auto", "always", "never"] = "auto"
+    watchdog: bool = False
+    """If True, the launcher kills hung groups. Otherwise they have to end by themselves."""
     equal_start: bool = True
     """If True, all groups start from the same initial state. Otherwise each has its own."""
     disk: str = "none"
@@ -82,6 +87,8 @@ class Settings:
     pace: Pace = field(default_factory=Pace)
     only_deaths: bool = False
     """If True, deaths are the only faults, so no survivor may lose a gradient (P3)."""
+    only_hangs: bool = False
+    """If True, hangs and orders are the only faults, so exactly the hung groups must be reported and evicted."""
     cut_link: bool = False
     """If True, the first two groups can never reach each other, even after the fault phase."""
     bad_transfer_chance: float = 0.0

@@ -111,6 +111,7 @@ CHOSEN = Options(
     state_interfaces=("ib0", "ib1"),
     state_transport="nixl",
     busy_timeout_ms=9_000,
+    early_eviction="never",
     max_nonfinite_steps=3,
     build_timeout_ms=6_000,
     bucket_cap_mb=0.5,

@@ -18,6 +18,7 @@ from torch.distributed import Store
 
 from lighthouse.common import exit_status
 from lighthouse.common.events import EventLog
+from lighthouse.common.messages import FINISHED, Progress
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
 from lighthouse.common.strangers import Refusals
 from lighthouse.common.wire import MAX_NUMBER
@@ -65,6 +66,10 @@ class Agent(ABC):
         """The current contribution weight, set by the training thread. Members choose their common scale from it."""
         self.shutting_down = False
         """Set by the training thread when ``Manager.shutdown`` begins. Until it leaves, a leader joins no new quorum."""
+        self.on_overdue: Callable[[pb.OverdueCommand], None] = lambda command: None
+        """Called on the agent thread of every rank when the group is overdue (rule M20). It must not block."""
+        self._silent_rank: int | None = None
+        """The rank whose silence has ended this group, if any."""
         self._thread: threading.Thread | None = None
 
     def start(self, timeout_ms: int) -> None:
@@ -178,6 +183,13 @@ class Agent(ABC):
             self.failure = error
             self._stop.set()
 
+    def _obey(self, command: pb.Command) -> None:
+        """Carry out a command of the leader on this rank."""
+        if command.HasField("overdue"):
+            self.on_overdue(command.overdue)
+        else:
+            self._dispatcher.deliver(command)
+
     def rank_lost(self, message: str) -> None:
         """End this incarnation because another rank is gone (rule M7).
 
@@ -201,7 +213,8 @@ class Agent(ABC):
 
     def _end(self, message: str, status: int) -> NoReturn:
         message = f"{self._settings.replica_id}: {message}"
-        self._events.emit("fatal", reason=message)
+        silent = {} if self._silent_rank is None else {"silent_rank": self._silent_rank}
+        self._events.emit("fatal", reason=message, **silent)
         self._events.close()
         self._system.exit(message, status)
 
@@ -224,11 +237,12 @@ class RankAgent(Agent):
         dispatcher: Dispatcher,
         events: EventLog,
         store: Store,
+        progress: Callable[[], Progress],
         system: System = SYSTEM,
         timeouts: SharedTimeouts | None = None,
     ) -> None:
         super().__init__(settings, dispatcher, events, system, timeouts)
-        self._store = store
+        self._store, self._progress = store, progress
         self._closing = False
         self._failed = False
         """Whether the leader has ended the group with an error."""
@@ -244,13 +258,25 @@ class RankAgent(Agent):
             self._lost,
             settings.security,
             system,
+            progress,
         )
 
     def _deliver(self, command: pb.Command) -> None:
         if command.WhichOneof("body") == "left":
             self._closing = True  # the leader may exit before this rank does
+            if command.left.asked:
+                limit_ms = max(self._settings.busy_timeout_ms, self._timeouts.current.timeout_ms)
+                asyncio.get_running_loop().call_later(limit_ms / 1000, self._end_if_hung, limit_ms)
         self._failed |= command.WhichOneof("body") == "fatal"
-        self._dispatcher.deliver(command)
+        self._obey(command)
+
+    def _end_if_hung(self, limit_ms: int) -> None:
+        """Exit unless the training thread has read the command to leave. The leader no longer watches it (rule M9)."""
+        if self._progress().phase != FINISHED:
+            self._system.dump_stacks()
+            self.group_lost(
+                f"rank {self._settings.group_rank} is still stalled {limit_ms} ms after its group left"
+            )
 
     def _report(self, frame: pb.RankFrame) -> None:
         if frame.WhichOneof("body") == "bye":
@@ -283,6 +309,7 @@ class RankAgent(Agent):
     def _lost(self, reason: str) -> None:
         message = f"the leader (rank 0) was lost: {reason}"
         if not self._closing:
+            self._silent_rank = 0 if self._link.is_silent() else None
             self.rank_lost(message)
         elif self._failed:
             # The leader shut down after the error. A rank that is stuck never sees that error, and must still exit.

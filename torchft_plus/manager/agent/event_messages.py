@@ -24,6 +24,8 @@ _MESSAGES = {
         logging.INFO,
         "left the quorum after step {step} while {activity}; this group will catch up afterwards",
     ),
+    "overdue": (logging.WARNING, "{reason}"),
+    "resumed": (logging.INFO, "making progress again after {seconds:.0f} s"),
     "top_up": (logging.INFO, "computing the missing micro-batches of shards {shards} in step {step}"),
     "fatal": (logging.INFO, "this group cannot continue: {reason}"),
     "nonfinite": (

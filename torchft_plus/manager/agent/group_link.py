@@ -1,7 +1,7 @@
 """The links between a group's leader and its other ranks: one TCP connection per rank, for reports and commands.
 
-Both sides send heartbeats. A rank is lost if its connection breaks or it is silent for the heartbeat timeout. The
-loss of a rank ends its group's incarnation (rule M7).
+Both sides send heartbeats, and those of a rank carry its progress. A rank is lost if its connection breaks or it is
+silent for the heartbeat timeout. The loss of a rank ends its group's incarnation (rule M7).
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import cast
 
 from google.protobuf.message import Message
 
+from lighthouse.common.messages import Progress
 from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.agent.handshake import FrameServer
@@ -37,15 +38,16 @@ class _Watch:
     def __init__(
         self,
         connection: FrameConnection,
-        heartbeat: Message,
+        heartbeat: Callable[[], Message],
         timeouts: SharedTimeouts,
         on_silent: Callable[[str], None],
     ) -> None:
         self._connection = connection
-        self._heartbeat = heartbeat.SerializeToString()
+        self._heartbeat = heartbeat
         self._timeouts = timeouts
         self._limit_ms = silence_limit_ms(timeouts.current)
         self._on_silent = on_silent
+        self.silent = False
         self._loop = asyncio.get_running_loop()
         self._heard_s = self._excused_until_s = self._loop.time()
         self._schedule(self._heard_s)
@@ -62,7 +64,7 @@ class _Watch:
 
     def _look(self, due_s: float) -> None:
         now_s = self._loop.time()
-        self._connection.send_raw(self._heartbeat)
+        self._connection.send(self._heartbeat())
         if (limit_ms := silence_limit_ms(self._timeouts.current)) != self._limit_ms:
             # The other side keeps its old interval until its next heartbeat.
             self._excused_until_s = max(self._excused_until_s, now_s + self._limit_ms / 1000)
@@ -70,6 +72,7 @@ class _Watch:
         if now_s - due_s > limit_ms / 2000:
             self._heard_s = now_s  # A pause of this process is not the other side's silence.
         if (now_s - self._heard_s) * 1000 > limit_ms and now_s > self._excused_until_s:
+            self.silent = True
             self._on_silent(f"silent for {limit_ms} ms")
         else:
             self._schedule(now_s)
@@ -79,7 +82,7 @@ class LeaderHub:
     """The leader's end of the links.
 
     Args:
-        on_report: Called with ``(group_rank, frame)`` for each report from another rank.
+        on_report: Called with ``(group_rank, frame)`` for each report or heartbeat from another rank.
         on_lost: Called with ``(group_rank, reason)`` when a rank is lost.
         security: The credentials that ranks must present.
     """
@@ -129,6 +132,10 @@ class LeaderHub:
         if group_rank in self._ranks:
             self._ranks[group_rank].send(command)
 
+    def is_silent(self, group_rank: int) -> bool:
+        """Return True if this rank was lost because it stopped answering, and not because its connection broke."""
+        return group_rank in self._watches and self._watches[group_rank].silent
+
     def close(self) -> None:
         """Stop listening, and close all links after sending what is queued."""
         for watch in self._watches.values():
@@ -157,10 +164,9 @@ class LeaderHub:
         rank = hello.group_rank
         self._ranks[rank], self._by_connection[connection] = connection, rank
         connection.on_frame = self._frame
-        heartbeat = pb.Command(heartbeat=pb.RankHeartbeat())
         self._watches[rank] = _Watch(
             connection,
-            heartbeat,
+            lambda: pb.Command(heartbeat=pb.RankHeartbeat()),
             self._timeouts,
             partial(self._on_lost, rank),
         )
@@ -177,8 +183,7 @@ class LeaderHub:
             connection.close()
             self._on_lost(rank, str(error))
             return
-        if frame.WhichOneof("body") != "heartbeat":
-            self._on_report(rank, frame)
+        self._on_report(rank, frame)
 
     def _lost(self, connection: FrameConnection, reason: str) -> None:
         rank = self._by_connection.get(connection)
@@ -193,6 +198,7 @@ class RankLink:
         on_command: Called with each command from the leader.
         on_lost: Called with the reason when the connection breaks or the leader is silent.
         security: The credentials that this rank presents.
+        progress: Returns the progress of this rank's training thread.
     """
 
     def __init__(
@@ -203,8 +209,10 @@ class RankLink:
         on_lost: Callable[[str], None],
         security: Security | None = None,
         system: System = SYSTEM,
+        progress: Callable[[], Progress] = Progress,
     ) -> None:
         self._system = system
+        self._progress = progress
         self._security = security or Security()
         self._hello = hello
         self._timeouts = timeouts
@@ -226,13 +234,20 @@ class RankLink:
         await asyncio.wait_for(self._system.connect(connection, address, self._security), timeout_ms / 1000)
         self._connection = connection
         connection.send(pb.RankFrame(hello=self._hello))
-        heartbeat = pb.RankFrame(heartbeat=pb.RankHeartbeat())
-        self._watch = _Watch(connection, heartbeat, self._timeouts, self._on_lost)
+        self._watch = _Watch(connection, self._heartbeat, self._timeouts, self._on_lost)
+
+    def _heartbeat(self) -> pb.RankFrame:
+        now = self._progress()
+        return pb.RankFrame(heartbeat=pb.RankHeartbeat(step=now.step, phase=now.phase, counter=now.counter))
 
     def send(self, frame: pb.RankFrame) -> None:
         """Report to the leader."""
         if self._connection is not None:
             self._connection.send(frame)
+
+    def is_silent(self) -> bool:
+        """Return True if the leader was lost because it stopped answering, and not because its connection broke."""
+        return self._watch is not None and self._watch.silent
 
     def close(self) -> None:
         """Close the link after sending what is queued."""

@@ -54,6 +54,7 @@ from torchft_plus.manager.core.effects import (
 )
 from torchft_plus.manager.core.relay import Relay
 from torchft_plus.manager.core.step_core import GroupInfo, StepCore
+from torchft_plus.manager.core.step_limit import FLOOR_MS
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
@@ -68,6 +69,7 @@ class LeaderAgent(Agent):
 
     tree = DEFAULT_SHAPE
     """The topology that connects a quorum's leaders. It must be the same in all groups."""
+    limit_floor_ms = FLOOR_MS
 
     def __init__(
         self,
@@ -266,6 +268,8 @@ class LeaderAgent(Agent):
             busy_timeout_ms=settings.busy_timeout_ms,
             build_timeout_ms=settings.build_timeout_ms,
             max_nonfinite_steps=settings.max_nonfinite_steps,
+            early_eviction=settings.early_eviction,
+            limit_floor_ms=self.limit_floor_ms,
             has_state=self.has_state,
             tree=self.tree,
             batch=readies[0].batch,
@@ -273,6 +277,13 @@ class LeaderAgent(Agent):
         self.core = StepCore(group, self._timeouts.current, head, self._disk_head if self.has_state else None)
         self.core.progress = self._progress()
         self._carry_out(self.core.start())
+        self._spawn(self._watch_progress(self.core))
+
+    async def _watch_progress(self, core: StepCore) -> None:
+        """Let the core check the ranks' progress. The stream's heartbeats stop in an outage, and after leaving."""
+        while True:
+            await asyncio.sleep(self._timeouts.current.heartbeat_interval_ms / 1000)
+            self._carry_out(core.heartbeat(self._progress(), self._now_ms()))
 
     def _greet(self) -> list[Up]:
         if self.core is None:
@@ -283,8 +294,7 @@ class LeaderAgent(Agent):
     def _heartbeat(self) -> Progress:
         if self.core is None:
             return _STANDING_BY.progress
-        self._carry_out(self.core.heartbeat(self._progress(), self._now_ms()))
-        return self.core.position().progress
+        return self.core.progress_from(self._progress())
 
     def _adopt(self, limits: Limits) -> None:
         """Adopt the Lighthouse's timeouts. It judges all members by them, so they override the local settings."""
@@ -359,7 +369,7 @@ class LeaderAgent(Agent):
             self._events.emit("ordered", order="stop" if message.stop else "drain")
             if message.stop:
                 self._send_commands([pb.Command(save=pb.SaveCommand())] * self._settings.group_world_size)
-            self._carry_out(core.leave_wanted(idle=False))
+            self._carry_out(core.leave_wanted(idle=False) if message.stop else core.drain())
         else:
             logger.warning("Lighthouse: %s", message.text)
             self._events.emit("announce", text=message.text)
@@ -380,7 +390,11 @@ class LeaderAgent(Agent):
 
     def _on_report(self, rank: int, frame: pb.RankFrame) -> None:
         body = frame.WhichOneof("body")
-        if body == "ready":
+        if body == "heartbeat":
+            if self.core is not None and rank not in self._finished_ranks:
+                beat = frame.heartbeat
+                self.core.rank_progress(rank, Progress(beat.step, beat.phase, beat.counter))
+        elif body == "ready":
             self._readies[rank] = frame.ready
             if len(self._readies) == self._settings.group_world_size and not self._closing:
                 self._all_ready()
@@ -414,9 +428,12 @@ class LeaderAgent(Agent):
             self._send_commands([finished] * self._settings.group_world_size)
         if rank:
             self._finished_ranks.add(rank)
+            if self.core is not None:
+                self.core.rank_finished(rank)
 
     def _rank_lost(self, rank: int, reason: str) -> None:
         if not self._closing and rank not in self._finished_ranks:
+            self._silent_rank = rank if self._hub.is_silent(rank) else None
             self.rank_lost(f"rank {rank} was lost: {reason}")
 
     def _on_peer_frame(self, quorum_id: int, rank: int, frame: pb.PeerFrame) -> None:
@@ -487,7 +504,7 @@ class LeaderAgent(Agent):
     def _send_commands(self, commands: list[pb.Command]) -> None:
         for rank in range(1, len(commands)):
             self._hub.send(rank, commands[rank])
-        self._dispatcher.deliver(commands[0])
+        self._obey(commands[0])
 
     def _emit(self, effect: Emit) -> None:
         log_event(effect)

@@ -24,6 +24,8 @@ class Mailbox:
         """True if an operator is stopping the run. Set before the command to leave arrives."""
         self.finished_rank: int | None = None
         """A rank of this group that takes no more steps. Set after all commands that preceded its end are queued."""
+        self.wait_edges = 0
+        """Counts the starts and the ends of ``wait``, so it is odd while the training thread waits."""
         lock = threading.Lock()
         self._condition = system.condition(lock)
         self._turned = system.condition(lock)
@@ -90,7 +92,11 @@ class Mailbox:
     def wait(self, mark: int, timeout_ms: int) -> bool:
         """Wait until something happened after ``mark``; False if nothing did within ``timeout_ms``."""
         with self._condition:
-            return self._condition.wait_for(lambda: self._signals != mark, timeout_ms / 1000)
+            self.wait_edges += 1
+            try:
+                return self._condition.wait_for(lambda: self._signals != mark, timeout_ms / 1000)
+            finally:
+                self.wait_edges += 1
 
     def mark_turn(self) -> int:
         """Return a mark for ``wait_turn``. Take it before checking the awaited condition."""

@@ -1,10 +1,11 @@
-"""Tracks whether a group is taking steps, or is busy, hung or leaving (rules M9, M10, M16). Pure."""
+"""Tracks whether a group is taking steps, or is busy, hung or leaving (rules M9, M10, M16, M19, M21). Pure."""
 
 from __future__ import annotations
 
 from enum import Enum, auto
 
-from lighthouse.common.messages import AWAY, BUSY, FINISHED, Progress
+from lighthouse.common.messages import AWAY, BUSY, FINISHED, MAX_NAMED_RANKS, WAITING_PHASES, Progress
+from torchft_plus.manager.core.rank_progress import RankProgress
 from torchft_plus.pb import peer_pb2 as pb
 
 LEAVE_PATIENCE_MS = 400
@@ -30,9 +31,14 @@ class Attendance:
     """Tracks what a group's ranks do outside their steps, and derives the progress reported to the Lighthouse."""
 
     def __init__(self, ranks: int) -> None:
-        self.training = Progress()
-        """The last observed progress of the leader's training thread."""
+        self.ranks = RankProgress(ranks)
+        self.limit_ms = 0
+        """The value of ``Progress.limit_ms`` to report."""
         self.intent = Intent.STAYING
+        self.drained = False
+        """An operator has ordered the group to leave, once another group can continue without it."""
+        self.relieved = False
+        """The drained group's quorum ended with a step that a staying holder committed. Reset by the next quorum."""
         self.change_wanted = False
         """The quorum is to end at the next boundary."""
         self.kept_back = False
@@ -43,22 +49,21 @@ class Attendance:
         """The activity of each busy rank, such as saving or validating."""
         self.phases: dict[int, str] = {}
         """The name of each rank's running ``Manager.phase``. The other groups wait for it."""
-        self.waiting_scripts: set[int] = set()
-        """Ranks whose scripts are waiting for a result, under any quorum."""
         self.replaying: dict[int, int] = {}
         """Ranks that are replaying a recorded step, each with a number that changes with every step."""
-        self._recovering: dict[int, int] = {}
-        """The ``RankRecovery.Activity`` of the ranks that have one."""
-        self._ranks = ranks
+        self._replays = 0
         self._unready: set[int] = set()
         """Ranks that have been busy and have not reached the end of a step since."""
         self._changes = 0
-        """Added to the training thread's counter, so that the Lighthouse sees each phase change as progress."""
+        """Added to the ranks' counters, so that the Lighthouse sees each phase change as progress."""
+        self._counted = self.ranks.marks()
+        """The ranks' marks when the reported counter last followed them."""
+        self._was_working = False
 
     @property
     def leaving(self) -> bool:
         """True if the group wants to be in no further quorum."""
-        return self.intent is not Intent.STAYING
+        return self.relieved or self.intent is not Intent.STAYING
 
     @property
     def activity(self) -> str:
@@ -70,27 +75,33 @@ class Attendance:
         """The name of the first rank's running phase; empty if no rank is in one."""
         return next(iter(self.phases.values()), "")
 
-    @property
-    def waits_at_boundary(self) -> bool:
-        """True if a rank of this joiner is waiting between two steps."""
-        return pb.RankRecovery.WAITING in self._recovering.values()
+    def progress(self, in_force: bool) -> Progress:
+        """Return the progress to report to the Lighthouse (rule M19).
 
-    def progress_from(self, training: Progress) -> Progress:
-        """Return the progress to report to the Lighthouse.
-
-        A script that waits for other groups within a step does not count as stalled (rule L6).
+        In a quorum, the progress of any rank counts. Outside of one, all working ranks must have moved, so that an
+        evicted group does not return while one of them is still stuck.
         """
+        ranks, behind = self.ranks, self.ranks.furthest_behind()
+        phase = self._phase(behind)
+        working = phase not in (*WAITING_PHASES, BUSY, AWAY, FINISHED)
+        if in_force or not (working and self._was_working) or ranks.all_moved(self._counted):
+            self._counted = ranks.marks()
+        self._was_working = working
+        named = tuple(behind[:MAX_NAMED_RANKS]) if working and len(ranks.threads) > 1 else ()
+        return Progress(
+            ranks.threads[0].step, phase, sum(self._counted) + self._changes, self.limit_ms, named
+        )
+
+    def _phase(self, behind: list[int]) -> str:
         if self.intent is Intent.FINISHED:
-            phase = FINISHED
-        elif self.away:
-            phase = AWAY
-        elif self.activities or self.phases:
-            phase = BUSY
-        elif self._recovering and [*self._recovering.values()] != [pb.RankRecovery.WAITING] * self._ranks:
-            phase = RECOVERY_PHASE
-        else:
-            phase = SCRIPT_PHASE if self.waiting_scripts else training.phase
-        return Progress(training.step, phase, training.counter + self._changes)
+            return FINISHED
+        if self.away:
+            return AWAY
+        if self.activities or self.phases:
+            return BUSY
+        if behind:
+            return RECOVERY_PHASE if self.ranks.recovering else self.ranks.threads[behind[0]].phase
+        return SCRIPT_PHASE if self.ranks.waiting_scripts else self.ranks.threads[0].phase
 
     def want_to_leave(self, finished: bool) -> None:
         """Record that the group was asked to leave or, if ``finished``, has taken its last step."""
@@ -98,8 +109,12 @@ class Attendance:
         if finished:
             self.intent = Intent.FINISHED
             self._changes += 1
-        elif not self.leaving:
+        elif self.intent is Intent.STAYING:
             self.intent = Intent.LEAVING
+
+    def staying_holder_committed(self, quorum_ends: bool) -> None:
+        """Let a drained group leave if the quorum ends with this step, or else ask to end it with the next."""
+        self.change_wanted, self.relieved = True, quorum_ends
 
     def enter_quorum(self, others_hold: bool, alone: bool) -> None:
         """Decide whether a leaving group asks to end the quorum that it has just adopted.
@@ -107,23 +122,17 @@ class Attendance:
         The only holder of the state stays so that joiners can fetch it, instead of ending every quorum (F35). Without
         joiners it asks again, because the quorum may predate its request to leave.
         """
+        self.relieved = False
         self.kept_back = self.leaving and not others_hold
         self.change_wanted = self.leaving and (others_hold or alone)
 
-    def set_waiting(self, rank: int, waits: bool) -> None:
-        """Record that a rank's script has started or stopped waiting for a result."""
-        self._changes += 1
-        (self.waiting_scripts.add if waits else self.waiting_scripts.discard)(rank)
-
     def set_recovery(self, rank: int, report: pb.RankRecovery) -> None:
         """Record that a joiner's rank has started or finished waiting at a boundary, loading state or replaying."""
-        self._changes += 1
-        self._recovering.pop(rank, None)
+        self.ranks.set_recovery(rank, report.activity)
         self.replaying.pop(rank, None)
-        if report.activity:
-            self._recovering[rank] = report.activity
         if report.activity == pb.RankRecovery.REPLAYING:
-            self.replaying[rank] = self._changes
+            self._replays += 1
+            self.replaying[rank] = self._replays
 
     def set_activity(self, rank: int, activity: str) -> None:
         """Record that a rank has started an activity, or has finished it if ``activity`` is empty."""

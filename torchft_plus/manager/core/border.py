@@ -15,6 +15,8 @@ from torchft_plus.sentinel.slices import MAX_SLICES
 MAX_WEIGHT = 1e300
 """Keeps the sum of weights finite even in the largest quorum."""
 MAX_REPOSTS = 1_000_000_000
+MAX_PROGRESS = 2**42
+"""Keeps the sum of the ranks' counters within what the Lighthouse accepts."""
 
 _IN_MESH = frozenset({"block", "vote", "fenced", "waiting", "rendezvous", "moving"})
 _IN_TREE = frozenset({"tally", "progress", "hellos", "fenced", "waiting", "rendezvous", "moving"})
@@ -129,6 +131,10 @@ def check_report(rank: int, frame: pb.RankFrame) -> None:
         _check_contribution(frame.posted, range(rank, rank + 1))
         if frame.posted.reposts > MAX_REPOSTS:
             raise WireError(f"it counts {frame.posted.reposts} reposts, more than {MAX_REPOSTS}")
+    elif body == "heartbeat":
+        beat = frame.heartbeat
+        if len(beat.phase) > MAX_NAME_CHARS or max(beat.step, beat.counter) > MAX_PROGRESS:
+            raise WireError("its heartbeat has a phase that is too long, or a number that is too large")
     elif body in ("hello", None):
         raise WireError(f"a frame of kind {body} is not a valid report")
 

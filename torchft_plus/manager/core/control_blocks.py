@@ -95,6 +95,11 @@ def for_verdict(blocks: Sequence[pb.ControlBlock]) -> Sequence[pb.ControlBlock]:
     return [by_rank[rank] for rank in range(len(by_rank))]
 
 
+def has_staying_holder(blocks: Sequence[pb.ControlBlock]) -> bool:
+    """Return True if a member that is not about to leave has computed its part of the step (rule M21)."""
+    return any((block.weight > 0 or block.work) and not block.leaves for block in blocks)
+
+
 def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
     """Combine the blocks of members or cohorts. Sums follow block order, so all members get identical bits.
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
 from torchft_plus.config.options import DEFAULT_NONFINITE_STEPS
+from torchft_plus.manager.core.step_limit import FLOOR_MS
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -29,6 +30,10 @@ class GroupInfo:
     """The limit for building a quorum's communicators. None: ``Timeouts.configure_ms``."""
     max_nonfinite_steps: int = DEFAULT_NONFINITE_STEPS
     """The limit on consecutive steps with infinite or NaN gradients."""
+    early_eviction: str = "auto"
+    """See ``Options``."""
+    limit_floor_ms: int = FLOOR_MS
+    """The least value of the learned limit (rule M20)."""
     has_state: bool = True
     """False if the group has not loaded or initialised a valid state, because it will fetch one from peers."""
     tree: TreeShape = DEFAULT_SHAPE

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from enum import Enum, auto
 
 from lighthouse.common.messages import Fault, Head, Position, Quorum, QuorumRequest
-from torchft_plus.manager.core.attendance import Attendance
+from torchft_plus.manager.core.attendance import Attendance, Intent
 from torchft_plus.manager.core.control_blocks import from_head
 from torchft_plus.manager.core.effects import Outbox, SendPeers, SendUp, TellEach, fatal
 from torchft_plus.manager.core.group_info import GroupInfo
@@ -74,7 +74,7 @@ class Membership:
 
     def position(self) -> Position:
         """Return the position to report in a hello or quorum request."""
-        replica, progress = self._replica, self._attendance.progress_from(self._attendance.training)
+        replica, progress = self._replica, self._attendance.progress(self.in_force())
         return Position(
             self.fenced_id, replica.head, replica.voted, replica.in_sync, replica.disk_head, progress
         )
@@ -206,7 +206,11 @@ class Membership:
         """Leave the run gracefully."""
         self.end(reason)
         self._out.emit("left", reason=reason)
-        self._out.tell(pb.Command(left=pb.LeftCommand()))
+        self._out.tell(self.left_command())
+
+    def left_command(self) -> pb.Command:
+        """Return the command that tells the ranks that the group has left."""
+        return pb.Command(left=pb.LeftCommand(asked=self._attendance.intent is not Intent.FINISHED))
 
     def end_fatally(self, reason: str, status: int = 0) -> None:
         """End the group with the exit ``status`` or, if that is 0, with an exception in every rank."""

@@ -1,14 +1,15 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M18 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
-``now_ms`` is monotonic time. The state has four parts, each of which uses only those listed below it:
+It follows rules M1-M21 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
 
+    StallWatch    the learned limit, and whether the group is overdue
     Voting        the attempt in flight, and its ``Phase``
     Membership    the adopted quorum, and the group's ``Standing`` in it
     Replica       head and vote, and whether the group is in ``Sync``
-    Attendance    busy ranks, and the ``Intent`` to leave
+    Attendance    the progress of each rank, busy ranks, and the ``Intent`` to leave
 
-This module dispatches events to them, and holds the rules that span several: deadlines, M8 to M10, M16 and M18.
+This module dispatches events to them, and holds the rules that span several: deadlines, M8 to M10, M16, M18, M21.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from torchft_plus.manager.core.group_info import GroupInfo as GroupInfo
 from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.pins import Pins
 from torchft_plus.manager.core.replica import Replica
+from torchft_plus.manager.core.stall_watch import StallWatch
 from torchft_plus.manager.core.voting import Voting
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.scale import first_exponent
@@ -70,6 +72,7 @@ class StepCore:
         self._replica = Replica(head, disk_head, group.has_state, self._out)
         self._member = Membership(group, self._replica, self._attendance, watch, self._out)
         self._voting = Voting(self._member, self._replica, self._attendance, self._pins, watch, self._out)
+        self._stalls = StallWatch(self._member, self._replica, self._attendance, self._out)
         self._polls: dict[int, pb.RankPoll] = {}
         self._stalled, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
         self._look_ms: int | None = None
@@ -132,16 +135,17 @@ class StepCore:
 
     @property
     def progress(self) -> Progress:
-        """The last observed progress of the training thread; set by the shell."""
-        return self._attendance.training
+        """The last observed progress of the leader's training thread; set by the shell."""
+        return self._attendance.ranks.threads[0]
 
     @progress.setter
     def progress(self, training: Progress) -> None:
-        self._attendance.training = training
+        self._attendance.ranks.threads[0] = training
 
     def progress_from(self, training: Progress) -> Progress:
-        """Return the progress to report to the Lighthouse, given that of the leader's training thread."""
-        return self._attendance.progress_from(training)
+        """Record the progress of the leader's training thread, and return the group's, for the Lighthouse."""
+        self.progress = training
+        return self._attendance.progress(self.in_force())
 
     def position(self) -> Position:
         """Return the position to report in a hello or quorum request."""
@@ -244,7 +248,7 @@ class StepCore:
         if self.ended is None:
             self._member.end(reason)
             self._out.tell(
-                pb.Command(left=pb.LeftCommand())
+                self._member.left_command()
                 if left
                 else fatal(f"the Lighthouse removed this process from the run: {reason}")
             )
@@ -301,6 +305,15 @@ class StepCore:
 
     # --- the ranks of this group ---
 
+    def rank_progress(self, rank: int, training: Progress) -> None:
+        """Record the progress of another rank's training thread (rule M19)."""
+        self._attendance.ranks.threads[rank] = training
+
+    def rank_finished(self, rank: int) -> None:
+        """Record that another rank takes no more steps, so that it does not count as stuck."""
+        last = self._attendance.ranks.threads[rank]
+        self.rank_progress(rank, Progress(last.step, FINISHED, last.counter + 1))
+
     def rank_configured(self, rank: int, report: pb.RankConfigured) -> list[Effect]:
         """Handle a rank's report that its communicator is built, could not be built, or has since failed."""
         if self._member.acts_under(report.quorum_id):
@@ -315,7 +328,7 @@ class StepCore:
 
     def rank_waiting(self, rank: int, report: pb.RankWaiting, now_ms: int) -> list[Effect]:
         """Handle a report that a rank's script has started or stopped waiting for a result within the step."""
-        self._attendance.set_waiting(rank, not report.over)
+        self._attendance.ranks.set_waiting(rank, not report.over)
         if not report.over:
             # The other ranks may be blocked in a collective with this one, and never reach the end of their step.
             for one in [rank] if self._attendance.activities else range(self.group.group_world_size):
@@ -381,7 +394,7 @@ class StepCore:
         A download counts only while the joiner waits for it. One in the background holds up no other group.
         """
         member = self._member
-        awaited = report.fetching and self._attendance.waits_at_boundary and member.in_force()
+        awaited = report.fetching and self._attendance.ranks.waits_at_boundary and member.in_force()
         if (awaited or member.acts_under(report.quorum_id)) and member.hellos and self._renew(now_ms):
             member.send(pb.PeerFrame(moving=pb.PeerMoving(step=self._voting.attempt.step)))
         return self._out.take()
@@ -455,6 +468,20 @@ class StepCore:
             self._member.fence("leaving")
         return self._out.take()
 
+    def drain(self) -> list[Effect]:
+        """Leave on an operator's order, but not before another group has shown that it can train (rule M21)."""
+        self._attendance.drained = self._attendance.change_wanted = True
+        return self._leave_if_unneeded()
+
+    def _leave_if_unneeded(self) -> list[Effect]:
+        """Let a drained group leave at once if the run cannot depend on its state."""
+        attendance, member = self._attendance, self._member
+        if attendance.drained and attendance.intent is Intent.STAYING and self.ended is None:
+            left_out = member.fenced_id > member.quorum.id and (attendance.away or self._stalls.is_stuck)
+            if left_out or not self.in_sync or self.adopted is None:
+                return self.leave_wanted(idle=False)
+        return self._out.take()
+
     def disk_saved(self, head: Head) -> list[Effect]:
         """Record that a checkpoint of ``head`` is complete on disk."""
         if head != self._replica.suspect:
@@ -502,14 +529,21 @@ class StepCore:
         return self._out.take()
 
     def heartbeat(self, training: Progress, now_ms: int) -> list[Effect]:
-        """Check the training thread's progress. A hung group exits, so that it can be replaced (rule M9)."""
+        """Check the ranks' progress. Call once per heartbeat interval, whether or not the Lighthouse is connected."""
         self.progress = training
         self._step_aside(now_ms)
         self._watch_replay(now_ms)
-        attempt = self._voting.attempt
+        if self.ended is None:
+            self._stalls.look(self._voting.attempt, self.timeouts, now_ms)
+        self._watch_hang(now_ms)
+        return self._leave_if_unneeded()
+
+    def _watch_hang(self, now_ms: int) -> None:
+        """End a hung group, so that it can be replaced (rule M9)."""
+        attempt, progress = self._voting.attempt, self._attendance.progress(self.in_force())
         rank_missing = self.in_force() and bool(attempt.posted) and attempt.phase is Phase.COMPUTING
-        stalled = rank_missing or self.progress_from(training).phase not in (*WAITING_PHASES, FINISHED)
-        stalled_ms = self._stalled.look(training.counter, stalled, now_ms, self.timeouts.heartbeat_timeout_ms)
+        stalled = rank_missing or progress.phase not in (*WAITING_PHASES, FINISHED)
+        stalled_ms = self._stalled.look(progress.counter, stalled, now_ms, self.timeouts.heartbeat_timeout_ms)
         awaited = rank_missing or self._attendance.change_wanted or not self.in_force()
         awaited |= bool(self._attendance.phases and (attempt.heard.posted or attempt.heard.ended))
         limit_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
@@ -523,7 +557,6 @@ class StepCore:
             )
             self._member.end(reason)
             self._out.add(Exit(reason))
-        return self._out.take()
 
     def _watch_replay(self, now_ms: int) -> None:
         """End a group whose replay of one step hangs, and make later recoveries exact (rule M16).
@@ -603,7 +636,7 @@ class StepCore:
         return not self._is_donor() and (
             self._member.standing is Standing.CONFIGURING
             or self._voting.attempt.phase is not Phase.COMPUTING
-            or bool(self._attendance.waiting_scripts)
+            or bool(self._attendance.ranks.waiting_scripts)
             or not self._replica.computes
         )
 

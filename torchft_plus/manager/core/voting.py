@@ -13,6 +13,7 @@ from torchft_plus.manager.core.control_blocks import (
     Summary,
     for_verdict,
     from_head,
+    has_staying_holder,
     mean_weight,
     merge_scalars,
     same_head,
@@ -228,6 +229,8 @@ class Voting:
             returned=replica.returned_at == replica.head.step,
             on_trial=returned and replica.returned_at != replica.head.step,
         )
+        if self._attendance.drained or self._attendance.leaving:
+            block.leaves = True
         if attempt.checks and replica.computes:
             block.state.extend(report.state for report in reports)
         # Until this group's trial, a difference in its options must not count as a divergence without a majority.
@@ -394,6 +397,10 @@ class Voting:
 
     def _finish(self, open_vote: OpenVote) -> None:
         """Commit after every member has voted yes, and apply the changes deferred to this boundary (rules M3, M11)."""
+        heard = self.attempt.heard
+        drained = self._attendance.drained and heard.blocks[self._member.rank].leaves
+        if drained and has_staying_holder(heard.complete or ()):
+            self._attendance.staying_holder_committed(open_vote.summary.change_wanted)
         self._commit(open_vote)
         member, summary, head = self._member, open_vote.summary, self._replica.head
         if summary.hopeless:

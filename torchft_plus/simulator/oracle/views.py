@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from lighthouse.common.messages import Process
+from lighthouse.common.messages import Head, Process
 from lighthouse.core.quorum_core import QuorumCore
 from lighthouse.server.job import Job
 from torchft_plus.manager.core.rank_core import RankCore
@@ -41,6 +41,11 @@ class GroupView:
     """The exit reason of the group's first process to exit."""
     hung: bool = False
     """True if one of the group's training threads hangs forever."""
+    hung_ranks: set[int] = field(default_factory=set[int])
+    """The ranks that hang at a place that ``Trainer.hangs_in`` has chosen."""
+    drained_at: Head | None = None
+    """The group's head when an operator's order to drain arrived; None if there was none, or it had no quorum yet."""
+    preempted: bool = False
     stranded: bool = False
     """True if the Lighthouse lost its store and started a second run without this group."""
     declared_dead: bool = False

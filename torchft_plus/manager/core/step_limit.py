@@ -1,0 +1,63 @@
+"""Learns how long a healthy group may go without progress (rule M20). Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from statistics import median_low
+
+from lighthouse.common.timeouts import Timeouts
+
+FLOOR_MS = 10_000
+STEP_FACTOR = 5
+PAUSE_FACTOR = 2
+WARM_UP_STEPS = 3
+"""The first steps may compile and allocate, so no limit is learned before this many are committed."""
+START_UP_STEPS = 20
+"""A pause during the warm-up is forgotten after this many steps. Later ones may recur, and are never forgotten."""
+RECENT_SAMPLES = 16
+
+
+class StepLimit:
+    """Derives the limit from recent step times, and from pauses that ended by themselves.
+
+    It is fed by periodic samples, so it adds no work to a step. Step times enter by their median, because a step
+    also includes waits for other groups, and their hangs must not raise this group's limit.
+    """
+
+    def __init__(self, floor_ms: int = FLOOR_MS) -> None:
+        self._floor_ms = floor_ms
+        self._steps = 0
+        """The steps that this process was seen to commit while it was in sync."""
+        self._last: tuple[int, int] | None = None
+        """The last sampled step, and when it was first seen. None while the group is not in sync."""
+        self._step_ms: deque[int] = deque(maxlen=RECENT_SAMPLES)
+        self._start_up_pause_ms = self._pause_ms = 0
+
+    def sample(self, step: int | None, now_ms: int) -> None:
+        """Record the last committed step, or None if the group is not in sync."""
+        if step is None or self._last is None or step < self._last[0]:
+            self._last = None if step is None else (step, now_ms)
+        elif steps := step - self._last[0]:
+            if self._steps:  # The first interval includes the start-up.
+                self._step_ms.append((now_ms - self._last[1]) // steps)
+            self._steps, self._last = self._steps + steps, (step, now_ms)
+
+    def paused(self, duration_ms: int) -> None:
+        """Record that the group's own ranks made no progress for this long, and then continued."""
+        if self._is_warm():
+            self._pause_ms = max(self._pause_ms, duration_ms)
+        else:
+            self._start_up_pause_ms = max(self._start_up_pause_ms, duration_ms)
+
+    def limit_ms(self, timeouts: Timeouts) -> int:
+        """Return the limit, which is at most ``timeout_ms``."""
+        if not self._is_warm():
+            return timeouts.timeout_ms
+        pause_ms = max(self._pause_ms, self._start_up_pause_ms if self._steps < START_UP_STEPS else 0)
+        learned_ms = max(STEP_FACTOR * median_low(self._step_ms), PAUSE_FACTOR * pause_ms)
+        # Progress travels in heartbeats, so a shorter limit could expire between two of them.
+        floor_ms = max(self._floor_ms, timeouts.heartbeat_timeout_ms, timeouts.timeout_ms // 12)
+        return min(max(learned_ms, floor_ms), timeouts.timeout_ms)
+
+    def _is_warm(self) -> bool:
+        return self._steps >= WARM_UP_STEPS and bool(self._step_ms)
