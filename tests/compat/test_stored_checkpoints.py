@@ -1,0 +1,23 @@
+"""The files that a release's ``save_checkpoint`` wrote load completely: training continues as it did in that release."""
+
+from pathlib import Path
+
+import pytest
+from forks import Forked
+from stored_checkpoints import SAVED_STEP, run_job
+from stored_state import unpack
+
+FIXTURES = Path(__file__).with_name("fixtures")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_job_continues_as_in_the_release(tmp_path, ranks):
+    def start(command, env):
+        return Forked(command[1:], env, tmp_path / "log")
+
+    expected = unpack(FIXTURES / "0.2.0" / "checkpoints.tar.xz", tmp_path)[f"ranks_{ranks}"]
+    assert [one["first_step"] for one in expected] == [SAVED_STEP] * ranks
+    assert run_job(tmp_path / f"ranks_{ranks}", ranks, start) == [
+        {name: pytest.approx(value, abs=1e-6) for name, value in one.items()} for one in expected
+    ]
