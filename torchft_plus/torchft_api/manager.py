@@ -18,6 +18,7 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
+from torchft_plus.manager.job.files import RankFiles
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -33,7 +34,6 @@ from torchft_plus.script.objects import LoadState, SaveState, ScriptState
 from torchft_plus.script.ranks import ScriptRanks
 from torchft_plus.script.training_loop import TrainingLoop
 from torchft_plus.torchft_api.futures import future_timeout
-from torchft_plus.torchft_api.job_checkpoint import RankFiles
 from torchft_plus.torchft_api.process_group.choice import ChosenGroup
 from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup
 

@@ -240,7 +240,7 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
     return Manifest(
         head=head,
         signature=signature,
-        tensors=_parse_tensors(entries),
+        tensors=parse_tensors(entries),
         header_bytes=header_bytes,
         values=values,
         trees=trees,
@@ -250,7 +250,8 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
     )
 
 
-def _parse_tensors(entries: list[Any]) -> tuple[TensorSpec, ...]:
+def parse_tensors(entries: list[Any]) -> tuple[TensorSpec, ...]:
+    """Inverse of ``TensorSpec.to_json`` for all tensors. Checkpoints store these entries too."""
     if len(entries) > MAX_TENSORS:
         raise StateError(f"the manifest has {len(entries)} tensors, above the limit of {MAX_TENSORS}")
     specs: list[TensorSpec] = []

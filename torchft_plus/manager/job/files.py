@@ -22,13 +22,16 @@ import xxhash
 from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
 from torchft_plus.state.errors import StateError
-from torchft_plus.state.model.manifest import Manifest, parse_manifest, safetensors_header
+from torchft_plus.state.model.manifest import Manifest, parse_tensors, safetensors_header
 from torchft_plus.state.model.memory import contiguous_local, memory_of
 from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.values import parse_json
 
 FORMAT = 1
 _KEY = "torchft_plus"
 _NO_CHECKSUM = "0" * 32
+_CONSTANT_FIELDS = {"format": 5, "header_bytes": 1, "piece_bytes": 4 << 20, "moves": {}, "state_digest": ""}
+"""Part of format 1. They mean nothing, but release 0.2.0 reads only files that have them."""
 
 
 class RankFiles:
@@ -58,7 +61,7 @@ class RankFiles:
         manifest = Manifest(
             head, state.signature(), specs, len(plain_header), snapshot.values, snapshot.trees
         )
-        document, text = json.loads(plain_header[8:]), manifest.to_bytes()
+        document, text = json.loads(plain_header[8:]), _describe(manifest)
         checksum = xxhash.xxh3_128(text)
         document["__metadata__"] |= {_KEY: str(FORMAT), "manifest": text.decode(), "checksum": _NO_CHECKSUM}
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -150,7 +153,39 @@ def _read(path: Path, head: Head) -> tuple[Manifest, torch.Tensor]:
     checksum.update(memory_of(data))
     if checksum.hexdigest() != expected:
         raise StateError("the file is damaged: its checksum does not match")
-    return parse_manifest(text, head), data
+    manifest = _parse(text, data_start)
+    if manifest.head != head:
+        raise StateError(f"the file is damaged: it holds step {manifest.head.step}")
+    return manifest, data
+
+
+def _describe(manifest: Manifest) -> bytes:
+    document = {
+        **_CONSTANT_FIELDS,
+        "head": {"step": manifest.head.step, "quorum_id": manifest.head.quorum_id, "digest": ""},
+        "signature": manifest.signature,
+        "tensors": [spec.to_json() for spec in manifest.tensors],
+        "values": manifest.values,
+        "trees": manifest.trees,
+    }
+    return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
+
+
+def _parse(text: bytes, header_bytes: int) -> Manifest:
+    document: Any = parse_json(text, "the description of the state")
+    match document:
+        case {
+            "head": {"step": int(step), "quorum_id": int(quorum_id)},
+            "signature": dict(signature),
+            "tensors": list(entries),
+            "values": dict(values),
+            "trees": dict(trees),
+        }:
+            return Manifest(
+                Head(step, quorum_id), signature, parse_tensors(entries), header_bytes, values, trees
+            )
+        case _:
+            raise StateError("its description of the state lacks a field")
 
 
 def _sync_folder(folder: Path) -> None:
