@@ -852,6 +852,7 @@ class Manager:
             return
         for observer in self._observers:
             observer.between_steps()
+            observer.before_shutdown()
         unsaved = self._job.before_leaving(wait)
         self._shut = True
         self._agent.shutting_down = True

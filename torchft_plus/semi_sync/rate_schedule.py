@@ -51,6 +51,10 @@ class RateSchedule:
         """How far the script moves each scheduler between two steps."""
         self._previous: list[int] = []
         self._returning = False
+        self._resuming = False
+        """``_saved`` and ``_targets`` are a checkpoint's, and the schedulers have not got them yet."""
+        self._at_window: tuple[dict[str, Any], list[int]] = (self._saved, [])
+        """The state and the positions at the first inner step of the running window."""
         state.register_values(name, self._get, self._set, shared=False)
 
     @property
@@ -64,12 +68,38 @@ class RateSchedule:
         self._own_saved = self._capture()
         if self._returning and len(self._targets) == len(schedulers):
             self.take_over(in_step=False)
-        elif not (self._returning and self._targets):
+        elif self._resuming and schedulers and len(self._targets) == len(schedulers):
+            self._resuming = False
+            self._restore()
+            self._move_to(self._targets)
+            self._previous = []
+        elif not ((self._returning or (self._resuming and not schedulers)) and self._targets):
             self._saved, self._targets, self._strides = (
                 self._own_saved,
                 self._positions(),
                 [0] * len(schedulers),
             )
+
+    def window_begins(self) -> None:
+        """Note the state for a checkpoint within this window. Call before its first inner step."""
+        self._at_window = (self._capture(), self._positions())
+
+    @contextmanager
+    def for_checkpoint(self, between_windows: bool) -> Generator[None]:
+        """Register the state with which the window begins. After a total loss, no peer can correct an estimate of it."""
+        if between_windows:
+            self.window_begins()
+        for_joiners = self._saved, self._targets, self._strides
+        self._saved, self._targets = self._at_window
+        self._strides = [0] * len(self._targets)
+        try:
+            yield
+        finally:
+            self._saved, self._targets, self._strides = for_joiners
+
+    def resume(self) -> None:
+        """Give the state that was just loaded from a checkpoint to the schedulers, once they are followed."""
+        self._resuming = True
 
     def step_done(self) -> None:
         """Measure the schedulers' strides. Call after an optimizer has stepped, before the script steps the schedulers."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Any
 
 import torch
 from torch import nn
 
+from torchft_plus.manager.job.script_checkpoints import Windows, checkpoints_of
 from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.reduce.codec import codec as codec_of
 from torchft_plus.reduce.local_tensors import local_part
@@ -157,6 +159,7 @@ class DiLoCo:
         self.step_tokens = 1.0
         """Tokens per inner step. Must be equal on all ranks of the group, and may be set before each inner step."""
         self._loaded = self._opened = False
+        checkpoints_of(manager).windows = Windows(self._as_of_last_sync, self._resume)
 
     def __enter__(self) -> DiLoCo:
         """Initialise the global copy from the model, and join the run. Blocks like the first ``start_quorum``.
@@ -229,6 +232,8 @@ class DiLoCo:
             self._unscheduled.remove(schedule)
             if not schedule.schedulers:
                 self._follow_schedulers(schedule)
+        for schedule in () if self._loop.inner_steps else self._schedules:
+            schedule.window_begins()
 
     def _after_inner_step(self, *arguments: Any) -> None:
         del arguments
@@ -249,6 +254,22 @@ class DiLoCo:
         if text := self._rate_check.committed(outcome):
             logger.warning("%s", text)
             self._manager.events.emit("warning", text=f"{self._manager.replica_id()}: {text}")
+
+    @contextmanager
+    def _as_of_last_sync(self) -> Generator[None]:
+        between_windows = not self._loop.inner_steps
+        with (
+            self._inner_schedule.for_checkpoint(between_windows),
+            self._outer_schedule.for_checkpoint(between_windows),
+            self._outer_schedule.shared_options(),
+        ):
+            yield
+
+    def _resume(self) -> None:
+        self._loop.reset()
+        self._loaded = True
+        for schedule in self._schedules:
+            schedule.resume()
 
     @property
     def inner_steps(self) -> int:

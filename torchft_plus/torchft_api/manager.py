@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import os
 from collections.abc import Callable, Iterable
@@ -14,18 +13,15 @@ import torch
 from torch import nn
 from torch.distributed import ReduceOp
 
-from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
-from torchft_plus.manager.job.files import RankFiles
-from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.manager.job.script_checkpoints import ScriptCheckpoints
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.training.outcome import (
     Left,
     ManagerError,
-    UnsupportedLoopError,
 )
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.codec import Int8Codec
@@ -167,7 +163,6 @@ class Manager(NativeManager):
         )
         self._managed_group = False
         self._warned: set[str] = set()
-        self._postponed_saves: list[tuple[str | os.PathLike[str], int | None, bool]] = []
         super().__init__(chosen, settings, handle_sigterm)
         self.training_loop = TrainingLoop(self, self._start_step, self._runtime.recorded, max_retries)
         self.script_state = ScriptState(self, self.training_loop.models)
@@ -175,9 +170,10 @@ class Manager(NativeManager):
         declared = self.script_state.declared
         vars(self.ranks).update(add_model=declared.add_model, never_average=declared.unaveraged.extend)
         ranks = ScriptRanks(self, declared)
+        self._checkpoints = ScriptCheckpoints(self._job, self._runtime, lambda: self.last_outcome)
         self._observe(
             chosen,
-            _PostponedSaves(self._save_postponed),
+            self._checkpoints,
             self.script_state,
             self.training_loop,
             self._outside,
@@ -300,83 +296,64 @@ class Manager(NativeManager):
     # --- checkpoints of the whole job ---
 
     def save_checkpoint(
-        self, folder: str | os.PathLike[str], *, keep: int | None = 2, every_group: bool = False
+        self,
+        folder: str | os.PathLike[str],
+        *,
+        keep: int | None = 2,
+        every_group: bool = False,
+        strict: bool = False,
+        background: bool = False,
     ) -> None:
         """Save all registered state, the step and the data positions. Call it on every rank; only the writer group writes.
 
         Call it after the optimizers and schedulers have stepped. If the step's update is still outstanding, the state is
-        saved when the next step begins, or in ``shutdown``. The other groups wait for at most ``timeout``, so put a longer
-        save into ``busy``.
+        saved when the next step begins, or in ``shutdown``. Under DiLoCo and LocalSGD it is the state of the last sync.
+
+        A failed write is reported, and training continues. If no step follows, ``shutdown`` waits until the checkpoint is
+        complete, and another group writes it if the writer dies or fails.
 
         Args:
-            folder: where the checkpoints are kept, as one safetensors file per rank.
-            keep: how many checkpoints to keep, or None for all.
-            every_group: let every group that holds the state write. Use it for local disks, and for a run's last
-                checkpoint, which no later one replaces if the writer dies.
+            folder: a path or an fsspec URL, where the checkpoints are kept as one safetensors file per rank.
+            keep: how many checkpoints to keep, or None for all. Older ones are removed once the new one is complete.
+            every_group: let every group that holds the state write, for local disks.
+            strict: raise if the write fails.
+            background: copy the state, and write it while training continues. If the last such write still runs, the
+                call waits for it first, so there is at most one copy.
 
         Raises:
+            OSError: the write failed with ``strict``, or it is the job's first and ``folder`` seems to be wrong.
+            SettingsError: ``folder`` is not valid, or the library for its protocol is not installed.
             ManagerError: another rank of this group did not make the call.
-            UnsupportedLoopError: the script uses DiLoCo or LocalSGD.
         """
-        if keep is not None and keep < 1:
-            raise ValueError(f"keep is {keep}: it must be at least 1, or None to keep all checkpoints")
-        self._refuse_windows("save_checkpoint")
-        last = self.last_outcome
-        if last is None or last.refused or last.catching_up:
-            return
-        self._postponed_saves.append((folder, keep, every_group))
+        self._checkpoints.request(folder, keep, every_group, strict, background)
         if not self._unapplied:
-            self._save_postponed()
+            self._checkpoints.between_steps()
 
     def load_checkpoint(self, folder: str | os.PathLike[str]) -> bool:
-        """Resume from the newest complete checkpoint of ``save_checkpoint``, and return whether there was one.
+        """Resume from the newest intact checkpoint of ``save_checkpoint``, and return whether one was loaded.
 
         Call it on every rank at every start, once the model, optimizers, schedulers and loaders exist, and before the first step.
-        If other groups are further ahead, this group then catches up with them.
+        If other groups are further ahead, this group then catches up with them. If they hold the state, a checkpoint that
+        cannot be loaded gives only a warning.
+
+        Args:
+            folder: a path or an fsspec URL. If it names one checkpoint's folder or file, no other is considered.
 
         Raises:
-            StateError: the checkpoint is damaged, or was saved with other state or another number of ranks per group.
+            StateError: all checkpoints are damaged, or were saved with other state or another number of ranks per group.
+            OSError: ``folder`` cannot be read.
+            SettingsError: ``folder`` is not valid, or the library for its protocol is not installed.
             ManagerError: the first step has already begun.
         """
         if self.started:
             raise ManagerError(
                 "load_checkpoint() was called after the first step: call it before training starts"
+                + (", and before `with DiLoCo`" if self.windowed else "")
             )
-        self._refuse_windows("load_checkpoint")
-        files = RankFiles(folder, self._runtime.settings.group_rank)
-        own = [(head.quorum_id, head.step) for head in files.heads()]
-        found = [set(map(tuple, heads)) for heads in self._job.exchange(own)]
-        complete: set[tuple[int, ...]] = found[0].intersection(*found)
-        if not complete:
-            # The first save may have been interrupted, but files from another layout must not be ignored.
-            for quorum_id, step in own[-1:]:
-                files.check_layout(self.state, Head(step, quorum_id))
-            return False
-        quorum_id, step = max(complete)
-        self.script_state.register_found()
-        files.load(self.state, Head(step, quorum_id))
-        self.restore_head(Head(step, quorum_id), self.positions, self.reader_states)
-        logger.info("resuming from the checkpoint of step %d in %s", step, folder)
-        return True
-
-    def _save_postponed(self) -> None:
-        while self._postponed_saves:
-            folder, keep, every_group = self._postponed_saves.pop(0)
-            files = RankFiles(folder, self._runtime.settings.group_rank)
-            misuse = "Call save_checkpoint on every rank, not only where is_writer() is True"
-            write = functools.partial(self._write, files)
-            written = self._job.save(os.fspath(folder), write, every_group=every_group, misuse=misuse)
-            if written and keep is not None:
-                files.prune(self.head(), keep)
-
-    def _write(self, files: RankFiles, _: object) -> None:
-        files.write(self.state, self.head())
-
-    def _refuse_windows(self, method: str) -> None:
-        if self.windowed:
-            raise UnsupportedLoopError(
-                f"{method}() does not support DiLoCo and LocalSGD: save their state_dict() with manager.progress()"
-            )
+        head = self._checkpoints.load(folder, self.script_state.register_found)
+        if head is not None:
+            self.restore_head(head, self.positions, self.reader_states)
+        return head is not None
 
     # --- state -----------------------------------------------------------------------------------------------------
 
@@ -460,14 +437,6 @@ class Manager(NativeManager):
         core = self._loop.core
         if self.started and not (self._shut or core.catching_up or core.unverified):
             self._runtime.sentinel.whole(core.head)
-
-
-class _PostponedSaves(StepObserver):
-    def __init__(self, save: Callable[[], None]) -> None:
-        self._save = save
-
-    def between_steps(self) -> None:
-        self._save()
 
 
 def _timeout_of(argument: timedelta | None) -> timedelta | None:

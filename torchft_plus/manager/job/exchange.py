@@ -18,10 +18,10 @@ _AGENT_NOTICES_S = 2.0
 
 
 class GroupExchange:
-    """All ranks of a group must make the same calls in the same order."""
+    """All ranks of a group must make the same calls in the same order. Each thread needs its own ``name``."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
+    def __init__(self, runtime: Runtime, name: str = "job") -> None:
+        self._runtime, self._name = runtime, name
         self._store: dist.Store | None = None
         self._calls = 0
         self.agent_runs = True
@@ -37,7 +37,7 @@ class GroupExchange:
         if settings.group_world_size == 1:
             return [value]
         self._calls += 1
-        topic, store = f"job {self._calls}", self._connect()
+        topic, store = f"{self._name} {self._calls}", self._connect()
         try:
             values = self.collectives(timeout_ms).exchange(topic, value)
         except CommunicatorError as error:

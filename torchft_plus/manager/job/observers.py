@@ -43,6 +43,9 @@ class StepObserver:
     def before_update(self) -> None:
         """Called just before an optimizer applies or records a step."""
 
+    def before_shutdown(self) -> None:
+        """Called in ``shutdown``, after ``between_steps``, while the group is still in the run."""
+
     def close(self, wait: bool) -> None:
         """Called when the Manager has left the run. With ``wait``, slower ranks may get a moment to finish."""
 

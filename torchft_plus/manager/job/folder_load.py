@@ -1,0 +1,166 @@
+"""Finds the checkpoint that a group resumes from, and verifies it on all ranks before any state is changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+import torch
+
+from lighthouse.common.messages import Head
+from torchft_plus.manager.job import loading
+from torchft_plus.manager.job.files import read_file
+from torchft_plus.manager.job.folder import RankFolder
+from torchft_plus.manager.job.folder_save import common_heads, on_all_ranks
+from torchft_plus.manager.job.loading import CheckpointMismatch, NoUsableCheckpoint
+from torchft_plus.manager.job.services import JobServices
+from torchft_plus.state.errors import StateError
+from torchft_plus.state.model.load_plan import LoadPlan
+from torchft_plus.state.model.registry import StateRegistry
+
+
+@dataclass(frozen=True, slots=True)
+class Verified:
+    """This rank's file of a checkpoint that is intact and fits the registered state."""
+
+    path: str
+    name: str
+    plan: LoadPlan
+    data: torch.Tensor
+
+    def apply(self, state: StateRegistry) -> None:
+        """Load the file into the state for which it was verified."""
+        try:
+            state.begin_load(self.plan.manifest)
+            self.plan.copy_from(self.data)
+            self.plan.finish()
+            state.apply_values(self.plan.manifest.values)
+            state.apply_tensors(self.plan)
+        except StateError as error:
+            raise _mismatch(self.name, error) from error
+
+
+class Search:
+    """One search of all ranks of a group. They get the same result, and raise together.
+
+    ``register`` completes ``state``. It is called only if there is a file to compare that with.
+    """
+
+    def __init__(
+        self, job: JobServices, state: StateRegistry, folder: RankFolder, register: Callable[[], object]
+    ) -> None:
+        self._job, self._state, self._folder, self._register = job, state, folder, register
+        self.is_named = False
+        """The location is one checkpoint, not a folder of them."""
+        self.damaged: list[str] = []
+        """This rank's files of the checkpoints that were skipped."""
+        self.unfinished = ""
+        """If nothing was found, the name of a checkpoint whose save was interrupted."""
+
+    def run(self) -> Verified | None:
+        """Return the checkpoint to resume from, or None if the job has completed none.
+
+        Raises:
+            StateError: no checkpoint is usable, or the newest intact one does not fit the registered state.
+            FormatError: a later release wrote it.
+            OSError: the folder cannot be listed.
+        """
+        folder, job = self._folder, self._job
+        named = on_all_ranks(job.exchange, folder.named_file)
+        if any(named):
+            self.is_named = True
+            return self._named(named[job.settings.group_rank] or folder.root)
+        listing: dict[Head, list[str]] = {}
+        on_all_ranks(job.exchange, lambda: listing.update(folder.listing()))
+        committed = job.exchange([(head.step, head.quorum_id) for head in folder.committed(listing)])
+        if complete := common_heads(committed):
+            try:
+                return self._newest(complete)
+            except NoUsableCheckpoint as error:
+                raise NoUsableCheckpoint(
+                    f"{error}: restore one from a backup, or remove {folder.name} to train from the start"
+                ) from error
+        return self._without_complete(listing)
+
+    def _named(self, path: str) -> Verified:
+        try:
+            found = self._first_usable({path: None})
+        except NoUsableCheckpoint as error:
+            cause = str(error).removesuffix(", and no other checkpoint is usable")
+            raise NoUsableCheckpoint(
+                f"{cause}. A checkpoint that is named is never replaced by another: name an intact one, or pass"
+                " the folder that holds all checkpoints"
+            ) from error
+        head = found.plan.manifest.head
+        if not common_heads(self._job.exchange([(head.step, head.quorum_id)])):
+            raise CheckpointMismatch(f"the ranks' files of {self._folder.name} are from different steps")
+        return found
+
+    def _without_complete(self, listing: dict[Head, list[str]]) -> Verified | None:
+        """Tell an interrupted first save from a copy without markers, another number of ranks and lost files."""
+        folder = self._folder
+        present = self._job.exchange([(head.step, head.quorum_id) for head in folder.present(listing)])
+        try:
+            if copied := common_heads(present):
+                return self._newest(copied)
+            if present[0]:  # This raises CheckpointMismatch if the files are those of a smaller group.
+                self._newest(common_heads(present[:1])[:1])
+        except NoUsableCheckpoint:
+            pass
+        steps = sorted({step for pairs in present for step, _ in pairs})
+        if len(steps) > 1:
+            raise NoUsableCheckpoint(
+                f"{folder.name} has checkpoints up to step {steps[-1]}, but none with an intact file for every rank:"
+                " restore the files, or remove that folder to train from the start"
+            )
+        if listing:
+            newest = max(listing, key=lambda head: head.order)
+            self.unfinished = folder.storage.describe(folder.path(newest).rpartition("/")[0])
+        return None
+
+    def _newest(self, heads: list[Head]) -> Verified:
+        return self._first_usable({self._folder.path(head): head for head in heads})
+
+    def _first_usable(self, files: dict[str, Head | None]) -> Verified:
+        """Return the first of ``files`` that is intact on all ranks. Each has the head that its place promises, if any."""
+        verified: list[Verified] = []
+        describe, first = self._folder.storage.describe, next(iter(files))
+        self._register()
+
+        def verify(path: str) -> None:
+            verified.clear()
+            try:
+                verified.append(self._verify(path, files[path]))
+            except CheckpointMismatch as error:
+                if path == first:
+                    raise
+                raise CheckpointMismatch(f"{error}. The newer {describe(first)} is damaged") from error
+
+        path = loading.newest_usable(files, verify, self._job.warn, self._job.exchange, describe)
+        self.damaged = list(files)[: list(files).index(str(path))]
+        return verified[0]
+
+    def _verify(self, path: str, head: Head | None) -> Verified:
+        storage, own = self._folder.storage, self._state.signature()
+        name = storage.describe(path)
+        manifest, data = read_file(storage.read(path), name)
+        if head not in (None, manifest.head):
+            raise StateError(f"it holds step {manifest.head.step} of quorum {manifest.head.quorum_id}")
+        if (saved := manifest.signature.get("shard")) != own["shard"]:
+            raise CheckpointMismatch(
+                f"{name} was saved by {saved}, but this is {own['shard']}: resume with the same number of ranks per "
+                "group, or remove the checkpoints to start over"
+            )
+        # Groups must agree on the version of torch, but a job may resume with a newer one.
+        manifest = replace(manifest, signature=manifest.signature | {"torch": own["torch"]})
+        try:
+            return Verified(path, name, self._state.plan_load(manifest), data)
+        except StateError as error:
+            raise _mismatch(name, error) from error
+
+
+def _mismatch(name: str, error: StateError) -> CheckpointMismatch:
+    return CheckpointMismatch(
+        f"cannot load {name}: {str(error).replace('the donor', 'the checkpoint')}. Create the model, optimizers, "
+        "schedulers and loaders before load_checkpoint, as in the run that saved it, or use another folder"
+    )
