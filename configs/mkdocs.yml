@@ -17,6 +17,7 @@ nav:
       - Trainer, Accelerate, Lightning: frameworks.md
       - TorchTitan: torchtitan.md
       - From torchft: from-torchft.md
+      - Checkpoints: checkpoints.md
       - DiLoCo and LocalSGD: diloco.md
       - Constant batch: constant-batch.md
       - Reinforcement learning: reinforcement-learning.md

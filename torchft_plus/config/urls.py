@@ -24,7 +24,8 @@ def local_path(location: str) -> str | None:
         location = unquote(location[match.end() :])
     elif _URL.match(location):
         return None
-    return os.path.expanduser(location)
+    # An earlier release may have saved into a folder named ~.
+    return location if os.path.exists(location) else os.path.expanduser(location)
 
 
 def protocol_problem(url: str) -> str | None:

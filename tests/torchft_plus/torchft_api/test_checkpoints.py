@@ -316,6 +316,18 @@ def test_a_file_url_and_the_home_folder_are_local_paths(tmp_path, monkeypatch):
     assert resume("~/my run") == (4, plain_weights(8))
 
 
+def test_the_folders_that_release_0_2_made_of_a_url_and_a_tilde_are_not_ignored(
+    original, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    url = (tmp_path / "run").as_uri()
+    for name in (url, "~/run"):
+        shutil.copytree(original, Path(name))
+    assert resume("~/run")[0] == 6
+    with pytest.raises(StateError, match="copy its contents to that URL"):
+        resume(url)
+
+
 @pytest.mark.parametrize(
     ("folder", "options", "message"),
     [

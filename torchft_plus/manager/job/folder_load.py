@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -112,6 +113,11 @@ class Search:
             raise NoUsableCheckpoint(
                 f"{folder.name} has checkpoints up to step {steps[-1]}, but none with an intact file for every rank:"
                 " restore the files, or remove that folder to train from the start"
+            )
+        if "://" in folder.name and any(self._job.exchange(os.path.isdir(folder.name))):
+            raise NoUsableCheckpoint(
+                f"{folder.name} has no checkpoint, but release 0.2.0 has saved into the local folder"
+                f" ./{os.path.normpath(folder.name)} instead: copy its contents to that URL, or remove it"
             )
         if listing:
             newest = max(listing, key=lambda head: head.order)
