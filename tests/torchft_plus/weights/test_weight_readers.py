@@ -440,3 +440,38 @@ def test_weights_travel_under_tls(tmp_path):
         with socket.create_connection(parse_address(publisher._server.address), WAIT_S) as plain:
             plain.sendall(request_head("GET", "/v1/challenge", "x"))
             assert plain.recv(100).startswith(b"HTTP/1.1 400")
+
+
+def test_a_manifest_other_than_the_published_one_is_refused(run, caplog):
+    publisher, own = run.publisher(network(0)), network(1)
+    run.publish(1)
+    assert publisher.version
+    publisher._copies[0].part.encoded += b" "
+    reader = run.reader(own)
+    until(lambda: reader.update() or "not the published one" in caplog.text)
+    assert reader.version is None
+    assert_holds(own, network(1).state_dict())
+
+
+def test_a_target_that_changes_during_the_download_is_checked_again(run, monkeypatch):
+    run.publisher(network(0))
+    run.publish(1)
+    own = network(1)
+    in_first_piece(monkeypatch, lambda: own.register_buffer("late", torch.zeros(1)))
+    with pytest.raises(WeightMismatchError, match="late"):
+        run.reader(own).update(WAIT_S)
+    torch.testing.assert_close(own[0].weight, network(1)[0].weight, rtol=0, atol=0)
+
+
+def test_a_reader_serves_only_those_that_have_the_token(run):
+    run.publisher(network(0))
+    run.publish(1)
+    reader = run.reader(network(1))
+    version = reader.update(WAIT_S)
+    connection = Connection(reader._server.address, 1000 * WAIT_S)
+    with pytest.raises(DonorRefusal) as refusal:
+        connection.open()
+        connection._stream.write([request_head("GET", f"/v1/weights/{version.digest}", "x")])
+        connection._answer(1 << 20)
+    connection.close()
+    assert refusal.value.status == 401
