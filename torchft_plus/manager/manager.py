@@ -876,6 +876,8 @@ class Manager:
         """
         if self._shut:
             return
+        if reason is None:  # A checkpoint in the background would be lost with the process.
+            self._job.checkpoints.await_background()
         self._shut = True
         self._log_end(reason, at_exit=True)
         if isinstance(process_end.unhandled_exception(), RegistrationError | UnsupportedStateError):
