@@ -87,6 +87,8 @@ class StackCollector:
 
     def finish(self) -> None:
         """Conclude with the answers that have arrived, because the run is over."""
+        for one in self._open.values():
+            one.awaited.clear()
         self._conclude_due(math.inf)
 
     def _is_alive(self, replica_id: str, incarnation_id: str) -> bool:

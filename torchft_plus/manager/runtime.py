@@ -117,6 +117,7 @@ class Runtime:
             system.now_s,
         ).sample
         self.agent = self._make_agent(dispatcher)
+        self.agent.on_overdue = lambda command: system.report_overdue(self.events, command.step)
         self.loop = StepLoop(
             self.agent,
             self.mailbox,

@@ -69,13 +69,17 @@ def serve(replica_id: str, rank: int) -> None:
 
 
 def report_overdue(events: EventLog, step: int) -> None:
-    """Log where the training thread is, unless a launcher collects the stacks. Call on any other thread."""
+    """Log where the training thread is, unless a launcher collects the stacks. ``step`` is the last committed one."""
     if _own.serving_pid == os.getpid():
         return
-    threads, reason = _threads(), f"step {step} is overdue"
+    threads, reason = _threads(), f"step {step + 1} is overdue"
     name = RankName(_own.replica_id, _own.rank, socket.gethostname())
     stack = stack_from(name, threads, _own.training_thread, package_homes(), RUNNING)
-    logger.warning("%s: %s\n%s", reason, describe(stack), traceback_text(threads, _own.training_thread))
+    training = {_own.training_thread: threads.get(_own.training_thread, ())}
+    others = "".join(f"\nanother thread is at {frame}" for frame in stack.threads)
+    logger.warning(
+        "%s: %s\n%s%s", reason, describe(stack), traceback_text(training, _own.training_thread), others
+    )
     folder = flight_recorder.dump(_own.replica_id, _own.rank)
     if stack.doing is not Doing.WAITING:
         events.emit("stacks", **event_fields([stack], "overdue", step, reason), flight_recorder=folder)

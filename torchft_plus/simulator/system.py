@@ -74,6 +74,8 @@ class System:
 
     def dump_stacks(self) -> None: ...
 
+    def report_overdue(self, events: object, step: int) -> None: ...
+
     def exit(self, sentence: str, status: int) -> NoReturn:
         self._on_exit(sentence, status)
         raise Killed

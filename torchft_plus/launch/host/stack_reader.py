@@ -24,7 +24,7 @@ from typing import Any
 
 from lighthouse.common.events import EventLog
 from lighthouse.history.stacks import HOLDS_GIL, RUNNING, STOPPED, UNREAD, RankName, Stack, merge, printable
-from torchft_plus.launch.host.process import ChildProcess
+from torchft_plus.launch.host.process import ChildProcess, parse_exiting
 from torchft_plus.launch.host.stack_formats import parse_faulthandler, parse_py_spy
 from torchft_plus.process.own_stacks import SIGNAL, Threads, package_homes, stack_from, traceback_text
 
@@ -109,6 +109,8 @@ class StackReader:
         def run() -> None:
             with ThreadPoolExecutor(max(1, len(work))) as pool:
                 results = [future.result() for future in [pool.submit(_read, *one) for one in work]]
+            # A rank that has exited meanwhile does not hang.
+            results = [one for one in results if one[0].frames or not _has_exited(ranks[one[0].ranks[0]].pid)]
             self._events.emit(
                 "host_stacks",
                 id=request,
@@ -205,6 +207,13 @@ def _spy(pid: int, child: ChildProcess) -> tuple[Threads, int]:
         reason = done.stderr.decode(errors="replace").strip().partition("\n")[0]
         raise ValueError(f"py-spy failed: {reason[:200]}")
     return parse_py_spy(done.stdout.decode(errors="replace"))
+
+
+def _has_exited(pid: int) -> bool:
+    try:
+        return parse_exiting(Path(f"/proc/{pid}/stat").read_bytes()) is not None
+    except OSError:
+        return True
 
 
 def _session_of(pid: int) -> int:

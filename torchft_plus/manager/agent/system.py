@@ -20,9 +20,11 @@ from torch.distributed import PrefixStore, Store, TCPStore
 from lighthouse.client import Dialer
 from lighthouse.common import exit_status
 from lighthouse.common.addresses import parse_address
+from lighthouse.common.events import EventLog
 from torchft_plus.communicators.deadline import call_within
 from torchft_plus.manager import survivor
 from torchft_plus.manager.agent import handshake
+from torchft_plus.process import own_stacks
 from torchft_plus.state.joiner.fetch import fetch_state
 
 
@@ -62,6 +64,10 @@ class System:
     def dump_stacks(self) -> None:
         """Write the stack of every thread to standard error."""
         faulthandler.dump_traceback(2)
+
+    def report_overdue(self, events: EventLog, step: int) -> None:
+        """Log where the training thread is, since the step after ``step`` is overdue. Does not block."""
+        self.spawn("overdue", partial(own_stacks.report_overdue, events, step))
 
     def exit(self, message: str, status: int) -> NoReturn:
         """End the process at once, whatever its threads are doing."""
