@@ -106,6 +106,10 @@ class Charts:
         """Drop the data of a group."""
         self.groups.pop(name, None)
 
+    def follow(self, progress: RunProgress) -> None:
+        """Read the groups' states from ``progress`` from now on."""
+        self._progress = progress
+
     def add(self, event: Event) -> None:
         """Process one event."""
         if not self._has_begun:  # A Lighthouse may have been running long before the job's first event.

@@ -70,6 +70,12 @@ class RunHistory:
         self.progress.apply(event)
         self.charts.add(event)
 
+    def take_past(self, full: RunHistory) -> None:
+        """Take over the record and the charts of a history of the same run that has seen more of its earlier events."""
+        full.record.shares.merge(self.record.shares)
+        self.record, self.charts = full.record, full.charts
+        self.charts.follow(self.progress)
+
     def eta_s(self, now_s: float) -> float | None:
         """Return the seconds left at the recent speed, or None if the number of steps is unknown or the run is over."""
         seconds = self.charts.recent_s(now_s)

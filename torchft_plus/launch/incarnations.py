@@ -38,6 +38,8 @@ class Incarnation:
     seen_exits: set[int] = field(default_factory=set[int])
     handled: set[str] = field(default_factory=set[str])
     """The one-time transitions that have been handled; see ``once``."""
+    errors: list[Event] = field(default_factory=list[Event])
+    """The ``fatal`` and ``crashed`` events of its ranks since its last commit."""
     injected: bool = False
     made_to_leave: bool = False
     """An operator or an injected fault made it exit, so status 0 does not mean that the work is done."""

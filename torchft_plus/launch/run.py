@@ -21,16 +21,15 @@ from lighthouse.common.command_line import complain
 from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
 from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
-from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
 from torchft_plus.launch.backends.kubernetes import KubernetesRun
+from torchft_plus.launch.backlog import Backlog
 from torchft_plus.launch.chaos import Schedule
 from torchft_plus.launch.check import check
-from torchft_plus.launch.event_folder import read_history
 from torchft_plus.launch.handover import check_adoptable
 from torchft_plus.launch.launcher_page import LauncherPage
 from torchft_plus.launch.run_paths import for_launcher
@@ -176,7 +175,8 @@ def supervise(
     run_file = for_launcher(run_file, environment)
     check(run_file, thorough=False)
     folder = make_folder(run_file)
-    history = read_history(folder) if run_file.launch.cluster.adopt else RunHistory()
+    backlog = Backlog(folder)
+    history = backlog.history
     if history.over is not None:
         raise RunEnded(folder, history.over.integer("exit_code"))
     check_adoptable(run_file, history, folder)
@@ -188,7 +188,7 @@ def supervise(
         environment = without_security(environment) | security.environment() | limit
         if bind := run_file.launch.http_bind:
             view.page = LauncherPage(bind, run_file.fault_tolerance.job_id, security)
-        supervisor = Supervisor(run_file, folder, environment, view, security, history, chaos)
+        supervisor = Supervisor(run_file, folder, environment, view, security, backlog, chaos)
     except ConfigError:
         if history.description is None:  # The same command must work once the error is fixed.
             shutil.rmtree(folder / "events", ignore_errors=True)

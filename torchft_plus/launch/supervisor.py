@@ -29,7 +29,9 @@ from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.config import RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.launch.backends.choice import make_fleet
+from torchft_plus.launch.backlog import Backlog
 from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
+from torchft_plus.launch.exit_cause import cause_of
 from torchft_plus.launch.finish_watch import FinishWatch
 from torchft_plus.launch.fleet import Arrival
 from torchft_plus.launch.handover import read_handover, write_handover
@@ -120,7 +122,7 @@ class Supervisor:
         environment: The launcher's environment.
         observer: Displays the run.
         security: The run's credentials, which ``environment`` also contains.
-        history: Empty, or the history that an earlier launcher left for this run.
+        backlog: What an earlier launcher left for this run, if there was one.
         chaos: The faults to inject. Defaults to those of the run file.
 
     Raises:
@@ -134,10 +136,11 @@ class Supervisor:
         environment: Mapping[str, str],
         observer: Observer,
         security: Security,
-        history: RunHistory,
+        backlog: Backlog,
         chaos: Schedule | None = None,
     ) -> None:
-        self._run, self._observer, self._history = run, observer, history
+        history = self._history = backlog.history
+        self._run, self._observer, self._backlog = run, observer, backlog
         self._log = EventLog(folder / "events" / "launcher.jsonl", "launcher", environment)
         self._address_file = folder / ADDRESS_FILE
         self._folder, saved = folder, read_handover(folder, history)
@@ -278,6 +281,7 @@ class Supervisor:
             end = End(False, "the program ended without a committed step: does it create a Manager?")
         if self._leaves_ranks:
             return self._history.summary(end, number)
+        self._backlog.work(math.inf)
         self._poll(time.monotonic())
         summary = self._history.summary(end, number)
         unfired = list(self._history.record.unfired_chaos)
@@ -321,6 +325,7 @@ class Supervisor:
             self._decide(None, now_s)
             self._save()
             self._watch_lighthouse(now_s)
+            self._backlog.work()
             self._observer.refresh(self._history)
 
     def _save(self) -> None:
@@ -409,11 +414,16 @@ class Supervisor:
         )
         furthest_step = 0 if replica is None else replica.furthest_step
         self._history.add(event)
+        self._backlog.add(event)
         self._chaos.feed(event, now_s)
         self._start_watch.feed(event, now_s)
         self._slow_watch.feed(event)
         self._stacks.feed(event, now_s)
         self._observer.see(event)
+        if incarnation and event.kind in ("fatal", "crashed"):
+            incarnation.errors.append(event)
+        elif incarnation and event.kind in ("quorum", "commit"):  # Those were a predecessor's last ranks.
+            incarnation.errors.clear()
         if event.replica_id == "launcher":
             self._reporter.forward(event)
         elif event.replica_id == "lighthouse" and self._keeper is not None:
@@ -573,7 +583,7 @@ class Supervisor:
             signal=signal_name(status),
             injected=incarnation.injected,
             first=is_cause,
-            last_line="".join(exit_.last_lines[-1:])[-300:] if status > 0 else "",
+            last_line=cause_of(exit_.rank, status, incarnation.errors, exit_.last_lines),
         )
         if is_cause and not incarnation.injected:
             place = "" if self._run.launch.is_local else f"hosts/{host}/"
@@ -608,7 +618,8 @@ class Supervisor:
         if (exits := standby.take_exits()) or standby.lost:
             why = "its host was lost"
             if exits:
-                status, last_line = exits[0].status, "".join(exits[0].last_lines[-1:])[-300:]
+                status = exits[0].status
+                last_line = cause_of(exits[0].rank, status, (), exits[0].last_lines)
                 why = signal_name(status) or last_line or f"exit status {status}"
             self._log.emit("standby", **fields, state="lost", reason=why)
             self._incarnations.kill_standby(standby.replica_id)

@@ -30,6 +30,7 @@ from typing import Any, NoReturn, Protocol
 from lighthouse.common import exit_status
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import RegistrationError
+from torchft_plus.process import last_words
 from torchft_plus.state.errors import UnsupportedStateError
 
 logger = logging.getLogger(__name__)
@@ -100,9 +101,12 @@ def end_managers(reason: str | None) -> None:
 
 def _end_all() -> None:
     error = unhandled_exception()
-    end_managers(None if error is None else f"{type(error).__name__}: {error}".splitlines()[0][:500])
+    reason = None if error is None else f"{type(error).__name__}: {error}".splitlines()[0][:1_000]
+    end_managers(reason)
     if error is not None and _used.is_set():
         _end_later(error)
+    elif reason is not None:
+        last_words.report(exit_status.REFUSED if isinstance(error, SettingsError) else EXIT_EXCEPTION, reason)
 
 
 def _end_later(error: BaseException) -> None:

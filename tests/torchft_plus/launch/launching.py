@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
+import socket
 import subprocess
 import sys
 import time
@@ -16,6 +18,11 @@ from typing import Any
 ROOT = Path(__file__).parents[3]
 TRAINER = Path(__file__).with_name("fake_trainer.py")
 DEADLINE_S = 60.0
+_RESERVED = socket.socket()
+_RESERVED.bind(("127.0.0.1", 0))
+atexit.register(_RESERVED.close)
+NO_LIGHTHOUSE = f"127.0.0.1:{_RESERVED.getsockname()[1]}"
+"""A port of this process that refuses connections."""
 
 
 @dataclass
@@ -94,7 +101,7 @@ def launch(
     fault_tolerance: str = "",
     known_steps: bool = True,
     lighthouse: bool = False,
-    address: str = "127.0.0.1:9",
+    address: str = NO_LIGHTHOUSE,
     **env: str,
 ) -> Launched:
     """Start ``python -m torchft_plus run`` on a run file made of the parts."""

@@ -1,7 +1,7 @@
 """A trainer without torch that commits five steps, logs what a Manager would, and then runs the test's code.
 
 ``AFTER`` is Python code for the time after the last step, and ``STEP`` for the time after each one. Both see the names of
-this module.
+this module. ``SEEN`` is the launcher's folder of events, if that is not this rank's.
 """
 
 import json
@@ -24,7 +24,8 @@ emit = LOG.emit
 
 def seen(log: str, kind: str, **fields: object) -> list[dict[str, Any]]:
     """Return the matching events of a log, such as "launcher" or "replica_0.0"."""
-    path = EVENTS / f"{log}.jsonl"
+    is_own = log == f"replica_{GROUP}.{RANK}"
+    path = (EVENTS if is_own else Path(os.environ.get("SEEN", EVENTS))) / f"{log}.jsonl"
     events = map(json.loads, path.read_text().split("\n")[:-1] if path.exists() else [])
     return [one for one in events if one["kind"] == kind and fields.items() <= one.items()]
 
@@ -55,9 +56,7 @@ for step in range(1, STEPS + 1):
         emit("commit", step=step, quorum_id=1, contributors=2, contributed=True, retries=0, scalars={})
         emit("digest", step=step, quorum_id=1, digest="equal")
     # As in a real run, no group gets ahead of the others. A restarted one catches up.
-    for other in range(
-        int(os.environ["NUM_REPLICA_GROUPS"]) if step <= int(os.environ.get("TOGETHER", STEPS)) else 0
-    ):
+    for other in range(int(os.environ["NUM_REPLICA_GROUPS"])):
         wait(lambda other=other, step=step: seen(f"replica_{other}.0", "commit", step=step))
     exec(os.environ.get("STEP", ""))
 exec(os.environ.get("AFTER", "end()"))

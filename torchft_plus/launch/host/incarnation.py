@@ -10,12 +10,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from torchft_plus.launch.exit_cause import SEARCHED_LINES, explaining_lines
 from torchft_plus.launch.host import activity
 from torchft_plus.launch.host.process import ChildProcess
 from torchft_plus.pb import host_pb2 as pb
 from torchft_plus.process import standby
-
-_LINE_CHARS = 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +136,7 @@ class HostIncarnation:
         if child.reap() and rank.link is not None:
             rank.link.close()
         if number not in self._exits and (status := child.exit_status()) is not None:
-            lines = [line[-_LINE_CHARS:] for line in child.last_lines()] if status else []
+            lines = explaining_lines(child.last_lines(SEARCHED_LINES), status) if status else []
             self._exits[number] = pb.RankExit(rank=number, status=status, last_lines=lines)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lighthouse.common.log_file import LogFile
 
-_TAIL_BYTES = 8192
+_TAIL_BYTES = 1 << 15
 _PIPE_BYTES = 1 << 16
 _LOOK_MS = 1_000
 

@@ -1,0 +1,19 @@
+"""Tells the launcher why a rank ends, if no Manager can."""
+
+from __future__ import annotations
+
+import os
+
+from lighthouse.common.events import EventLog
+from torchft_plus.process import standby
+
+
+def report(status: int, reason: str) -> None:
+    """Log the event ``crashed`` if this process is a rank that our launcher has started. Never raises."""
+    replica_id, rank = os.environ.get("REPLICA_ID"), os.environ.get("RANK")
+    # A rank leads its session, unlike the processes that inherit its variables. A standby shares its group's log.
+    is_rank = os.environ.get("TORCHFT_PLUS_LAUNCHED") and os.getsid(0) == os.getpid()
+    if is_rank and replica_id and rank and not standby.is_waiting():
+        events = EventLog.from_environment(f"{replica_id}.{rank}", f"{replica_id}.{rank}")
+        events.emit("crashed", status=status, reason=reason)
+        events.close()
