@@ -37,6 +37,8 @@ class Held:
     head: Head
     digest: str
     published_ms: int
+    first_quorum_id: int = 0
+    """The first quorum of the process that published it. See ``position``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,16 @@ class Offer:
     published_ms: int
     groups: tuple[tuple[str, ...], ...]
     """For each group that has it, the addresses of its ranks."""
+    first_quorum_id: int
+    """The lowest among these groups, so that a group which joins later does not make the version new again."""
+
+
+def position(version: Held | Offer) -> Head:
+    """Return a head whose ``order`` sorts ``version``.
+
+    A run that resumes after a total loss publishes a head of an old quorum, which must follow the steps that were lost.
+    """
+    return Head(version.head.step, max(version.head.quorum_id, version.first_quorum_id))
 
 
 @dataclass(slots=True)
@@ -131,7 +143,7 @@ class WeightsDirectory:
     def newest(
         self, topic: Topic, after: Head | None = None, at_least: int = 0, failed: Container[Source] = ()
     ) -> Offer | None:
-        """Return the newest version after ``after`` for which every part has a source that has not ``failed``.
+        """Return the newest version after the ``position`` ``after`` for which every part has a source that has not ``failed``.
 
         If groups differ at one head, the version of the most groups wins. Their parts are never combined.
         """
@@ -139,7 +151,7 @@ class WeightsDirectory:
         if listing.offers is None:
             listing.offers = _offers(listing.learners.values())
         for offer in listing.offers:
-            if after is not None and offer.head.order <= after.order:
+            if after is not None and position(offer).order <= after.order:
                 break
             # An older quorum's higher step was rolled back, so it cannot satisfy ``at_least``.
             if offer.head.step < at_least:
@@ -212,7 +224,8 @@ def _offers(learners: Iterable[Learner]) -> list[Offer]:
             digests,
             min(ranks[0][1].published_ms for ranks in groups),
             tuple(tuple(address for address, _ in ranks) for ranks in groups),
+            min(ranks[0][1].first_quorum_id for ranks in groups),
         )
         for (head, digests), groups in by_version.items()
     ]
-    return sorted(offers, key=lambda offer: (offer.head.order, len(offer.groups)), reverse=True)
+    return sorted(offers, key=lambda offer: (position(offer).order, len(offer.groups)), reverse=True)

@@ -410,14 +410,16 @@ class WeightsRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., leaving: bool = ..., learner: _Optional[_Union[WeightsLearner, _Mapping]] = ..., reader: _Optional[_Union[WeightsReader, _Mapping]] = ...) -> None: ...
 
 class WeightsHeld(_message.Message):
-    __slots__ = ("head", "digest", "age_ms")
+    __slots__ = ("head", "digest", "age_ms", "first_quorum_id")
     HEAD_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    FIRST_QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     head: Head
     digest: str
     age_ms: int
-    def __init__(self, head: _Optional[_Union[Head, _Mapping]] = ..., digest: _Optional[str] = ..., age_ms: _Optional[int] = ...) -> None: ...
+    first_quorum_id: int
+    def __init__(self, head: _Optional[_Union[Head, _Mapping]] = ..., digest: _Optional[str] = ..., age_ms: _Optional[int] = ..., first_quorum_id: _Optional[int] = ...) -> None: ...
 
 class WeightsLearner(_message.Message):
     __slots__ = ("replica_id", "group_rank", "group_world_size", "parts")
@@ -464,18 +466,20 @@ class WeightsSource(_message.Message):
     def __init__(self, address: _Optional[str] = ..., digest: _Optional[str] = ...) -> None: ...
 
 class WeightsReply(_message.Message):
-    __slots__ = ("head", "age_ms", "digests", "learners", "readers")
+    __slots__ = ("head", "age_ms", "digests", "learners", "readers", "first_quorum_id")
     HEAD_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     DIGESTS_FIELD_NUMBER: _ClassVar[int]
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
     READERS_FIELD_NUMBER: _ClassVar[int]
+    FIRST_QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     head: Head
     age_ms: int
     digests: _containers.RepeatedScalarFieldContainer[str]
     learners: _containers.RepeatedCompositeFieldContainer[WeightsSource]
     readers: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, head: _Optional[_Union[Head, _Mapping]] = ..., age_ms: _Optional[int] = ..., digests: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[_Union[WeightsSource, _Mapping]]] = ..., readers: _Optional[_Iterable[str]] = ...) -> None: ...
+    first_quorum_id: int
+    def __init__(self, head: _Optional[_Union[Head, _Mapping]] = ..., age_ms: _Optional[int] = ..., digests: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[_Union[WeightsSource, _Mapping]]] = ..., readers: _Optional[_Iterable[str]] = ..., first_quorum_id: _Optional[int] = ...) -> None: ...
 
 class ReaderStatus(_message.Message):
     __slots__ = ("worker", "name", "head", "digest", "age_ms", "steps_behind", "silent_ms")

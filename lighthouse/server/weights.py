@@ -12,7 +12,7 @@ import grpc
 from lighthouse.common import wire
 from lighthouse.common.addresses import NAME_RULE, is_address, is_name
 from lighthouse.common.messages import Head
-from lighthouse.core.weights import REPORT_EVERY_MS, Held, Learner, Reader, Topic, WeightsDirectory
+from lighthouse.core.weights import REPORT_EVERY_MS, Held, Learner, Reader, Topic, WeightsDirectory, position
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.guard import Context
 
@@ -54,7 +54,7 @@ class WeightsService:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         if not sent.HasField("query"):
             return b""
-        return (await self._find(topic, request, version and version.head)).SerializeToString()
+        return (await self._find(topic, request, version and position(version))).SerializeToString()
 
     def readers(self, job_id: str) -> list[pb.ReaderStatus]:
         """Return the status of a job's readers."""
@@ -90,6 +90,7 @@ class WeightsService:
             head=pb.Head(**asdict(offer.head)),
             age_ms=now_ms - offer.published_ms,
             digests=offer.digests,
+            first_quorum_id=offer.first_quorum_id,
             learners=[pb.WeightsSource(address=address, digest=digest) for address, digest in learners],
             readers=[] if query.direct else readers,
         )
@@ -107,7 +108,9 @@ def _held(held: pb.WeightsHeld, now_ms: int) -> Held:
         wire.number_in(held.head.quorum_id, "head.quorum_id"),
         held.head.digest and wire.name_in(held.head.digest, "head.digest"),
     )
-    return Held(head, _name(held.digest, "digest"), now_ms - wire.number_in(held.age_ms, "age_ms"))
+    published_ms = now_ms - wire.number_in(held.age_ms, "age_ms")
+    first_quorum_id = wire.number_in(held.first_quorum_id, "first_quorum_id")
+    return Held(head, _name(held.digest, "digest"), published_ms, first_quorum_id)
 
 
 def _learner(request: pb.WeightsRequest, now_ms: int) -> Learner:

@@ -25,7 +25,9 @@ _LEAVE_S = 0.5
 def held(version: Version, published_s: float) -> pb.WeightsHeld:
     """Return the report of a version that was published at a monotonic time."""
     age_ms = round(1000 * (time.monotonic() - published_s))
-    return pb.WeightsHeld(head=pb.Head(**asdict(version.head)), digest=version.digest, age_ms=age_ms)
+    head = pb.Head(**asdict(version.head))
+    first = version._first_quorum_id  # pyright: ignore[reportPrivateUsage]
+    return pb.WeightsHeld(head=head, digest=version.digest, age_ms=age_ms, first_quorum_id=first)
 
 
 class Link:

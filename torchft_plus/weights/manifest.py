@@ -32,9 +32,11 @@ class Version:
     """One publication of a set of weights."""
 
     head: Head
-    """The committed step, with the quorum that committed it. ``head.order`` sorts versions."""
+    """The committed step, with the quorum that committed it."""
     digest: str
     """A hash of the names, layout and values."""
+    _first_quorum_id: int = field(default=0, compare=False, repr=False)
+    """The first quorum of its publisher, by which the Lighthouse orders a version that follows a total loss."""
 
     @property
     def step(self) -> int:

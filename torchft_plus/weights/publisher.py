@@ -59,6 +59,7 @@ class Publisher:
         learner: Learner,
         committed: Callable[[], Head | None],
         before_step: Callable[[], Iterable[tuple[torch.Tensor, torch.Tensor]]] = tuple,
+        first_quorum_id: Callable[[], int] = int,
     ) -> None:
         if not (type(name) is str and is_name(name)):
             raise ValueError(f"the name of published weights is {name!r:.60}: give {NAME_RULE}")
@@ -73,6 +74,7 @@ class Publisher:
         self._every, self._learner, self._committed = every, learner, committed
         self._before_step = before_step
         """Returns the buffers that the running step may have changed, each with its committed value."""
+        self._first_quorum_id = first_quorum_id
         self._head: Head | None = None
         self._postponed = False
         self._copies: tuple[_Copy, ...] = ()
@@ -162,7 +164,8 @@ class Publisher:
         manifest = replace(layout, checksums=checksums)
         encoded = manifest.to_bytes()
         part = Part(digest_of(encoded), encoded, manifest, memory)
-        self._keep((*self._copies, _Copy(Version(head, part.digest), published_s, part)))
+        version = Version(head, part.digest, self._first_quorum_id())
+        self._keep((*self._copies, _Copy(version, published_s, part)))
         self._link.report_now()
 
     def _keep(self, copies: tuple[_Copy, ...]) -> None:

@@ -329,7 +329,8 @@ class WeightReader:
         finally:
             download.close()
         self.received_bytes = download.received_bytes
-        return _Staged(Version(head, version_digest(reply.digests)), published_s, tensors, self._parts)
+        version = Version(head, version_digest(reply.digests), reply.first_quorum_id)
+        return _Staged(version, published_s, tensors, self._parts)
 
     def _allocate(self, encoded: dict[str, bytes], manifests: dict[str, Manifest]) -> dict[str, Part]:
         """Return the parts to download into. A repeated attempt keeps the pieces that it has."""

@@ -29,6 +29,8 @@ class Publishing:
         """The step of the state that this group last received from others, or of the skipped steps after it."""
         self._begun_at: Head | None = None
         """The head at which the last step began."""
+        self._first_quorum_id = 0
+        """The quorum in which this process began its first step; the same on all ranks. 0 until then."""
 
     def add(self, name: str, source: Tensors, every: int | None, dtype: torch.dtype | None) -> Publisher:
         """See ``Manager.publish``."""
@@ -45,7 +47,14 @@ class Publishing:
             settings.security,
         )
         self._publishers[name] = Publisher(
-            name, source, every, dtype, learner, self._committed, self._before_step
+            name,
+            source,
+            every,
+            dtype,
+            learner,
+            self._committed,
+            self._before_step,
+            lambda: self._first_quorum_id,
         )
         return self._publishers[name]
 
@@ -64,6 +73,8 @@ class Publishing:
 
     def step_begins(self, skipped: bool) -> None:
         """Publish what is due. ``skipped`` means that the last step had no update."""
+        if not self._first_quorum_id and (quorum := self._runtime.loop.core.quorum) is not None:
+            self._first_quorum_id = quorum.quorum_id
         if skipped and self._caught_up_step == self._runtime.loop.core.head.step - 1:
             self.caught_up()
         self._begun_at = None
