@@ -15,7 +15,7 @@ from lighthouse.common import exit_status
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
-from torchft_plus.titan.check import check_layout
+from torchft_plus.titan.check import check_checkpoint_folder, check_layout
 from torchft_plus.titan.config import TitanConfig, read
 from torchft_plus.titan.setup_errors import SetupError
 
@@ -60,6 +60,7 @@ def _read(arguments: Sequence[str]) -> tuple[TitanConfig, tuple[int, int]]:
             raise ConfigError(f"{variable} is not set: start this module with torchrun.")
     config = complete(config, version)
     check_layout(config, version, int(os.environ["WORLD_SIZE"]))
+    check_checkpoint_folder(config, version)
     return config, version
 
 

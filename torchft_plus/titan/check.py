@@ -13,6 +13,7 @@ from unittest import mock
 
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.strict_table import override_value, parse_overrides, respell
+from torchft_plus.config.urls import protocol_problem
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import TitanConfig, read, share_batch
@@ -50,6 +51,7 @@ def check_run(
     with mock.patch.object(sys, "path", folders):
         config = complete(config, version)
         check_layout(config, version, run.launch.ranks_per_replica if run.has_launch else None)
+        check_checkpoint_folder(config, version, elsewhere)
         if thorough:
             load_adapter(version).settings(config)
     if not elsewhere:
@@ -128,6 +130,23 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
             f"{'validator' if config.function else 'validation'}.steps is -1 (the whole dataset), which torchtitan 0.4"
             " cannot validate with several data-parallel ranks in a group: set a positive number of steps."
         )
+
+
+def check_checkpoint_folder(config: TitanConfig, version: tuple[int, int], elsewhere: bool = False) -> None:
+    """Raise ConfigError if checkpoints go to a URL that torchtitan cannot open. ``elsewhere`` is as in ``check_run``."""
+    table: dict[str, Any] = config.tables.get("checkpoint", {})
+    key, folder = "checkpoint.folder", str(table.get("folder", "checkpoint"))
+    if "://" not in folder and not os.path.isabs(folder):
+        key, folder = "job.dump_folder", str(config.tables.get("job", {}).get("dump_folder", ""))
+    if not table.get("enable") or "://" not in folder:
+        return
+    if version < (0, 3):
+        raise ConfigError(
+            f"{key} is a URL, but torchtitan 0.2 finds checkpoints only on a disk: give a path, or use torchtitan"
+            " 0.3 or newer."
+        )
+    if not elsewhere and (problem := protocol_problem(folder)):
+        raise ConfigError(f"{key} {problem}.")
 
 
 def _check_files(config: TitanConfig) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import shutil
 import time
 from concurrent.futures import Future
 from typing import Any
@@ -10,7 +12,10 @@ from typing import Any
 from fsspec.core import url_to_fs
 from torch.distributed.checkpoint.stateful import Stateful
 
-_MARKS = (".metadata", "model.safetensors.index.json")
+from torchft_plus.manager.job.storage import RemoteStorage
+
+_EXPORT_MARK = "model.safetensors.index.json"
+_MARKS = (".metadata", _EXPORT_MARK)
 """A checkpoint is complete once it has one of these files."""
 
 
@@ -67,12 +72,26 @@ class StockCheckpoints:
 
     def complete_steps(self) -> list[int]:
         files, folder = url_to_fs(self.folder)
-        paths: list[str] = files.ls(folder, detail=False) if files.isdir(folder) else []
-        steps = {int(match[1]) for path in paths if (match := re.search(r"/step-(\d+)/?$", path))}
+        # Unlike torchtitan's listing, this raises if the storage cannot be reached, so that no run starts over.
+        names = RemoteStorage(files).names(folder)
+        steps = {int(match[1]) for name in names if (match := re.fullmatch(r"step-(\d+)", name))}
         return sorted((step for step in steps if self._is_complete(self.path_of(step))), reverse=True)
 
     def path_of(self, step: int) -> str:
         return self._checkpointer._create_checkpoint_id(step)
+
+    def is_export(self, step: int) -> bool:
+        files, folder = url_to_fs(self.path_of(step))
+        return files.isfile(f"{folder}/{_EXPORT_MARK}")
+
+    def remove(self, step: int) -> None:
+        if "://" not in (path := self.path_of(step)):
+            shutil.rmtree(path, ignore_errors=True)
+            return
+        with contextlib.suppress(Exception):  # Each library behind fsspec has its own exceptions.
+            files, folder = url_to_fs(path)
+            files.invalidate_cache()
+            files.rm(folder, recursive=True)
 
     def is_due(self, step: int, last_step: bool) -> bool:
         return self._checkpointer._should_save(step, last_step)
@@ -91,6 +110,7 @@ class StockCheckpoints:
 
     def save(self, step: int, last_step: bool) -> bool:
         self._saving = step
+        url_to_fs(self.folder)[0].invalidate_cache()  # Other groups may have written since.
         return bool(self._save(step, last_step=last_step))
 
     def upload(self, *, forget: bool = False) -> Future[Any] | None:

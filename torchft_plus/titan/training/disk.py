@@ -6,7 +6,6 @@ import contextlib
 import json
 import logging
 import os
-import shutil
 from collections.abc import Callable
 from typing import Any
 
@@ -71,7 +70,7 @@ class Disk:
         try:
             newest_usable(
                 steps,
-                lambda one: self._load(one, port.path_of(one)),
+                lambda one: self._load(port, one),
                 self.warnings.append,
                 describe=port.path_of,
             )
@@ -79,8 +78,9 @@ class Disk:
             raise ConfigError(f"{error}: restore one, or set another checkpoint.folder.") from error
         return True
 
-    def _load(self, step: int, path: str) -> None:
+    def _load(self, port: CheckpointPort, step: int) -> None:
         """torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results."""
+        path = port.path_of(step)
         try:
             self._checkpoints.load(step)
         except FormatError as error:
@@ -88,7 +88,7 @@ class Disk:
         except CheckpointException as error:
             if _is_mismatch(error) and (advice := other_version_advice(path)):
                 raise ConfigError(f"training cannot resume from {path}: {advice}") from error
-            if _is_mismatch(error) or os.path.exists(f"{path}/model.safetensors.index.json"):
+            if _is_mismatch(error) or port.is_export(step):
                 raise ConfigError(
                     f"training cannot resume from {path} ({cause_of(error)}). That checkpoint is from another model,"
                     " optimizer or torchtitan version, or holds only weights because of"
@@ -109,7 +109,7 @@ class Disk:
             last=last_step,
             every_group=every_group,
             # A partial checkpoint would use disk space and count among the newest ones that are kept.
-            discard=lambda: shutil.rmtree(port.path_of(step), ignore_errors=True),
+            discard=lambda: port.remove(step),
         ) as save:
             if save.is_writer_group:
                 self._await_upload(port)

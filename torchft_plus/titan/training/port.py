@@ -61,6 +61,14 @@ class CheckpointPort(Protocol):
         """Return the folder of a step's checkpoint."""
         ...
 
+    def is_export(self, step: int) -> bool:
+        """Return whether a step's folder holds weights in Hugging Face's format."""
+        ...
+
+    def remove(self, step: int) -> None:
+        """Remove what there is of a step's checkpoint, as far as the storage allows."""
+        ...
+
     def is_due(self, step: int, last_step: bool) -> bool:
         """Return whether the configuration asks for a checkpoint of this step."""
         ...
