@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import io
 import threading
 
 import pytest
+import safetensors.torch
 import torch
 from fake_cuda.control import Fake, eventually
 from rank_processes import Rank, run_ranks
 
 from lighthouse.common.messages import Head
-from torchft_plus.device.threads import note_training_thread
+from torchft_plus.device.threads import become_helper, note_training_thread
+from torchft_plus.manager.job.contents import copied_contents
+from torchft_plus.manager.job.files import write_file
 from torchft_plus.state import CatchUp, StateError, StateRegistry, StateServer, fetch_state
 from torchft_plus.state.model.copies import written
 from torchft_plus.state.model.manifest import PIECE_BYTES
@@ -64,6 +68,31 @@ def _donate(rank: Rank, memory_mb: int, ahead: bool) -> int:
 )
 def test_a_version_stays_on_the_device_only_with_headroom(memory_mb: int, ahead: bool, added_mb: int) -> None:
     assert run_ranks(_donate, 1, memory_mb, ahead) == [added_mb]
+
+
+@torch.no_grad()
+def _save_a_copy(rank: Rank, memory_mb: int) -> int:
+    fake = Fake()
+    fake["memory_mb"], fake["jitter_us"] = memory_mb, 2_000
+    registry, model = _replica(1.0)
+    torch.empty(180 * MB, dtype=torch.uint8, device="cuda")  # A forward, whose memory the allocator keeps.
+    before, file = torch.cuda.memory_allocated(), io.BytesIO()
+    torch._foreach_add_(list(model), 1)
+    contents = copied_contents(registry, HEAD)
+    added = torch.cuda.memory_allocated() - before
+    writer = threading.Thread(target=lambda: (become_helper("state"), write_file(contents, file)))
+    writer.start()
+    torch._foreach_add_(list(model), 1)
+    writer.join(60)
+    assert (fake["violations"], fake["helper_launches_on_default_stream"]) == (0, 0)
+    saved = safetensors.torch.load(file.getvalue())
+    assert len(saved) == 4 and all(torch.equal(one, torch.arange(3 * MB) + 1.0) for one in saved.values())
+    return added // MB
+
+
+@pytest.mark.parametrize(("memory_mb", "added_mb"), [(260, 0), (4_000, 48)])
+def test_a_checkpoint_in_the_background_holds_the_state_of_its_step(memory_mb: int, added_mb: int) -> None:
+    assert run_ranks(_save_a_copy, 1, memory_mb) == [added_mb]
 
 
 def _pipeline(rank: Rank) -> None:

@@ -157,6 +157,16 @@ def test_shutdown_raises_if_no_group_can_write_the_last_checkpoint(tmp_path, dis
     assert ["last save is missing" in str(result) for result in results].count(True) == 1
 
 
+def test_a_save_after_shutdown_is_written_at_once_or_raises(tmp_path, disk):
+    with lone_job() as job:
+        job.train(3, tmp_path)
+    job.manager.save_checkpoint(tmp_path, background=True)
+    assert file_of(tmp_path, 3).exists()
+    disk.on_write = fail(FULL, [3])
+    with pytest.raises(OSError, match="No space left"):
+        job.manager.save_checkpoint(tmp_path)
+
+
 def test_a_run_that_resumes_from_its_last_step_still_writes_its_output(saved, tmp_path):
     before = file_of(saved, 6).stat().st_ino
     with lone_job() as job:

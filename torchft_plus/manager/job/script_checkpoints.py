@@ -80,6 +80,7 @@ class ScriptCheckpoints(StepObserver):
         self._damaged: set[str] = set()
         self._is_first = True
         """This process has neither found a checkpoint nor been asked for one."""
+        self._closed = False
         self._uploads = 0
         self._upload: Future[None] | None = None
         """The last write in the background. Invariant: all earlier ones have ended."""
@@ -101,6 +102,8 @@ class ScriptCheckpoints(StepObserver):
             raise ValueError(
                 "strict=True needs background=False, because a write in the background fails after the call has returned"
             )
+        if self._closed:  # Nothing waits for the write any more, and no other group can take it over.
+            strict, background = True, False
         order = _Order(
             RankFolder(folder, self._job.settings.group_rank), keep, every_group, strict, background
         )
@@ -124,6 +127,9 @@ class ScriptCheckpoints(StepObserver):
         for order in orders if core.head == head and not (core.catching_up or core.ended) else ():
             if order.folder.path(head) != path:
                 self._save(order, last=True)
+
+    def close(self, wait: bool) -> None:
+        self._closed = True
 
     def _save(self, order: _Order, last: bool) -> None:
         is_first, self._is_first = self._is_first, False
@@ -155,19 +161,18 @@ class ScriptCheckpoints(StepObserver):
                     raise
                 return
             try:
-                save.background = self._store_in_background(order, copied_contents(state, head))
+                contents, is_copy = copied_contents(state, head), True
             except (MemoryError, RuntimeError) as error:  # torch's allocator raises RuntimeError.
                 logger.warning("training waits for this save, because the state cannot be copied: %s", error)
-                save.background = self._store_in_background(order, live_contents(state, head))
-                save.background.result(self._job.settings.busy_timeout_ms / 1000)
+                contents, is_copy = live_contents(state, head), False
+            save.background = self._upload = self._start_upload(order, contents, is_copy)
 
     def _await_upload(self) -> None:
         """Wait for the last write in the background, so that there is at most one copy of the state."""
         if self._upload is not None:
             self._job.checkpoints.await_background()
-            with contextlib.suppress(
-                TimeoutError
-            ):  # A save that failed on another rank may still run on this one.
+            # A save that has failed on another rank may still run on this one.
+            with contextlib.suppress(TimeoutError):
                 self._upload.exception(self._runtime.timeouts.current.timeout_ms / 1000)
             if not all(self._job.exchange(self._upload.done())):
                 raise OSError("an earlier save in the background has not ended within busy_timeout_ms")
@@ -176,18 +181,17 @@ class ScriptCheckpoints(StepObserver):
     def _store(self, order: _Order, contents: Contents, exchange: Exchange) -> None:
         folder_save.save(order.folder, contents, exchange, order.keep, self._spared, self._damaged)
 
-    def _store_in_background(self, order: _Order, contents: Contents) -> Future[None]:
+    def _start_upload(self, order: _Order, contents: Contents, is_copy: bool) -> Future[None]:
+        """Write a copy on a new thread, and live tensors on this one. The ranks may differ in which they have."""
         self._uploads += 1
-        exchange, future, held = (
-            GroupExchange(self._runtime, f"save {self._uploads}"),
-            Future[None](),
-            [contents],
-        )
+        exchange, future = GroupExchange(self._runtime, f"save {self._uploads}"), Future[None]()
+        held = [contents]  # The thread takes it out, so that the copy is freed before the future ends.
 
         def run() -> None:
             failure = None
             try:
-                become_helper("state")
+                if is_copy:
+                    become_helper("state")
                 self._store(order, held.pop(), exchange)
             except Exception as error:  # noqa: BLE001 - the future reports it
                 failure = _without_frames(error)
@@ -199,8 +203,10 @@ class ScriptCheckpoints(StepObserver):
             else:
                 future.set_exception(failure)
 
-        threading.Thread(target=run, name="checkpoint-writer", daemon=True).start()
-        self._upload = future
+        if is_copy:
+            threading.Thread(target=run, name="checkpoint-writer", daemon=True).start()
+        else:
+            run()
         return future
 
     # --- loading ---
