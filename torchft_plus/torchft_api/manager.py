@@ -167,9 +167,7 @@ class Manager(NativeManager):
         self.training_loop = TrainingLoop(self, self._start_step, self._runtime.recorded, max_retries)
         self.script_state = ScriptState(self, self.training_loop.models)
         self._outside = OutsideReductions(self, settings.group_rank)
-        declared = self.script_state.declared
-        vars(self.ranks).update(add_model=declared.add_model, never_average=declared.unaveraged.extend)
-        ranks = ScriptRanks(self, declared)
+        ranks = ScriptRanks(self, self.script_state.declared)
         self._checkpoints = ScriptCheckpoints(self._job, self._runtime, lambda: self.last_outcome)
         self._observe(
             chosen,
