@@ -200,7 +200,7 @@ class Board:
 
 
 def _training(view: JobView | None, head: Head) -> dict[str, int]:
-    """Return the step of each connected group that may hold ``head``. A restarted one that is still fetching does not."""
+    """Return the step of each connected group that may hold ``head``. A restarted one that is behind does not."""
     if view is None:
         return {}
     quorum = view.quorum
@@ -212,7 +212,7 @@ def _training(view: JobView | None, head: Head) -> dict[str, int]:
         if peer.connected
         and peer.state != "lost"
         and peer.position is not None
-        and (peer.position.in_sync or peer.process in holders)
+        and (peer.process in holders or (peer.position.in_sync and peer.position.progress.step >= head.step))
     }
 
 

@@ -87,6 +87,14 @@ def test_a_writer_that_is_still_in_the_quorum_is_awaited_but_not_its_restarted_p
     assert groups.save("b").verdict is verdict
 
 
+def test_a_restarted_writer_that_has_loaded_an_older_checkpoint_is_not_awaited():
+    groups = Groups()
+    groups.training("a", step=HEAD.step - 1, incarnation="2")
+    groups.save("b")
+    groups.now_ms += GONE_MS
+    assert groups.save("b").verdict is Verdict.WRITE
+
+
 def test_a_group_that_leaves_early_does_not_wait_for_a_writer_that_trains_on():
     groups = Groups()
     groups.training("a", step=HEAD.step + 1)
