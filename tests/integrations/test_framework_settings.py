@@ -1,6 +1,5 @@
-"""Unsupported settings are refused by name before the first step, and checkpoints are chosen safely."""
+"""Unsupported settings are refused by name before the first step."""
 
-import json
 import logging
 
 import accelerate
@@ -72,17 +71,9 @@ def test_the_mixin_must_come_first_and_does_not_split_the_completions_of_a_promp
         trainer.train()
 
 
-def test_trainer_skips_an_incomplete_checkpoint_and_refuses_one_without_a_position(manager, tmp_path):
-    trainer = make_trainer(manager, tmp_path, save_steps=1)
-    trainer.train(resume_from_checkpoint=True)
-    first, second = tmp_path / "checkpoint-1", tmp_path / "checkpoint-2"
-    assert json.loads((second / "torchft_plus.json").read_text())["step"] == 2
-    assert trainer._find_checkpoint(True) == str(second)
-    (second / "trainer_state.json").write_text('{"epoch": ')
-    assert trainer._find_checkpoint(True) == trainer._find_checkpoint(second) == str(first)
-    (first / "torchft_plus.json").unlink()
-    with pytest.raises(SettingsError, match="no data position"):
-        trainer._find_checkpoint(True)
+def test_trainer_refuses_a_second_train(manager, tmp_path):
+    trainer = make_trainer(manager, tmp_path)
+    trainer.train()
     with pytest.raises(SettingsError, match="second call of train"):
         trainer.train()
 

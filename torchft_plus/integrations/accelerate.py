@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import functools
-import json
 import logging
 import os
-import shutil
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -21,17 +19,25 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import RandomSampler
 
 from torchft_plus.data.epoch_loader import EpochDataLoader
-from torchft_plus.integrations.job import PROGRESS_FILE, Job
-from torchft_plus.integrations.sharding import plain_optimizers
+from torchft_plus.integrations import checkpoint_folder
+from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
+from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.sharding import failing_together, plain_optimizers
+from torchft_plus.integrations.staging import Staging, files_in, local_path, move_files, remove
 from torchft_plus.integrations.step_counter import StepCounterGuard
+from torchft_plus.integrations.storage import unchanged
 from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.manager.job.checkpoints import RunningSave
+from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.manager import Manager
 
 logger = logging.getLogger(__name__)
 
 _Accelerator: Any = accelerate.Accelerator
+_PREFIX = "checkpoint_"
 _REGISTERED_ANYWAY = (LRScheduler, AcceleratedScheduler, torch.optim.Optimizer, DistributedDataParallel)
 
 
@@ -72,6 +78,8 @@ class Accelerator(_Accelerator):
                 "comm_hook": self.ddp_handler and self.ddp_handler.comm_hook != "no",
             }
         )
+        if self.project_dir is not None:
+            local_path(self.project_dir, "project_dir")
         self._job = Job(manager)
         self._guard = StepCounterGuard(self._job.manager)
         self._guard.knows_step = manager is not None
@@ -270,9 +278,10 @@ class Accelerator(_Accelerator):
         return triggered
 
     def end_training(self) -> None:
-        """Leave the run, and finish the trackers.
+        """Leave the run, and finish the trackers. If the writer has not completed the last step's saves, another group does.
 
         Raises:
+            OSError: such a save has failed in every group.
             GracefulExit: training ended before this group had caught up.
             UnsupportedLoopError: a counter of the script ended the loop, and was wrong after a restart.
         """
@@ -287,6 +296,22 @@ class Accelerator(_Accelerator):
             self._guard.refuse_wrong_count()
 
     # --- one writer ---
+
+    def wait_for_everyone(self) -> None:
+        """Wait for the ranks of this group and, outside the loop over the training batches, for the main process."""
+        if self._job_wide:
+            self._job.barrier(between_steps=self._loader is None or not self._loader.iterating)
+        super().wait_for_everyone()
+
+    @contextmanager
+    def main_process_first(self) -> Generator[None]:
+        """Let the job's main process run the block before the other processes."""
+        is_main = self.is_main_process
+        if not is_main:
+            self.wait_for_everyone()
+        yield
+        if is_main:
+            self.wait_for_everyone()
 
     def print(self, *args: Any, **kwargs: Any) -> None:
         """Print on the writer."""
@@ -328,72 +353,141 @@ class Accelerator(_Accelerator):
         else:
             self._start_trackers()
 
-    def save(self, *args: Any, **kwargs: Any) -> None:
-        """Save an object if this is the writer group."""
-        if self._job.manager.is_writer_group():
-            super().save(*args, **kwargs)
+    # --- saving and loading ---
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
+    def save(self, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
+        """Save an object if this is the writer group."""
+        write = functools.partial(super().save, obj, f, *args, **kwargs)
+        if isinstance(f, str | os.PathLike) and not self._job.storage.active:
+            self._save_output(local_path(f, "the path of accelerator.save()"), write, local=True)
+        elif self._job.storage.active or self._job.manager.is_writer_group():
+            write()
+
+    def save_model(self, model: Any, save_directory: Any, *args: Any, **kwargs: Any) -> None:
         """Save a model without its wrapper, if this is the writer group."""
-        if self._job.manager.is_writer_group():
-            super().save_model(*args, **kwargs)
+        write = functools.partial(super().save_model, model, save_directory, *args, **kwargs)
+        self._save_output(local_path(save_directory, "save_directory"), write, local=not self.is_fsdp2)
+
+    def _save_output(self, path: Path, write: Callable[[], object], local: bool) -> None:
+        def write_output(save: RunningSave) -> None:
+            save.resumable = False
+            write()
+
+        self._job.storage.save(path, write_output, last=None, local=local)
 
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Save the job with its step and data position. Call it on every rank; only the writer group writes.
+        """Save the job with its step and data position. Only the writer group writes, and a failed write is reported.
 
-        With ``automatic_checkpoint_naming``, checkpoints are numbered by step.
+        With ``automatic_checkpoint_naming``, checkpoints are numbered by step. With FSDP2, call it on every rank.
+
+        Returns:
+            The folder if this group has written it, or else None.
         """
-        manager, project = self._job.manager, self.project_configuration
-        if not manager.is_writer_group():
-            return None
-        with manager.busy("saving"):
-            if project.automatic_checkpoint_naming:
-                project.iteration = manager.current_step()
-                output_dir = Path(self.project_dir, "checkpoints", f"checkpoint_{project.iteration}")
-                if manager.is_writer():
-                    shutil.rmtree(output_dir, ignore_errors=True)
-            progress = Path(output_dir, PROGRESS_FILE)  # Written last, it marks the checkpoint as complete.
-            if manager.is_writer():
-                progress.unlink(missing_ok=True)
-            self.wait_for_everyone()
-            with self._within_group(), plain_optimizers(self):
-                location = super().save_state(output_dir, *args, **kwargs)
-            self.wait_for_everyone()
-            if manager.is_writer():
-                progress.with_suffix(".tmp").write_text(json.dumps(manager.progress()))
-                progress.with_suffix(".tmp").replace(progress)
-        manager.disk_saved(manager.last_commit())
-        return location
+        project, storage = self.project_configuration, self._job.storage
+        limit = None
+        if project.automatic_checkpoint_naming:
+            project.iteration, limit = self._job.manager.current_step(), project.total_limit
+            output_dir = Path(self.project_dir, "checkpoints", f"{_PREFIX}{project.iteration}")
+        target = local_path(output_dir, "the folder of save_state()")
+        staging = storage.staging(target)
+
+        def write_files(folder: Path) -> None:
+            with self._within_group(), plain_optimizers(self), self._plain_naming():
+                super(Accelerator, self).save_state(str(folder), *args, **kwargs)
+
+        def write(save: RunningSave) -> None:
+            if self.is_fsdp2:
+                staging.path = Path(self._job.services.exchange(str(staging.path))[0])
+                with storage.together(), failing_together(storage, accelerate.accelerator):
+                    write_files(staging.path)
+            elif save.is_writer:
+                write_files(staging.path)
+            else:
+                self._add_files_of_rank(staging, write_files, save.progress)
+            if save.is_writer:
+                checkpoint_folder.write_progress(staging.path, save.progress)
+                staging.commit(staging.path)
+                for old in checkpoint_folder.surplus(target, _PREFIX, limit):
+                    staging.delete(old)
+
+        options = (
+            {"misuse": "With FSDP2, call save_state on every rank"} if self.is_fsdp2 else {"local": True}
+        )
+        return target if storage.save(target, write, last=None, discard=staging.discard, **options) else None
+
+    def _add_files_of_rank(
+        self, staging: Staging, write_files: Callable[[Path], None], progress: dict[str, Any]
+    ) -> None:
+        """Add this rank's random state, before or after rank 0's commit. Rank 0 cannot know whether other ranks save too."""
+        own = staging.of_rank(self.state.process_index)
+        try:
+            write_files(own)
+            names = files_in(own)
+            if not checkpoint_folder.holds_progress(staging.target, progress):
+                move_files(own, staging.path, names)
+            if checkpoint_folder.holds_progress(staging.target, progress):
+                for source in (staging.path, own):
+                    move_files(source, staging.target, names)
+        finally:
+            remove(own)
+
+    @contextmanager
+    def _plain_naming(self) -> Generator[None]:
+        """Keep Accelerate from naming the folder, and from pruning before it writes."""
+        project = self.project_configuration
+        before, project.automatic_checkpoint_naming = project.automatic_checkpoint_naming, False
+        try:
+            yield
+        finally:
+            project.automatic_checkpoint_naming = before
 
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Resume the job, after ``prepare`` and before the first step.
 
-        Without ``input_dir``, load the newest complete checkpoint of ``automatic_checkpoint_naming``, if there is one.
+        Without ``input_dir``, load the newest intact checkpoint of ``automatic_checkpoint_naming``, if there is one. A
+        restarted group that cannot load a checkpoint gets the state from the other groups instead.
 
         Raises:
             SettingsError: ``input_dir`` is incomplete, or was not written by this class.
+            StateError: ``input_dir``, or else every checkpoint, is damaged.
         """
-        manager = self._job.manager
-        if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
-            files = Path(self.project_dir, "checkpoints").glob(f"checkpoint_*/{PROGRESS_FILE}")
-            newest = max(files, key=lambda one: int(one.parent.name.rpartition("_")[2]), default=None)
-            input_dir = manager.ranks.exchange("resume", newest and str(newest.parent))[0]
-            if input_dir is None:
-                return
-        if input_dir is None or not (progress := Path(input_dir, PROGRESS_FILE).expanduser()).exists():
-            raise SettingsError(
-                f"{input_dir} is not a complete checkpoint of torchft_plus's Accelerator, because it has no "
-                f"{PROGRESS_FILE}: load an earlier one, or load only the weights"
+        manager, seed, loaded = self._job.manager, torch.initial_seed(), {}
+        if input_dir is not None:
+            parent, named = None, [local_path(input_dir, "the folder of load_state()").expanduser()]
+        elif self.project_configuration.automatic_checkpoint_naming:
+            parent, named = Path(self.project_dir, "checkpoints"), []
+        else:
+            raise SettingsError("load_state() needs a folder, or automatic_checkpoint_naming")
+
+        def find() -> list[Path]:
+            return named if parent is None else list(checkpoint_folder.numbered(parent, _PREFIX).values())
+
+        def load(folder: str) -> None:
+            with unchanged(Path(folder), PROGRESS_FILE):
+                with self._job.storage.together(is_failure):  # With FSDP2, loading is a collective.
+                    if named and not Path(folder, PROGRESS_FILE).exists():
+                        raise SettingsError(
+                            f"{folder} is not a complete checkpoint of torchft_plus's Accelerator, because it has no "
+                            f"{PROGRESS_FILE}: load an earlier one, or load only the weights"
+                        )
+                    loaded["progress"] = checkpoint_folder.read_progress(Path(folder))
+                with self._within_group(), plain_optimizers(self):
+                    super(Accelerator, self).load_state(folder, *args, **kwargs)
+
+        if manager.started or self._job.services.finished:
+            raise ManagerError(
+                "load_state() was called after the first step: call it before training starts, or load only the weights"
             )
-        manager.load_progress(json.loads(progress.read_text()))
-        self._guard.counted = manager.current_step()
-        seed = torch.initial_seed()
-        with self._within_group(), plain_optimizers(self):
-            super().load_state(input_dir, *args, **kwargs)
-        if torch.initial_seed() != seed:
+        if (folder := self._job.storage.resume(find, load, parent)) is not None:
+            manager.load_progress(loaded["progress"])
+            self._guard.counted = manager.current_step()
+        has_own_random_state = (
+            folder and Path(folder, f"random_states_{self.state.process_index}.pkl").exists()
+        )
+        if torch.initial_seed() != seed or (folder and not has_own_random_state):
             # The checkpoint has the generators of one group. Groups that were seeded differently must stay different.
             set_seed(xxhash.xxh32_intdigest(f"{seed} {manager.current_step()}".encode()))
-        if (loader := self._job.loader) is not None:
+        if folder and (loader := self._job.loader) is not None:
             loader.set_epoch(loader.epoch)
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
@@ -419,17 +513,25 @@ class TrainingLoader:
         self.total_dataset_length = len(loader.dataset)
         self.in_use = False
         """Whether the script has drawn a batch, and has not reached the end of that epoch."""
+        self.iterating = False
+        """Like ``in_use``, but also False once the script has left the loop with ``break``."""
 
     def __len__(self) -> int:
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
         self._guard.refuse_to_continue()
-        for batch in self._job.batches():
-            self.in_use = True
-            yield batch if self._device is None else send_to_device(batch, self._device, self._non_blocking)
-            if self._guard.finished:
-                break
+        self._job.services.pass_barriers()
+        try:
+            for batch in self._job.batches():
+                self.in_use = self.iterating = True
+                yield (
+                    batch if self._device is None else send_to_device(batch, self._device, self._non_blocking)
+                )
+                if self._guard.finished:
+                    break
+        finally:
+            self.iterating = False
         self.in_use = False
 
     def __getattr__(self, name: str) -> Any:

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 
 from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.integrations.sharding import ShardedModel
+from torchft_plus.integrations.storage import Storage
 from torchft_plus.integrations.support import refuse
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
@@ -27,9 +28,9 @@ from torchft_plus.torchft_api.optim import Optimizer
 
 logger = logging.getLogger(__name__)
 
-PROGRESS_FILE = "torchft_plus.json"
-"""Holds ``Manager.progress()`` in a checkpoint folder."""
 _STOP, _DECISIONS = "stop", "decisions"
+_trained: dict[tuple[str, str], object] = {}
+"""For each Lighthouse and job id, the token of the ``Job`` that has trained there with a Manager of its own making."""
 
 
 class Job:
@@ -47,6 +48,9 @@ class Job:
 
     def __init__(self, manager: Manager | None) -> None:
         self.manager = manager or Manager()
+        self.services, self.storage = job_of(self.manager), Storage(self.manager)
+        self.services.attend()
+        self._owns_manager, self._token = manager is None, object()
         self.models: list[DistributedDataParallel] = []
         self.loader: EpochDataLoader | None = None
         self.stopping = False
@@ -179,20 +183,40 @@ class Job:
         if (offered or not was_up_to_date) and self._decisions != "null":
             self._set_decisions(json.loads(self._decisions))
 
+    def barrier(self, between_steps: bool = False) -> None:
+        """Call in a barrier of the framework. See ``JobServices.barrier``."""
+        if not self.storage.active:
+            self.services.barrier(between_steps and not self.manager.in_step)
+
     def finish(self) -> None:
-        """Leave the run.
+        """Leave the quorum. The group still takes part in barriers and last saves.
 
         Raises:
+            OSError: a save of the last step has failed in every group.
             GracefulExit: training ended before this group had caught up, so the script must not use its weights.
         """
         complete, self.finished = self.holds_state, True
-        self.manager.shutdown()
         if not complete:
+            self.manager.shutdown()
             logger.warning("training ended before this group had caught up, so it exits without a model")
             raise GracefulExit
+        self.services.finish()
+
+    def _refuse_second_training(self) -> None:
+        """Without this, a group that is ahead would join the others' first training, and fetch that model."""
+        settings = self.services.settings
+        if (
+            self._owns_manager
+            and _trained.setdefault((settings.lighthouse_address, settings.job_id), self._token)
+            is not self._token
+        ):
+            raise SettingsError(
+                "this script trains a second model in the same job: start each training as a run of its own"
+            )
 
     def _prepare_step(self) -> None:
         if not self.manager.started:
+            self._refuse_second_training()
             # A group that is catching up cannot compute the metric, and would use another learning rate.
             by_metric = [
                 type(one).__name__

@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 import csv
-import shutil
+import os
 import signal
-from collections.abc import Iterator
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+from fsspec.core import url_to_fs
+from fsspec.implementations.local import LocalFileSystem
 from lightning.fabric.utilities.rank_zero import rank_zero_only
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.loggers.utilities import _log_hyperparams  # pyright: ignore[reportPrivateUsage]
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
+from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.staging import local_path
+from torchft_plus.integrations.storage import unchanged
 from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.torchft_api.manager import Manager
 
@@ -45,7 +54,7 @@ _Base: Any = object
 
 
 class _FaultTolerant(_Base):
-    """What the strategies have in common. A subclass wraps the model, and loads the job's progress."""
+    """What the strategies have in common. A subclass wraps the model."""
 
     def __init__(self, manager: Manager | None, **kwargs: Any) -> None:
         check_version("lightning")
@@ -56,6 +65,12 @@ class _FaultTolerant(_Base):
         self._job: Any = None
         self._loader: _TrainingLoader | None = None
         self._writing = self._has_logged = False
+        self._wants_last = False
+        """``fit`` was called with ``ckpt_path="last"``."""
+        self._last_written = False
+        """Whether this group has written the last checkpoint that was due. Otherwise no older one is removed."""
+        self._upload: Future[Any] | None = None
+        """The last write of an ``AsyncCheckpointIO``."""
 
     @property
     def manager(self) -> Manager:
@@ -76,6 +91,32 @@ class _FaultTolerant(_Base):
         return self._trainer.state.fn == "fit"
 
     # --- set-up ---
+
+    def _configure_launcher(self) -> None:
+        super()._configure_launcher()
+        self._launcher = _Launcher(self._launcher, self._connect_trainer)
+
+    def _connect_trainer(self, trainer: Any) -> None:
+        """Take over the choice of the checkpoint and the order of ``prepare_data``, which strategies have no hooks for."""
+        checkpoints, data = trainer._checkpoint_connector, trainer._data_connector
+        checkpoints._select_ckpt_path = partial(
+            self._select, type(checkpoints)._select_ckpt_path, checkpoints
+        )
+        checkpoints.resume_start = partial(self._resume, partial(type(checkpoints).resume_start, checkpoints))
+        data.prepare_data = partial(self._prepare_data, partial(type(data).prepare_data, data))
+
+    def _prepare_data(self, prepare: Callable[[], None]) -> None:
+        """Let the writer group go first. The others repeat its work only if that is meant for each node."""
+        sources = (self._trainer.datamodule, self.lightning_module)
+        sources = [one for one in sources if one is not None and is_overridden("prepare_data", one)]
+        if not sources:
+            return
+        first = self.manager.is_writer_group()
+        if first:
+            prepare()
+        self._job.barrier()
+        if not first and any(one.prepare_data_per_node for one in sources):
+            prepare()
 
     def setup_environment(self) -> None:
         trainer = self._trainer
@@ -123,14 +164,6 @@ class _FaultTolerant(_Base):
         loader = self._job.wrap_loader(dataloader, accumulate=trainer.accumulate_grad_batches)
         self._loader = _TrainingLoader(trainer, self._job, loader)
         return self._loader
-
-    def _load_progress(self, checkpoint: Any) -> None:
-        if _PROGRESS_KEY not in checkpoint:
-            raise SettingsError(
-                "the checkpoint was not written by torchft_plus, so it has no data position: load its weights "
-                "with load_from_checkpoint, and call fit() without ckpt_path"
-            )
-        self.manager.load_progress(checkpoint[_PROGRESS_KEY])
 
     def on_train_start(self) -> None:
         trainer, job, loader = self._trainer, self._job, self._loader
@@ -229,26 +262,104 @@ class _FaultTolerant(_Base):
 
     # --- one writer ---
 
-    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        manager = self.manager
-        if not manager.is_writer_group():
-            return
-        checkpoint = checkpoint | {_PROGRESS_KEY: manager.progress()}
-        if not self._fitting or self._job.finished:
-            self._write(checkpoint, *args, **kwargs)
-            return
-        resumable = "optimizer_states" in checkpoint
-        with manager.busy("saving"):
-            self._write(checkpoint, *args, **kwargs)
-        if resumable:
-            manager.disk_saved(manager.last_commit())
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        """Wait for the ranks of this group and, before the first step and after the last, for the whole job."""
+        if self._job is not None:
+            self._job.barrier()
+        super().barrier(*args, **kwargs)
 
-    def _write(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        super().save_checkpoint(checkpoint, filepath, storage_options)
+    # --- saving ---
+
+    @property
+    def _is_over(self) -> bool:
+        job, loader = self._job, self._loader
+        return (
+            job.finished or job.stopping or (loader is not None and job.manager.started and loader.is_over())
+        )
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """Save if this is the writer group. After the last step the others wait, and one takes over if it fails."""
+        storage, write_files = self._job.storage, super().save_checkpoint
+        path = self._path_to_stage(filepath)
+        staging = path and storage.staging(path)
+
+        def write(save: RunningSave) -> None:
+            save.resumable = "optimizer_states" in checkpoint
+            content = checkpoint | {_PROGRESS_KEY: save.progress}
+            if staging is None:
+                write_files(content, filepath, storage_options)
+                if save.is_writer and isinstance(io := self.checkpoint_io, AsyncCheckpointIO):
+                    save.background = self._upload = _after_uploads(io, partial(_raise_error_of, io))
+                return
+            hidden = Path(self._job.services.exchange(str(staging.path))[0])
+            with storage.together():
+                write_files(content, str(hidden), storage_options)
+            if save.is_writer:
+                staging.commit(hidden)
+
+        self._last_written = storage.save(filepath, write, self._is_over, discard=staging and staging.discard)
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        """Remove a checkpoint that a newer one has replaced, unless that could not be written."""
+        if not (self._last_written and self.is_global_zero):
+            return
+        remove, upload = partial(super().remove_checkpoint, filepath), self._upload
+        if upload is not None:
+            _after_uploads(self.checkpoint_io, lambda: upload.exception() or remove())
+        elif (path := self._path_to_stage(filepath)) is not None and path.is_dir():
+            self._job.storage.staging(path).delete(path)
+        else:
+            try:
+                remove()
+            except OSError as error:
+                self._job.storage.warn(f"the old checkpoint {filepath} could not be removed ({error})")
+
+    def _path_to_stage(self, filepath: Any) -> Path | None:
+        """Return the local path to write beside, or None for object storage and for a plugin's own files."""
+        filesystem, path = url_to_fs(str(filepath))
+        is_plain = isinstance(filesystem, LocalFileSystem) and type(self.checkpoint_io) is TorchCheckpointIO
+        return Path(path) if is_plain else None
 
     def _save_last(self) -> None:
         if (callback := self._trainer.checkpoint_callback) is not None:
             self._trainer.save_checkpoint(callback.format_checkpoint_name({}, callback.CHECKPOINT_NAME_LAST))
+
+    # --- loading ---
+
+    def _select(self, select: Any, connector: Any, stage: Any, path: Any, *args: Any, **kwargs: Any) -> Any:
+        self._wants_last = stage == "fit" and path == "last"
+        return None if self._wants_last else select(connector, stage, path, *args, **kwargs)
+
+    def _resume(self, start: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Load the named checkpoint or the newest intact one, or else rely on the other groups."""
+        connector, storage = self._trainer._checkpoint_connector, self._job.storage
+        if not self._fitting or not (path or self._wants_last):
+            with storage.within_group():
+                start(path, *args, **kwargs)
+            return
+
+        def load(candidate: str) -> None:
+            with unchanged(Path(candidate), "meta.pt"):  # A sharded checkpoint is a folder.
+                start(candidate, *args, **kwargs)
+            if _PROGRESS_KEY not in connector._loaded_checkpoint:
+                raise SettingsError(
+                    f"the checkpoint {candidate} was not written by torchft_plus, so it has no data position: load its "
+                    "weights with load_from_checkpoint, and call fit() without ckpt_path"
+                )
+
+        savers = [one for one in self._trainer.checkpoint_callbacks if isinstance(one, ModelCheckpoint)]
+        folder = Path(savers[0].dirpath or "") if savers and not path else None
+        chosen = storage.resume(lambda: [path] if path else _last_checkpoints(savers), load, folder)
+        if chosen is None:
+            connector._ckpt_path, connector._loaded_checkpoint = None, {}
+            if not (storage.from_peers or any(one.save_last for one in savers)):
+                storage.warn(
+                    'ckpt_path is "last", but no ModelCheckpoint has save_last, so training starts from step 0'
+                )
+        else:
+            self.manager.load_progress(connector._loaded_checkpoint[_PROGRESS_KEY])
+
+    # --- loggers ---
 
     def _set_writing(self, writing: bool) -> None:
         """Turn this process's loggers on or off. Lightning gates them by ``rank_zero_only.rank``."""
@@ -290,10 +401,6 @@ class FaultTolerantStrategy(_FaultTolerant, _DDPStrategy):
     def _setup_model(self, model: Any) -> Any:
         return self._job.wrap_model(model, **self._ddp_kwargs)
 
-    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
-        self._load_progress(checkpoint)
-        super().load_optimizer_state_dict(checkpoint)
-
 
 class FaultTolerantModelParallelStrategy(_FaultTolerant, _ModelParallelStrategy):
     """A fault-tolerant replacement for Lightning's ``ModelParallelStrategy``, for FSDP2 within each group.
@@ -320,34 +427,36 @@ class FaultTolerantModelParallelStrategy(_FaultTolerant, _ModelParallelStrategy)
         refuse({"tensor_parallel_size above 1 (its default is devices)": self._tensor_parallel_size != 1})
         # self.model stays unwrapped, because Lightning's checkpoints use its parameter names.
         self._job.wrap_model(self.model, sharded=True)
+        for saver in trainer.checkpoint_callbacks:
+            local_path(getattr(saver, "dirpath", None) or "", "the dirpath of ModelCheckpoint")
         super().setup_optimizers(trainer)
-
-    def load_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
-        checkpoint = super().load_checkpoint(*args, **kwargs)
-        if self._fitting:
-            self._load_progress(checkpoint)
-        return checkpoint
 
     def optimizer_state(self, optimizer: Any) -> Any:
         # torch would step an optimizer that has no state yet, as in a group that is catching up.
-        return super().optimizer_state(optimizer) if self.manager.is_writer_group() else {}
+        may_write = self.manager.is_writer_group() or (self._is_over and self._job.holds_state)
+        return super().optimizer_state(optimizer) if may_write else {}
 
-    def _write(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        """Write a sharded checkpoint beside its place, so that a writer's death leaves no mixture of two steps."""
-        if not self._save_distributed_checkpoint:
-            super()._write(checkpoint, filepath, storage_options)
-            return
-        path = Path(filepath)
-        partial = path.with_name(f"{path.name}.tmp")
-        super()._write(checkpoint, partial, storage_options)
-        if self.is_global_zero:
-            # Between the two renames, ckpt_path="last" finds the previous checkpoint under this name.
-            previous = path.with_stem(f"{path.stem}-previous")
-            if path.exists():
-                _remove(previous)
-                path.rename(previous)
-            partial.rename(path)
-            _remove(previous)
+    def _path_to_stage(self, filepath: Any) -> Path | None:
+        path = local_path(filepath, "the checkpoint's path")
+        return path if self._save_distributed_checkpoint else super()._path_to_stage(path)
+
+
+class _Launcher:
+    """Shows the strategy its trainer before ``fit`` looks for a checkpoint. Otherwise it is Lightning's launcher, if any."""
+
+    def __init__(self, inner: Any, on_launch: Callable[[Any], None]) -> None:
+        self._inner, self._on_launch = inner, on_launch
+        self.is_interactive_compatible = inner is None or inner.is_interactive_compatible
+
+    def launch(self, function: Callable[..., Any], *args: Any, trainer: Any, **kwargs: Any) -> Any:
+        self._on_launch(trainer)
+        if self._inner is None:
+            return function(*args, **kwargs)
+        return self._inner.launch(function, *args, trainer=trainer, **kwargs)
+
+    def kill(self, signum: Any) -> None:
+        if self._inner is not None:
+            self._inner.kill(signum)
 
 
 class _TrainingLoader:
@@ -375,11 +484,11 @@ class _TrainingLoader:
     def locate(self) -> bool:
         """Move Lightning's counters to the run's position, and return whether steps are left."""
         loader = self._loader
-        if not self._is_over():
+        if not self.is_over():
             self._job.locate()
         loader.set_epoch(self._epoch())
         self._count(loader.batches_done)
-        return not self._is_over()
+        return not self.is_over()
 
     def undo_step(self) -> None:
         """Undo the count of a refused step, which Lightning is about to add."""
@@ -393,7 +502,8 @@ class _TrainingLoader:
         """Return the epoch of the next batch. With ``limit_train_batches``, an epoch ends before the data does."""
         return self._loader.epoch + (self._loader.batches_done >= self._trainer.num_training_batches)
 
-    def _is_over(self) -> bool:
+    def is_over(self) -> bool:
+        """Return whether the run has taken all its steps."""
         trainer = self._trainer
         return (
             0 <= trainer.max_steps <= self._job.manager.current_step()
@@ -419,11 +529,33 @@ class _TrainingLoader:
         fit_loop._data_fetcher.fetched = batches
 
 
-def _remove(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)
+def _last_checkpoints(savers: list[Any]) -> list[str]:
+    """Return the candidates for ``ckpt_path="last"``: the files that Lightning would consider, then the others beside them."""
+    found: dict[str, tuple[bool, Any]] = {}
+    for saver in savers:
+        filesystem, folder = url_to_fs(str(saver.dirpath))
+        for path in filesystem.ls(folder, detail=False) if filesystem.exists(folder) else ():
+            name = os.path.basename(path)
+            is_last = name.startswith(saver.CHECKPOINT_NAME_LAST)
+            is_wanted = is_last or (saver.save_last and not saver.save_weights_only)
+            if is_wanted and name.endswith(saver.FILE_EXTENSION):
+                url = path if isinstance(filesystem, LocalFileSystem) else filesystem.unstrip_protocol(path)
+                with suppress(FileNotFoundError):  # The writer has removed it.
+                    found[url] = is_last, filesystem.modified(path)
+    return sorted(found, key=found.__getitem__, reverse=True)
+
+
+def _after_uploads(io: Any, function: Callable[[], object]) -> Future[Any]:
+    """Run ``function`` on the one thread of an ``AsyncCheckpointIO``, after its writes so far."""
+    io._ensure_setup()
+    return io._executor.submit(function)
+
+
+def _raise_error_of(io: Any) -> None:
+    """Raise the plugin's error once. The plugin would raise it in every later save."""
+    error, io._error = io._error, None
+    if error is not None:
+        raise error
 
 
 def _open_csv(logger: Any, keep: bool) -> None:

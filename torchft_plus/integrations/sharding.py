@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from contextlib import contextmanager
+from types import ModuleType
 from typing import Any
+from unittest import mock
 
+from torchft_plus.integrations.storage import Storage
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.optim import Optimizer
 
@@ -20,6 +23,17 @@ class ShardedModel(DistributedDataParallel):
             if name.startswith("_") or name == "module":
                 raise
             return getattr(self.module, name)
+
+
+@contextmanager
+def failing_together(storage: Storage, module: ModuleType) -> Generator[None]:
+    """Within the block, make Accelerate's FSDP saves that ``module`` has imported fail on all ranks if they fail on one.
+
+    Rank 0 alone writes a full state dict. If it fails, the other ranks would wait for it in the next collective.
+    """
+    names = ("save_fsdp_model", "save_fsdp_optimizer")
+    with mock.patch.multiple(module, **{name: storage.together()(getattr(module, name)) for name in names}):
+        yield
 
 
 @contextmanager

@@ -6,25 +6,32 @@ import copy
 import json
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 import transformers
+import transformers.trainer
 from transformers.trainer_callback import CallbackHandler, EarlyStoppingCallback
 
-from torchft_plus.integrations.job import PROGRESS_FILE, Job
-from torchft_plus.integrations.sharding import plain_optimizers
+from torchft_plus.integrations import checkpoint_folder
+from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
+from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.sharding import failing_together, plain_optimizers
+from torchft_plus.integrations.staging import complete_update, local_path
 from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.state.errors import StateError
 from torchft_plus.torchft_api.manager import Manager
 
 logger = logging.getLogger(__name__)
 
 _STATE_FILE = "trainer_state.json"
-"""Trainer writes this file last, so a checkpoint is complete if it can be parsed."""
+_PREFIX = "checkpoint-"
 _Base: Any = object
 """A placeholder for the trainer class that follows the mixin in the MRO."""
 
@@ -72,6 +79,11 @@ class FaultTolerantMixin(_Base):
         self._weight, self._loss = 1.0, 0.0
         self._counted_step = 0
         """The Manager's step after this process's last step."""
+        self._resume_from: str | None = None
+        self._progress: dict[str, Any] = {}
+        """The progress in ``_resume_from``, which the Manager gets once everything else is loaded."""
+        self._staged_in: str | None = None
+        """Stands in for ``output_dir`` while a checkpoint is written."""
 
     @property
     def manager(self) -> Manager:
@@ -101,8 +113,16 @@ class FaultTolerantMixin(_Base):
                 ),
             }
         )
+        local_path(args.output_dir, "output_dir")
         super().create_accelerator_and_postprocess()
-        self._job = Job(self._given_manager)
+        job = self._job = Job(self._given_manager)
+        wait_for_group = self.accelerator.wait_for_everyone
+
+        def wait_for_everyone() -> None:
+            job.barrier()
+            wait_for_group()
+
+        self.accelerator.wait_for_everyone = wait_for_everyone
 
     def get_train_dataloader(self) -> Any:
         if self._job.loader is None:
@@ -126,6 +146,13 @@ class FaultTolerantMixin(_Base):
         return super().get_total_train_batch_size(args) * self.manager.data_world_size() // args.world_size
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
+        prepared = self._prepare_job(*args, **kwargs)
+        if self._resume_from and not self._job.storage.from_peers:
+            self.manager.load_progress(self._progress)
+        self._counted_step = self.state.global_step
+        return prepared
+
+    def _prepare_job(self, *args: Any, **kwargs: Any) -> Any:
         job = self._job
         prepare = self.accelerator.prepare_optimizer
         self.accelerator.prepare_optimizer = lambda one, **named: prepare(job.wrap_optimizer(one), **named)
@@ -156,16 +183,19 @@ class FaultTolerantMixin(_Base):
 
         Raises:
             SettingsError: this trainer has trained before, or the checkpoint was not written by it.
+            StateError: the named checkpoint, or else every checkpoint, is damaged, and no other group holds the state.
+            OSError: the last checkpoint could not be written by any group.
             GracefulExit: this group was asked to leave, or training ended before it had caught up.
         """
         refuse({"a second call of train()": self._job.models})
-        folder = None
-        if resume_from_checkpoint:
-            folder = self.manager.ranks.exchange("resume", self._find_checkpoint(resume_from_checkpoint))[0]
-        if folder:
-            self.manager.load_progress(json.loads(Path(folder, PROGRESS_FILE).read_text()))
-        self._counted_step = self.manager.current_step()
-        return super().train(folder, *args, **kwargs)
+        self._resume_from = self._find_checkpoint(resume_from_checkpoint) if resume_from_checkpoint else None
+        # Trainer would read the checkpoint outside the methods that can fall back to the other groups.
+        return super().train(None, *args, **kwargs)
+
+    def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
+        if self._resume_from and not self.is_fsdp_enabled:
+            self._load_from_checkpoint(self._resume_from)
+        return super()._inner_training_loop(*args, **(kwargs | {"resume_from_checkpoint": self._resume_from}))
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         job, loader, epoch = self._job, self.get_train_dataloader(), kwargs["epoch"]
@@ -260,24 +290,45 @@ class FaultTolerantMixin(_Base):
             return super()._evaluate(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
-        self._job.finish()
-        # Other groups must not read checkpoints, which the writer may still be writing or deleting.
-        self.state.best_model_checkpoint = self._best_checkpoint() if self.manager.is_writer_group() else None
-        return super()._finalize_training(*args, **kwargs)
+        job = self._job
+        job.finish()
+        best = self._best_checkpoint()
+        if self.args.save_total_limit == 1 and self.state.best_global_step:
+            job.barrier()  # The writer is about to delete all other checkpoints.
+        self.state.best_model_checkpoint = best
+        if not self.manager.is_writer_group():
+            # This group may have to save the final model, but must not delete checkpoints.
+            if best and self.args.load_best_model_at_end:
+                self._load_best_model()
+            self.state.best_model_checkpoint = None
+        output = super()._finalize_training(*args, **kwargs)
+        self.state.best_model_checkpoint = best
+        return output
+
+    def _load_best_model(self) -> None:
+        with self._job.storage.within_group():
+            super()._load_best_model()
 
     def _best_checkpoint(self) -> str | None:
         """Return the best checkpoint. Trainer notes it only when it saves, and an earlier writer may have saved it."""
-        state = self.state
-        folder = Path(self.args.output_dir, f"checkpoint-{state.best_global_step}")
-        if (folder / _STATE_FILE).exists():
-            return str(folder)
-        if state.best_global_step and self.args.load_best_model_at_end:
-            logger.warning(
-                "the best step was %d, but its checkpoint is missing or incomplete, so the final model is %s",
-                state.best_global_step,
-                state.best_model_checkpoint or "that of the last step",
+        step = self.state.best_global_step
+        if not step:
+            return None
+        folders = checkpoint_folder.numbered(Path(self.args.output_dir), _PREFIX)
+        if step in folders and (folders[step] / _STATE_FILE).exists():
+            return str(folders[step])
+        best = None
+        for folder in (one for number, one in folders.items() if number <= self.state.global_step):
+            with suppress(OSError, ValueError):
+                noted = json.loads((folder / _STATE_FILE).read_text()).get("best_model_checkpoint")
+                best = noted if noted and os.path.isdir(noted) else None
+                break
+        if self.args.load_best_model_at_end and self._job.finished:
+            self._job.storage.warn(
+                f"the best step was {step}, but its checkpoint is missing, so the final model is "
+                f"{best or 'that of the last step'}"
             )
-        return state.best_model_checkpoint
+        return best
 
     def _get_decisions(self) -> list[Any]:
         counters = [one.early_stopping_patience_counter for one in self._early_stoppers()]
@@ -297,59 +348,139 @@ class FaultTolerantMixin(_Base):
         """Return whether this process is the job's writer. The role moves when its group dies."""
         return self.manager.is_writer()
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """Save the model if this is the writer group."""
-        if self.manager.is_writer_group():
-            super().save_model(*args, **kwargs)
+    # --- saving ---
+
+    @property
+    def _is_over(self) -> bool:
+        job = self._job
+        return job.finished or job.stopping or 0 < self.state.max_steps <= self.manager.current_step()
+
+    def save_model(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Save the model if this is the writer group. After training the others wait, and one takes over if it fails."""
+        storage, write_files = self._job.storage, partial(super().save_model, output_dir, *args, **kwargs)
+        if storage.active:  # It is part of a checkpoint.
+            with storage.together():
+                write_files()
+            return
+
+        def write(save: RunningSave) -> None:
+            save.resumable = False
+            write_files()
+
+        folder = local_path(output_dir or self.args.output_dir, "the folder of save_model()")
+        options = (
+            {"misuse": "With FSDP2, call save_model on every rank"}
+            if self.is_fsdp_enabled
+            else {"local": True}
+        )
+        storage.save(folder, write, self._is_over, **options)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        manager = self.manager
-        if not manager.is_writer_group():
-            return
-        with manager.busy("saving"):
-            if manager.is_writer():
-                folder = Path(self.args.output_dir, f"checkpoint-{self.state.global_step}")
-                folder.mkdir(parents=True, exist_ok=True)
-                (folder / _STATE_FILE).unlink(missing_ok=True)
-                (folder / PROGRESS_FILE).write_text(json.dumps(manager.progress()))
-            self.accelerator.wait_for_everyone()  # No rank may write to a folder that still looks complete.
-            super()._save_checkpoint(model, trial)
-        if not self.args.save_only_model:
-            manager.disk_saved(manager.last_commit())
+        storage, state = self._job.storage, self.state
+        target = Path(self._get_output_dir(trial), f"{_PREFIX}{state.global_step}")
+        staging, write_files = storage.staging(target), partial(super()._save_checkpoint, model, trial)
+
+        def write(save: RunningSave) -> None:
+            save.resumable = not self.args.save_only_model
+            is_best = state.best_global_step == state.global_step
+            best = str(target) if is_best else self._best_checkpoint()
+            self._staged_in = self._job.services.exchange(str(staging.path))[0]
+            try:
+                with storage.together():
+                    write_files()
+            finally:
+                self._staged_in, state.best_model_checkpoint = None, best
+            if save.is_writer:
+                folder = staging.path / target.name
+                state.save_to_json(
+                    str(folder / _STATE_FILE)
+                )  # Trainer has looked for the best in the wrong place.
+                checkpoint_folder.write_progress(folder, save.progress)
+                staging.commit(folder)
+                limit = self.args.save_total_limit
+                for old in checkpoint_folder.surplus(target, _PREFIX, limit, Path(best) if best else None):
+                    staging.delete(old)
+
+        storage.save(target, write, self._is_over, discard=staging.discard)
+
+    def _get_output_dir(self, trial: Any) -> str:
+        return self._staged_in or super()._get_output_dir(trial)
 
     def _save_optimizer_and_scheduler(self, *args: Any, **kwargs: Any) -> None:
-        with plain_optimizers(self.accelerator):
+        with plain_optimizers(self.accelerator), failing_together(self._job.storage, transformers.trainer):
             super()._save_optimizer_and_scheduler(*args, **kwargs)
 
-    def _load_optimizer_and_scheduler(self, *args: Any, **kwargs: Any) -> None:
-        with plain_optimizers(self.accelerator):
-            super()._load_optimizer_and_scheduler(*args, **kwargs)
+    # --- loading ---
 
     def _find_checkpoint(self, wanted: bool | str | os.PathLike[str]) -> str | None:
-        """Return ``wanted`` if it is complete, or else the newest complete checkpoint beside it."""
-        if isinstance(wanted, bool):
-            parent = Path(self.args.output_dir)
-        elif Path(wanted).is_dir():
-            parent = Path(wanted).parent
-        else:
-            raise SettingsError(f"resume_from_checkpoint is {str(wanted)!r}, which is not a folder")
-        named = [] if isinstance(wanted, bool) else [Path(wanted)]
-        numbered = [one for one in parent.glob("checkpoint-*") if one.name.rpartition("-")[2].isdecimal()]
-        for folder in named + sorted(numbered, key=lambda one: -int(one.name.rpartition("-")[2])):
-            with suppress(FileNotFoundError, json.JSONDecodeError):
-                json.loads((folder / _STATE_FILE).read_text())
-                break
-            logger.warning("skipping the incomplete checkpoint %s", folder)
-        else:
-            if named and not (named[0] / PROGRESS_FILE).exists():
-                raise SettingsError(f"{wanted} is not a checkpoint: it has no {_STATE_FILE}")
-            return None
-        if not (folder / PROGRESS_FILE).exists():
-            raise SettingsError(
-                f"{folder} was not written by torchft_plus, so it has no data position: load its weights with "
-                "from_pretrained, and train with another output_dir"
+        """Return the checkpoint that is named, or the newest intact one. None means a new run, or the peers' state."""
+        parent = Path(self.args.output_dir) if isinstance(wanted, bool) else None
+
+        def find() -> list[Path]:
+            if isinstance(wanted, bool):
+                return list(checkpoint_folder.numbered(Path(self.args.output_dir), _PREFIX).values())
+            return [named]
+
+        def check(name: str) -> None:
+            folder = Path(name)
+            complete_update(folder)
+            if parent is None and not (folder / _STATE_FILE).exists():
+                raise SettingsError(
+                    f"resume_from_checkpoint is {name!r}, which is not a folder with a {_STATE_FILE}"
+                )
+            if (folder / _STATE_FILE).exists() and not (folder / PROGRESS_FILE).exists():
+                raise SettingsError(
+                    f"{folder} has no {PROGRESS_FILE}, so it has no data position: if torchft_plus did not write it, "
+                    "load its weights with from_pretrained, and train with another output_dir"
+                )
+            self._progress = checkpoint_folder.read_progress(folder)
+            # Without the optimizer's state, Trainer would resume and not say so.
+            needed = (
+                [_STATE_FILE] if self.args.save_only_model else [_STATE_FILE, "optimizer*", "scheduler.pt"]
             )
-        return str(folder)
+            if missing := [one for one in needed if not any(folder.glob(one))]:
+                raise StateError(f"{missing[0]} is missing")
+            if not any(folder.rglob("*model*")):
+                raise StateError("the weights are missing")
+
+        named = Path() if isinstance(wanted, bool) else local_path(wanted, "resume_from_checkpoint")
+        return self._job.storage.resume(find, check, parent)
+
+    def _load_part(self, checkpoint: str | None, load: Callable[[], object]) -> bool:
+        if checkpoint is None or checkpoint != self._resume_from or self.manager.started:
+            load()
+            return True
+
+        def load_and_check() -> None:
+            load()
+            os.stat(
+                Path(checkpoint, PROGRESS_FILE)
+            )  # Trainer skips missing files, as those of a pruned checkpoint.
+
+        return self._job.storage.load_more(checkpoint, load_and_check)
+
+    def _init_training_state(
+        self, max_steps: int, steps_per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
+    ) -> Any:
+        initialize, results = partial(super()._init_training_state, max_steps, steps_per_epoch, epochs), []
+        if self._load_part(checkpoint, lambda: results.append(initialize(checkpoint, trial))):
+            return results[0]
+        return initialize(None, trial)
+
+    def _load_from_checkpoint(self, checkpoint: str, *args: Any, **kwargs: Any) -> None:
+        self._load_part(checkpoint, partial(super()._load_from_checkpoint, checkpoint, *args, **kwargs))
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        with plain_optimizers(self.accelerator):
+            self._load_part(checkpoint, partial(super()._load_optimizer_and_scheduler, checkpoint))
+
+    def _load_scaler(self, checkpoint: str | None) -> None:
+        self._load_part(checkpoint, partial(super()._load_scaler, checkpoint))
+
+    def _load_rng_state(self, checkpoint: str | None) -> None:
+        if not self._job.storage.from_peers:
+            with suppress(FileNotFoundError):  # The writer has pruned it.
+                super()._load_rng_state(checkpoint)
 
 
 class Trainer(FaultTolerantMixin, transformers.Trainer):

@@ -150,12 +150,15 @@ class Checkpoints:
             and self._role.holds_state
             and not (request.last or request.every_group)
         ):
-            self._repeatable = [one for one in self._repeatable if one.call.head == call.head]
             self._repeatable.append(_Repeatable(call, write, self._host.weights_probe()))
         with self._saving(call) as save:
             if save.is_writer_group:
                 write(save)
         return save.written
+
+    def forget_earlier_saves(self) -> None:
+        """Call after a step. The saves before it are not the final ones, and their callbacks may hold much memory."""
+        self._repeatable = [one for one in self._repeatable if one.call.head == self._role.head]
 
     def complete(self, hold: bool) -> OSError | None:
         """Wait for background writes. With ``hold``, also until the saves since the last commit are written somewhere.

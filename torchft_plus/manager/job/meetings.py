@@ -98,6 +98,12 @@ class Meetings:
                 " step, has not started: what that group prepares may be missing or out of date"
             )
 
+    def pass_barriers(self) -> None:
+        """Tell the board that this group reaches no further barrier before its next commit."""
+        self._follow_head()
+        self._barriers = SCRIPT_ENDED
+        self.attend(wait=False)
+
     def close(self, script_ended: bool) -> None:
         """Stop attending, once the board has the last marks. Later barriers and saves concern only this group."""
         link = self._link

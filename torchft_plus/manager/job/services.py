@@ -135,6 +135,11 @@ class JobServices:
         self.exchange(None)
         self.from_leader(lambda: self._meetings.barrier(only_writer=training))
 
+    def pass_barriers(self) -> None:
+        """Call before the next step, if ``barrier`` is used between steps. It releases groups in one that the writer skips."""
+        if self.role.committed and self.role.is_writer_group and not self._left:
+            self._meetings.pass_barriers()
+
     def finish(self) -> None:
         """Shut the Manager down, but take part in barriers and last saves until the process exits."""
         if not self._left:
@@ -213,6 +218,7 @@ class JobServices:
         """Call when a step has been committed or refused."""
         core = self._runtime.loop.core
         self.role.elect(core.quorum, core.head, not (outcome.refused or core.catching_up), committed=True)
+        self.checkpoints.forget_earlier_saves()
 
     def before_leaving(self, wait: bool) -> OSError | None:
         """Complete the saves. Call first in ``shutdown``, and raise the returned error last."""

@@ -1,0 +1,261 @@
+"""Which checkpoint each framework resumes from, in one process. ``tests/contract`` has what needs several groups."""
+
+import json
+import shutil
+from contextlib import ExitStack
+
+import accelerate
+import fsspec
+import lightning
+import pytest
+import torch
+import transformers
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
+from ports import free_port
+from torch.utils.data import DataLoader
+
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import Manager, SettingsError, StateError
+from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.integrations.lightning import FaultTolerantStrategy
+from torchft_plus.integrations.staging import Staging
+from torchft_plus.integrations.transformers import Trainer
+from torchft_plus.manager.job import loading
+
+DATA = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.linspace(-1, 1, 256).view(64, 4)]
+
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer, self.steps = torch.nn.Linear(4, 1), 0
+
+    def forward(self, x, labels):
+        self.steps += 1
+        return {"loss": (self.layer(x) - labels).square().mean()}
+
+    def training_step(self, batch):
+        return self(**batch)["loss"]
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters())
+
+
+@pytest.fixture
+def new_manager(monkeypatch):
+    """Returns the Manager of a new job of one group."""
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    with ExitStack() as stack:
+
+        def make():
+            lighthouse = stack.enter_context(
+                LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1)
+            )
+            manager = Manager(
+                lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False
+            )
+            stack.callback(manager.shutdown)
+            return manager
+
+        yield make
+    accelerate.state.AcceleratorState._reset_state(True)
+    accelerate.state.GradientState._reset_state()
+    if torch.distributed.is_initialized():
+        torch.distributed.destroy_process_group()
+
+
+def cut(path):
+    path.write_bytes(path.read_bytes()[:20])
+
+
+# --- Trainer ---
+
+
+def make_trainer(manager, folder, steps):
+    arguments = transformers.TrainingArguments(
+        folder, use_cpu=True, max_steps=steps, save_steps=2, lr_scheduler_type="constant", disable_tqdm=True
+    )
+    return Trainer(Model(), arguments, train_dataset=DATA, manager=manager)
+
+
+@pytest.fixture
+def output(new_manager, tmp_path):
+    """An ``output_dir`` with the checkpoints of steps 2 and 4."""
+    make_trainer(new_manager(), tmp_path, 4).train()
+    return tmp_path
+
+
+@pytest.mark.parametrize("lists_files", [True, False], ids=["today", "0.2.0"])
+@pytest.mark.parametrize("damage", [cut, lambda path: path.unlink()], ids=["cut", "missing"])
+def test_trainer_falls_back_from_damage_to_any_file_and_refuses_it_by_name(
+    new_manager, output, damage, lists_files
+):
+    newest, trainer = output / "checkpoint-4", make_trainer(new_manager(), output, 6)
+    if not lists_files:
+        progress = json.loads((newest / "torchft_plus.json").read_text())
+        del progress["files"]
+        (newest / "torchft_plus.json").write_text(json.dumps(progress))
+    names = ["trainer_state.json", "optimizer.pt", "scheduler.pt", "model.safetensors", "torchft_plus.json"]
+    for name in names if damage is cut else names[:-1]:
+        intact = (newest / name).read_bytes()
+        damage(newest / name)
+        assert trainer._find_checkpoint(True) == str(output / "checkpoint-2"), name
+        with pytest.raises((SettingsError, StateError), match="checkpoint-4"):
+            trainer._find_checkpoint(newest)
+        (newest / name).write_bytes(intact)
+    cut(newest / "optimizer.pt")
+    trainer.train(resume_from_checkpoint=True)
+    undisturbed = make_trainer(new_manager(), output / "other", 6)
+    undisturbed.train()
+    assert trainer.model.steps == 4
+    torch.testing.assert_close(trainer.model.state_dict(), undisturbed.model.state_dict(), rtol=0, atol=0)
+
+
+def test_trainer_refuses_a_folder_that_is_not_its_checkpoint(new_manager, output):
+    trainer = make_trainer(new_manager(), output, 6)
+    (output / "best").mkdir()
+    for name in ("best", "absent"):
+        with pytest.raises(SettingsError, match=name):
+            trainer.train(resume_from_checkpoint=str(output / name))
+    (output / "checkpoint-4/torchft_plus.json").unlink()
+    with pytest.raises(SettingsError, match="no data position"):
+        trainer.train(resume_from_checkpoint=True)
+
+
+@pytest.mark.parametrize(
+    "part", ["_load_from_checkpoint", "_init_training_state", "_load_optimizer_and_scheduler"]
+)
+def test_trainer_relies_on_its_peers_if_the_checkpoint_is_pruned_under_it(
+    new_manager, output, monkeypatch, part
+):
+    class Begun(Exception):
+        pass
+
+    class Stop(transformers.TrainerCallback):
+        def on_train_begin(self, *args, **kwargs):
+            raise Begun
+
+    stock = getattr(transformers.Trainer, part)
+
+    def after_pruning(*args, **kwargs):
+        shutil.rmtree(output / "checkpoint-4", ignore_errors=True)
+        return stock(*args, **kwargs)
+
+    monkeypatch.setattr(transformers.Trainer, part, after_pruning)
+    monkeypatch.setattr(loading, "peers_hold_state", lambda *_: True)
+    trainer = make_trainer(new_manager(), output, 6)
+    trainer.add_callback(Stop)
+    with pytest.raises(Begun):
+        trainer.train(resume_from_checkpoint=True)
+    assert trainer._job.storage.from_peers and trainer.manager.current_step() == 0
+
+
+def test_a_start_from_step_0_beside_an_interrupted_save_is_reported(new_manager, tmp_path, caplog):
+    Staging(tmp_path / "checkpoint-2", "replica_0", "an earlier run").path.mkdir()
+    make_trainer(new_manager(), tmp_path, 2).train(resume_from_checkpoint=True)
+    assert "is incomplete, so training starts from step 0" in caplog.text
+    assert [path.name for path in tmp_path.iterdir()] == ["checkpoint-2"]
+
+
+def test_a_second_training_is_refused_without_a_launcher_too(tmp_path, new_manager, monkeypatch):
+    with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+        monkeypatch.setenv("TORCHFT_LIGHTHOUSE", lighthouse.address())
+        monkeypatch.setenv("REPLICA_ID", "replica_0")
+        make_trainer(None, tmp_path, 2).train()
+        second = make_trainer(None, tmp_path, 2)
+        with pytest.raises(SettingsError, match="second model"):
+            second.train()
+        second.manager.shutdown()
+
+
+# --- Accelerate ---
+
+
+def train_with_accelerate(manager, folder, load, steps):
+    accelerator, model = Accelerator(cpu=True, manager=manager), Model()
+    wrapped, optimizer, loader = accelerator.prepare(model, model.configure_optimizers(), DataLoader(DATA, 8))
+    if load:
+        accelerator.load_state(folder)
+    for batch in loader:
+        accelerator.backward(wrapped(**batch)["loss"])
+        optimizer.step()
+        optimizer.zero_grad()
+        assert accelerator.save_state(folder) == folder
+        if accelerator.completed_steps == steps:
+            break
+    accelerator.end_training()
+    return model
+
+
+def test_accelerate_saves_repeatedly_into_a_folder_that_holds_other_files(new_manager, tmp_path):
+    (tmp_path / "notes.json").write_text("not JSON")
+    train_with_accelerate(new_manager(), tmp_path, False, 3)
+    resumed = train_with_accelerate(new_manager(), tmp_path, True, 5)
+    assert resumed.steps == 2 and (tmp_path / "notes.json").exists() and not list(tmp_path.glob(".*"))
+    undisturbed = train_with_accelerate(new_manager(), tmp_path / "other", False, 5)
+    torch.testing.assert_close(resumed.state_dict(), undisturbed.state_dict(), rtol=0, atol=0)
+
+
+def test_accelerate_refuses_urls(new_manager, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    accelerator, url = Accelerator(cpu=True, manager=new_manager()), "memory://bucket/run"
+    for call in (
+        accelerator.save_state,
+        accelerator.load_state,
+        lambda path: accelerator.save_model(Model(), path),
+    ):
+        with pytest.raises(SettingsError, match="URL"):
+            call(url)
+    assert not list(tmp_path.iterdir())
+
+
+# --- Lightning ---
+
+
+@pytest.fixture
+def fit(new_manager, monkeypatch, tmp_path):
+    place = {
+        "RANK": 0,
+        "LOCAL_RANK": 0,
+        "WORLD_SIZE": 1,
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": free_port(),
+    }
+    for variable, value in place.items():
+        monkeypatch.setenv(variable, str(value))
+    monkeypatch.chdir(tmp_path)
+
+    def run(folder, steps, save_last=True, **options):
+        model, saver = Model(), ModelCheckpoint(folder, "{step}", every_n_train_steps=2, save_last=save_last)
+        strategy = FaultTolerantStrategy(new_manager())
+        trainer = lightning.Trainer(
+            accelerator="cpu", strategy=strategy, max_steps=steps, logger=False, callbacks=[saver], **options
+        )
+        trainer.fit(model, DataLoader(DATA, 8), ckpt_path="last")
+        return model
+
+    return run
+
+
+def test_lightning_saves_to_a_url_and_finds_its_last_checkpoint_there(fit, tmp_path):
+    folder = f"memory://bucket/{tmp_path.name}"
+    fit(folder, 4)
+    assert fit(folder, 6).steps == 2
+    assert fsspec.filesystem("memory").exists(f"{folder}/last.ckpt") and not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_lightning_keeps_the_previous_checkpoint_if_the_next_cannot_be_written(
+    fit, tmp_path, monkeypatch, asynchronous
+):
+    def save(io, checkpoint, path, stock=TorchCheckpointIO.save_checkpoint, **kwargs):
+        if checkpoint["global_step"] > 2:
+            raise OSError("the disk is full")
+        stock(io, checkpoint, path, **kwargs)
+
+    monkeypatch.setattr(TorchCheckpointIO, "save_checkpoint", save)
+    with pytest.raises(OSError, match=r"last save is missing.*the disk is full"):
+        fit(tmp_path, 6, save_last=False, plugins=[AsyncCheckpointIO()] if asynchronous else [])
+    assert [path.name for path in tmp_path.iterdir()] == ["step=2.ckpt"]

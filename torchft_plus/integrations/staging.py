@@ -1,0 +1,154 @@
+"""Writes a file or folder under a hidden name, and moves it to its place when it is complete.
+
+A new folder is renamed as a whole. An existing one may hold other files, so it is updated: the complete files are first
+renamed, as one folder, to ``.torchft_plus.new`` inside it, and then moved one by one. Whoever finds that folder completes
+the update. So a death at any point leaves all the old files or all the new ones.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import shutil
+import time
+from pathlib import Path
+
+import xxhash
+
+from torchft_plus.manager.settings import SettingsError
+
+UPDATE = ".torchft_plus.new"
+_HIDDEN = re.compile(r"\..*\.([0-9a-f]{8})-([0-9a-f]{8})(\.\d+)?\.partial", re.DOTALL)
+
+
+def local_path(path: str | os.PathLike[str], setting: str) -> Path:
+    """Return ``path``. Raise SettingsError if it is a URL, which the framework would take for a relative path."""
+    # pathlib reduces the two slashes to one.
+    if re.match(r"[A-Za-z][A-Za-z0-9+.-]+(:/|::)", os.fspath(path)):
+        raise SettingsError(
+            f"{setting} is the URL {os.fspath(path)!r}, but the framework writes only to a file system: use a folder "
+            "on storage that all groups have mounted"
+        )
+    return Path(path)
+
+
+class Staging:
+    """The hidden place of one save.
+
+    Args:
+        target: the final place.
+        owner: the name of the group that writes.
+        version: tells that group's saves apart. It must be equal on its ranks.
+    """
+
+    def __init__(self, target: Path, owner: str, version: str) -> None:
+        self.target = Path(os.path.abspath(target))
+        self._owner, self._version = (xxhash.xxh32_hexdigest(one.encode()) for one in (owner, version))
+        # An existing folder may be a mount point, into which nothing can be renamed from its parent.
+        self.path = self._hidden(self.target, inside=self.target.is_dir())
+
+    def commit(self, source: Path) -> None:
+        """Move ``source``, which is ``path`` or lies in it, to the target."""
+        for path in (source, *source.rglob("*")):
+            _sync(path)
+        if source.is_dir() and self.target.is_dir():
+            complete_update(self.target)
+            remove(self.target / UPDATE)  # It has no files any more.
+            source.rename(self.target / UPDATE)
+            complete_update(self.target)
+        else:
+            if self.target.is_dir():  # The format has changed from a folder to a file.
+                source = source.rename(self._hidden(self.target))
+                self.delete(self.target)
+            elif source.is_dir():
+                self.target.unlink(missing_ok=True)
+            source.replace(self.target)
+        _sync(self.target.parent)
+        self.discard()
+
+    def discard(self) -> None:
+        """Remove what has not been committed."""
+        remove(self.path)
+
+    def delete(self, folder: Path) -> None:
+        """Remove ``folder`` so that no part of it remains under its name."""
+        with contextlib.suppress(OSError):
+            remove(folder.rename(self._hidden(folder, suffix=".0")))
+
+    def of_rank(self, rank: int) -> Path:
+        """Return a folder for a rank that rank 0 does not wait for."""
+        return self._hidden(self.target, inside=self.path.parent == self.target, suffix=f".{rank}")
+
+    def sweep(self, abandoned_after_s: float) -> None:
+        """Remove what this group's earlier saves have left, and what other groups have not touched for a long time."""
+        for path in (*leftovers(self.target.parent), *leftovers(self.target)):
+            with contextlib.suppress(OSError):
+                found = _HIDDEN.fullmatch(path.name)
+                assert found is not None
+                if found[1] == self._owner:
+                    is_stale = found[2] != self._version
+                else:
+                    changed_s = max(one.stat().st_mtime for one in (path, *path.rglob("*")))
+                    is_stale = time.time() - changed_s > abandoned_after_s
+                if is_stale:
+                    remove(path)
+
+    def _hidden(self, path: Path, inside: bool = False, suffix: str = "") -> Path:
+        name = f".{path.name[:100]}.{self._owner}-{self._version}{suffix}.partial"
+        return (path if inside else path.parent) / name
+
+
+def leftovers(folder: Path) -> list[Path]:
+    """Return the saves in ``folder`` that are still being written, or were interrupted."""
+    with contextlib.suppress(OSError):
+        return [folder / name for name in os.listdir(folder) if _HIDDEN.fullmatch(name)]
+    return []
+
+
+def complete_update(folder: Path) -> None:
+    """Complete the update of ``folder``, if one has begun. Several processes may do so at once."""
+    update = folder / UPDATE
+    for parent, _, names in os.walk(update, topdown=False):
+        place = Path(parent).relative_to(update)
+        move_files(update, folder, [place / name for name in names])
+        with contextlib.suppress(OSError):
+            os.rmdir(parent)
+
+
+def move_files(source: Path, target: Path, names: list[Path]) -> None:
+    """Move those of the relative paths ``names`` that still exist."""
+    for name in names:
+        with contextlib.suppress(FileNotFoundError):
+            if os.path.lexists(source / name):
+                (target / name).parent.mkdir(parents=True, exist_ok=True)
+                (source / name).replace(target / name)
+
+
+def files_in(folder: Path) -> list[Path]:
+    """Return the relative paths of the files in ``folder``."""
+    return sorted(path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
+
+
+def remove(path: Path) -> None:
+    """Remove a file or folder, as far as that is possible."""
+    with contextlib.suppress(OSError):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path, ignore_errors=True)
+        elif os.path.lexists(path):
+            path.unlink()
+
+
+def _sync(path: Path) -> None:
+    """Write ``path`` to the disk, or a power failure could leave a renamed file without its content."""
+    if not path.exists():
+        return
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):  # Some file systems cannot sync at all.
+            raise
+    finally:
+        os.close(descriptor)

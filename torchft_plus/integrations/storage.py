@@ -1,0 +1,161 @@
+"""Connects a framework's saving and loading to the job's services."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+from torchft_plus.integrations.staging import UPDATE, Staging, complete_update, files_in, leftovers
+from torchft_plus.manager.job.checkpoints import RunningSave
+from torchft_plus.manager.job.services import job_of
+from torchft_plus.manager.job.storage_errors import cause_of, is_failure, is_storage_error
+from torchft_plus.state.errors import StateError
+from torchft_plus.torchft_api.manager import Manager
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class Storage:
+    """The saves and loads of one rank."""
+
+    def __init__(self, manager: Manager) -> None:
+        self._manager, self._services = manager, job_of(manager)
+        self.active = False
+        """A save or load is running. Only this group may be in it, so the framework's barriers must not wait for others."""
+        self.from_peers = False
+        """No checkpoint could be loaded, so this group has no state until it has fetched that of the others."""
+
+    @contextmanager
+    def within_group(self) -> Generator[None]:
+        """Set ``active`` within the block."""
+        before, self.active = self.active, True
+        try:
+            yield
+        finally:
+            self.active = before
+
+    # --- saving ---
+
+    def save(
+        self, name: object, write: Callable[[RunningSave], object], last: bool | None, **options: Any
+    ) -> bool:
+        """Call ``write`` if this group is or becomes the writer. Return whether it has written.
+
+        Args:
+            name: the path, which is the same in all groups.
+            write: writes in the framework's format.
+            last: whether training is over, or None if that is not known. ``write`` may then be called when it ends.
+            options: fields of ``Request``.
+        """
+        services = self._services
+        if self.from_peers and not self._manager.started:
+            return False
+
+        def write_within_group(save: RunningSave) -> None:
+            with self.within_group():
+                write(save)
+
+        if last is None and not services.finished:
+            return services.save(str(name), write_within_group, **options)
+        with services.saving(str(name), last=last is not False, **options) as save:
+            if save.is_writer_group:
+                write_within_group(save)
+        return save.written
+
+    def staging(self, target: Path) -> Staging:
+        """Return this group's hidden place for a save in ``target``. Rank 0 also removes what dead writers have left."""
+        settings, head = self._services.settings, self._manager.last_commit()
+        staging = Staging(target, settings.replica_id, f"{head.step} {head.quorum_id}")
+        if settings.group_rank == 0:
+            staging.sweep(settings.busy_timeout_ms / 1000)
+        return staging
+
+    @contextmanager
+    def together(self, counts: Callable[[BaseException], bool] = is_storage_error) -> Generator[None]:
+        """Wait until all ranks of the group have run the block. If one has had an error that ``counts``, raise on all."""
+        try:
+            yield
+        except BaseException as error:
+            if counts(error):
+                self._services.exchange(cause_of(error))
+            raise
+        if cause := next(filter(None, self._services.exchange("")), ""):
+            raise OSError(f"another rank has failed: {cause}")
+
+    # --- loading ---
+
+    def resume(
+        self, find: Callable[[], Sequence[object]], load: Callable[[str], object], folder: Path | None = None
+    ) -> str | None:
+        """Load the first usable checkpoint, and return it. Return None if there is none, or the peers' state is needed.
+
+        Args:
+            find: returns the candidates, newest first. It runs on rank 0.
+            load: raises if the checkpoint is damaged.
+            folder: where the script looks for its newest checkpoint, unless it has named one.
+        """
+        services = self._services
+
+        def look() -> tuple[list[str], bool]:
+            return [str(one) for one in find()], folder is not None and bool(leftovers(folder))
+
+        candidates, interrupted = services.from_leader(look)
+        with self.within_group():
+            chosen = services.newest_usable(candidates, load)
+        self.from_peers = bool(candidates) and chosen is None
+        if interrupted and not candidates:
+            problem = f"the only checkpoint in {folder} is incomplete"
+            self.from_peers = services.rely_on_peers(problem)
+            if not self.from_peers:
+                self.warn(f"{problem}, so training starts from step 0")
+        return chosen
+
+    def load_more(self, checkpoint: str, load: Callable[[], object]) -> bool:
+        """Load a part of the checkpoint that ``resume`` has chosen, which the writer may have pruned since.
+
+        Returns:
+            False if this or an earlier part has failed, and the group fetches the state from its peers instead.
+        """
+        if self.from_peers:
+            return False
+        try:
+            with self.within_group(), self.together(is_failure):
+                load()
+        except BaseException as error:
+            if not is_failure(error):
+                raise
+            problem = f"the checkpoint {checkpoint} cannot be loaded ({cause_of(error)})"
+            self.from_peers = self._services.rely_on_peers(problem)
+            if not self.from_peers:
+                error.add_note(f"{problem}: restore it, or remove it to resume from an older one")
+                raise
+        return not self.from_peers
+
+    def warn(self, text: str) -> None:
+        """Log a warning, and show it in the launcher's output."""
+        logger.warning("%s", text)
+        self._services.warn(text)
+
+
+@contextmanager
+def unchanged(folder: Path, marker: str) -> Generator[None]:
+    """Raise StateError if the writer updates ``folder`` while the block loads it. Each save writes the file ``marker``."""
+    with contextlib.suppress(OSError):
+        complete_update(folder)
+    before = _version(folder / marker)
+    yield
+    if files_in(folder / UPDATE) or _version(folder / marker) != before:
+        raise StateError("it was replaced while it was being read")
+
+
+def _version(file: Path) -> tuple[int, int] | None:
+    with contextlib.suppress(OSError):
+        status = file.stat()
+        return status.st_ino, status.st_mtime_ns
+    return None
