@@ -1,0 +1,74 @@
+"""Lightning's Trainer."""
+
+import contract_recipe as recipe
+import torch
+
+
+def train(probe):
+    import lightning
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from torchft_plus.integrations.lightning import FaultTolerantStrategy
+
+    class Module(recipe.Regressor, lightning.LightningModule):
+        def setup(self, stage):
+            probe.training_begins(trainer.strategy.manager)
+            probe.hand_over("before", lambda: trainer.is_global_zero, trainer.strategy.barrier)
+
+        def training_step(self, batch):
+            return self(*batch)["loss"]
+
+        def configure_optimizers(self):
+            return recipe.make_optimizer(self)
+
+    class Checkpoints(ModelCheckpoint):
+        def on_train_batch_end(self, *args, **kwargs):
+            super().on_train_batch_end(*args, **kwargs)
+            probe.step_ended()
+
+    saver = Checkpoints(
+        f"{probe.save_to}/checkpoints",
+        "{step}",
+        monitor="step",
+        mode="max",
+        save_top_k=recipe.KEEP,
+        save_last=True,
+        every_n_train_steps=recipe.SAVE_EVERY,
+    )
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=probe.ranks,
+        strategy=FaultTolerantStrategy(),
+        max_epochs=recipe.EPOCHS,
+        logger=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=[saver],
+    )
+    loader = recipe.make_loader(probe.groups * probe.ranks)
+    loader = torch.utils.data.DataLoader(
+        loader.dataset, recipe.BATCH, sampler=_in_order(loader.dataset, probe)
+    )
+    trainer.fit(Module(), loader, ckpt_path=probe.options.get("named", {"path": "last"})["path"])
+    trainer.save_checkpoint(f"{probe.save_to}/final.ckpt")
+    probe.hand_over("after", lambda: trainer.is_global_zero, trainer.strategy.barrier)
+    probe.own_code(trainer.is_global_zero)
+
+
+def _in_order(dataset, probe):
+    """Lightning would add a sampler that shuffles."""
+    return torch.utils.data.DistributedSampler(dataset, probe.ranks, probe.rank, shuffle=False)
+
+
+def checkpoints(output):
+    """The newest checkpoint exists twice. ``ckpt_path="last"`` loads last.ckpt."""
+    found = {int(path.stem.rpartition("=")[2]): path for path in output.glob("checkpoints/step=*.ckpt")}
+    return found | {max(found): output / "checkpoints/last.ckpt"} if found else {}
+
+
+def final_weights(output):
+    return dict(torch.load(output / "final.ckpt")["state_dict"])
+
+
+def expected_weights(job):
+    return recipe.plain_torch()

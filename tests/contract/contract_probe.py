@@ -1,0 +1,285 @@
+"""The part of the rig that runs in the ranks: it records what happens, and injects the faults.
+
+Run as a script, this is a rank: ``contract_probe.py PLAN.json [ARGUMENT...]``.
+"""
+
+from __future__ import annotations
+
+import atexit
+import errno
+import importlib
+import json
+import os
+import re
+import resource
+import signal
+import sys
+import threading
+import time
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import safetensors.torch
+import torch
+from contract_recipe import STEPS
+
+_CHANGES = {"os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.symlink", "os.link", "shutil.rmtree"}
+
+
+@dataclass(frozen=True)
+class Fault:
+    """Something that happens to the first process that reaches a point.
+
+    Attributes:
+        do: the name of a method of ``Actions``.
+        at: a name that is passed to ``Probe.point``. "step" follows each step and its save, "write" precedes the writing of
+            each file in the output folder, and "operation" is each change to that folder.
+        step: the number of committed steps, or None for any.
+        index: how often the process has reached that point before, in that step. None for any.
+        group: the index of the group, or None for any.
+        rank: the rank within the group, or None for any.
+        always: happen to every process that reaches the point, each time.
+        seconds: for "sleep".
+    """
+
+    do: str
+    at: str
+    step: int | None = None
+    index: int | None = None
+    group: int | None = None
+    rank: int | None = 0
+    always: bool = False
+    seconds: float = 0.0
+
+
+class Actions:
+    """What a fault can do."""
+
+    def __init__(self, probe, fault):
+        self._probe, self._fault = probe, fault
+
+    def kill(self):
+        self._probe.note("killed")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def kill_job(self):
+        os.kill(os.getppid(), signal.SIGKILL)  # The launcher, with which all ranks die.
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def full_disk(self):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def sleep(self):
+        time.sleep(self._fault.seconds)
+
+    def damage_newest_and_kill(self):
+        probe = self._probe
+        step = probe.manager.current_step()
+        wait_until(lambda: any(row["writer"] for row in probe.rows("step") if row["step"] == step))
+        checkpoints = probe.front_end.checkpoints(probe.output)
+        damage(checkpoints[max(checkpoints)])
+        self.kill()
+
+
+class Probe:
+    """What a front end's script calls. ``options`` are the keywords of ``Job.launch`` that the rig does not know."""
+
+    def __init__(self, plan):
+        self.front_end = importlib.import_module(f"contract_{plan['front_end']}")
+        self.folder, self.output, self.options = Path(plan["folder"]), Path(plan["output"]), plan["options"]
+        self.save_to = self.options.get("url", str(self.output))
+        """The output folder, as the script names it."""
+        self.group = int(os.environ.get("REPLICA_ID", "0").rpartition("_")[2])
+        self.rank, self.ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        self.groups = int(os.environ.get("NUM_REPLICA_GROUPS", 1))
+        self.manager = None
+        self._restarted = any(row["group"] == self.group for row in self.rows("killed"))
+        self._faults = [Fault(**one) for one in plan["faults"]]
+        self._reached, self._outcome, self._pause_s, self._in_point = {}, None, 0.05, False
+
+    def note(self, kind, **fields):
+        """Add a row to ``Run.rows(kind)``."""
+        row = {"group": self.group, "rank": self.rank, "restarted": self._restarted} | fields
+        with (self.folder / f"{kind}.jsonl").open("a") as file:
+            file.write(json.dumps(row) + "\n")
+
+    def rows(self, kind):
+        return read_rows(self.folder, kind)
+
+    def point(self, name):
+        """Inject the faults that are due here."""
+        step = self.manager.current_step() if self.manager else 0
+        index = self._reached[name, step] = self._reached.get((name, step), -1) + 1
+        here = {"at": name, "step": step, "index": index, "group": self.group, "rank": self.rank}
+        for number, fault in enumerate(self._faults):
+            due = all(getattr(fault, key) in (None, value) for key, value in here.items())
+            if due and (_create(self.folder / f"fault-{number}") or fault.always):
+                self._in_point = True
+                try:
+                    getattr(Actions(self, fault), fault.do)()
+                finally:
+                    self._in_point = False
+
+    # --- the course of a script ---
+
+    def training_begins(self, manager):
+        """Call once the Manager exists, and before a checkpoint is written."""
+        self.manager = manager
+        page = (Path(__file__).parents[2] / "docs/api.md").read_text()
+        table = page.partition("| Member | Purpose |")[2].partition("\n\n")[0]
+        names = re.findall(r"`(\w+)[`(]", "".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE)))
+        self.note("members", documented=names, missing=[name for name in names if name not in dir(manager)])
+
+    def step_ended(self):
+        """Call after each attempt at a step, and after its save."""
+        outcome, step = self.manager.last_outcome, self.manager.current_step()
+        if outcome is None or outcome is self._outcome or outcome.refused:
+            return
+        self._outcome, writer = outcome, self.manager.participating_rank() == 0
+        self.note("step", step=step, contributed=outcome.contributed, writer=writer)
+        self.point("step")
+        if outcome.contributors == self.groups:
+            self._pause_s = 0.05
+        elif outcome.contributed and step < STEPS:  # Slow down more and more until the missing group is back.
+            self._pause_s = min(5.0, self._pause_s * 1.6)
+            time.sleep(self._pause_s)
+
+    def hand_over(self, name, is_main, barrier):
+        """If the test asks for it, let the main process write a file slowly, which all read after ``barrier()``."""
+        if not self.options.get("barriers"):
+            return
+        if is_main():
+            time.sleep(1.5)
+            (self.folder / name).touch()
+        barrier()
+        self.note("barrier", name=name, found=(self.folder / name).exists())
+
+    def own_code(self, is_main):
+        """Call at the end of the script. The main process exports something without telling torchft_plus."""
+        if is_main:
+            self.point("own_code")
+            (self.folder / "exported").touch()
+
+    # --- file operations ---
+
+    def watch_files(self):
+        """Reach the points "operation" and "write" at each change to the output folder."""
+        sys.addaudithook(self._audit)
+        # These two write from native code, which raises no audit events.
+        safetensors.torch.serialize_file = self._watched(safetensors.torch.serialize_file)
+        torch.save = self._watched(torch.save)
+
+    def _audit(self, event, arguments):
+        if event == "os.rename" and self._is_output(arguments[1]) and not self._is_output(arguments[0]):
+            # As shared storage is, the output folder is another file system than the temporary folder.
+            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+        if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            self._before_write(arguments[0])
+        elif event in _CHANGES:
+            # rmtree names the files in a folder relative to a descriptor of that folder.
+            descriptor = arguments[1] if event in ("os.remove", "os.rmdir") else -1
+            parent = os.readlink(f"/proc/self/fd/{descriptor}") if descriptor >= 0 else ""
+            path = os.path.join(parent, arguments[event in ("os.rename", "os.symlink", "os.link")])
+            # Several ranks race to create a folder, so each attempt counts, or the operations would have no fixed index.
+            changes_nothing = event == "os.mkdir" and self.ranks == 1 and os.path.exists(path)
+            if self._is_output(path) and not changes_nothing:
+                self._operation(event, path)
+
+    def _before_write(self, path):
+        if not self._is_output(path):
+            return
+        self.point("write")
+        self._operation("open", path)
+        # A process that dies while it writes leaves a short file.
+        self._in_point = True
+        try:
+            if self._dies_at_next_operation():
+                Path(path).write_bytes(b"")
+        finally:
+            self._in_point = False
+        self._operation("write", path)
+
+    def _dies_at_next_operation(self):
+        step = self.manager.current_step()
+        here = ("operation", step, self._reached["operation", step] + 1, self.rank)
+        return any(
+            (one.at, one.step, one.index, one.rank) == here and not (self.folder / f"fault-{number}").exists()
+            for number, one in enumerate(self._faults)
+        )
+
+    def _operation(self, name, path):
+        self.note("operation", step=self.manager.current_step(), name=name, path=os.fspath(path))
+        self.point("operation")
+
+    def _is_output(self, path):
+        if self._in_point or self.manager is None or not isinstance(path, str | os.PathLike):
+            return False
+        return Path(os.path.abspath(path)).is_relative_to(self.output)
+
+    def _watched(self, write):
+        """Wrap a native writer. On a full disk it runs with a limit on the file's size, to fail with its own error."""
+
+        def watched(content, path, *arguments, **named):
+            try:
+                self._before_write(path)
+            except OSError:
+                with _no_space():
+                    return write(content, path, *arguments, **named)
+            return write(content, path, *arguments, **named)
+
+        return watched
+
+
+@contextmanager
+def _no_space():
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (16, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+
+
+def _create(path):
+    try:
+        path.touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
+
+
+def read_rows(folder, kind):
+    file = folder / f"{kind}.jsonl"
+    return [json.loads(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
+
+
+def damage(checkpoint):
+    """Cut a checkpoint's weights in half."""
+    files = [checkpoint] if checkpoint.is_file() else sorted(checkpoint.rglob("*"))
+    file = next(one for one in files if one.suffix in (".safetensors", ".distcp", ".ckpt"))
+    os.truncate(file, file.stat().st_size // 2)
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 100
+    while not condition():
+        assert time.monotonic() < deadline, condition
+        time.sleep(0.02)
+
+
+def exit_quickly(status):
+    """Exit as Python does, but without the second that it takes to free the imported modules."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    os._exit(status)
+
+
+if __name__ == "__main__":
+    own = Probe(json.loads(Path(sys.argv[1]).read_text()))
+    own.watch_files()
+    for _ in range(own.options.get("trainings", 1)):
+        own.note("training")
+        own.front_end.train(own)
+    exit_quickly(0)

@@ -1,0 +1,85 @@
+"""The training that every front end but TorchTitan runs, and its result in plain torch.
+
+All ranks of all groups get equal batches, so the result does not depend on which groups contribute to a step. The batches
+differ from step to step and the optimizer has momentum, so the result does depend on the data position and on the
+optimizer's state.
+"""
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+EPOCHS, STEPS, BATCH = 2, 24, 4
+SAVE_EVERY, KEEP = 4, 2
+INNER_STEPS = 2
+"""Under DiLoCo, a step is a sync after this many batches."""
+
+
+class Regressor(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
+
+    def forward(self, x, labels):
+        return {"loss": (self.net(x) - labels).square().mean()}
+
+
+def make_optimizer(model):
+    return torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.5)
+
+
+def make_diloco_optimizers(model):
+    """The inner optimizer has no state, which a restarted group would lose."""
+    inner = torch.optim.SGD(model.parameters(), lr=0.02)
+    return inner, torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.5)
+
+
+def make_loader(ranks=1):
+    """Return a loader of one epoch, in which each sample is repeated for each of ``ranks`` ranks."""
+    x = torch.randn(STEPS // EPOCHS * BATCH, 4, generator=torch.Generator().manual_seed(1))
+    x = x.repeat_interleave(ranks, 0)
+    return DataLoader(TensorDataset(x, x.sin().sum(1, keepdim=True)), BATCH)
+
+
+def inner_steps(model, optimizer, sync):
+    batches = list(make_loader())
+    for index in range(sync * INNER_STEPS, (sync + 1) * INNER_STEPS):
+        step(model, optimizer, batches[index % len(batches)])
+
+
+def step(model, optimizer, batch):
+    optimizer.zero_grad()
+    model(*batch)["loss"].backward()
+    optimizer.step()
+
+
+def plain_torch():
+    model = Regressor()
+    optimizer = make_optimizer(model)
+    for batch in list(make_loader()) * EPOCHS:
+        step(model, optimizer, batch)
+    return model.state_dict()
+
+
+@torch.no_grad()
+def plain_torch_diloco():
+    model = Regressor()
+    inner, outer = make_diloco_optimizers(model)
+    for sync in range(STEPS):
+        shared = [one.clone() for one in model.parameters()]
+        with torch.enable_grad():
+            inner_steps(model, inner, sync)
+        for parameter, before in zip(model.parameters(), shared, strict=True):
+            parameter.grad = before - parameter
+            parameter.copy_(before)
+        outer.step()
+    return model.state_dict()
+
+
+def by_parameter_name(tensors):
+    """Pick the parameters from a checkpoint's tensors, whatever prefix its format gives their names."""
+    return {
+        name: tensors[min((key for key in tensors if key.endswith(name)), key=len)]
+        for name in Regressor().state_dict()
+    }

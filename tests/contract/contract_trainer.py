@@ -1,0 +1,58 @@
+"""Hugging Face's Trainer."""
+
+import contract_recipe as recipe
+import safetensors.torch
+
+
+def train(probe):
+    import transformers
+
+    from torchft_plus.integrations.transformers import Trainer
+
+    class Steps(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            if not control.should_save:
+                probe.step_ended()
+
+        def on_save(self, *args, **kwargs):
+            probe.step_ended()
+
+    arguments = transformers.TrainingArguments(
+        probe.save_to,
+        use_cpu=True,
+        per_device_train_batch_size=recipe.BATCH,
+        num_train_epochs=recipe.EPOCHS,
+        train_sampling_strategy="sequential",
+        lr_scheduler_type="constant",
+        max_grad_norm=0.0,
+        save_steps=recipe.SAVE_EVERY,
+        save_total_limit=recipe.KEEP,
+        disable_tqdm=True,
+    )
+    model, data = recipe.Regressor(), recipe.make_loader(probe.groups * probe.ranks).dataset
+    trainer = Trainer(
+        model,
+        arguments,
+        train_dataset=[{"x": x, "labels": labels} for x, labels in data],
+        optimizers=(recipe.make_optimizer(model), None),
+        callbacks=[Steps()],
+    )
+    probe.training_begins(trainer.manager)
+    probe.hand_over("before", trainer.is_world_process_zero, trainer.accelerator.wait_for_everyone)
+    trainer.train(resume_from_checkpoint=probe.options.get("named", {"path": True})["path"])
+    if trainer.is_world_process_zero() or not probe.options.get("saves_on_main_only"):
+        trainer.save_model(f"{probe.save_to}/final")
+    probe.hand_over("after", trainer.is_world_process_zero, trainer.accelerator.wait_for_everyone)
+    probe.own_code(trainer.is_world_process_zero())
+
+
+def checkpoints(output):
+    return {int(path.name.rpartition("-")[2]): path for path in output.glob("checkpoint-*")}
+
+
+def final_weights(output):
+    return safetensors.torch.load_file(output / "final/model.safetensors")
+
+
+def expected_weights(job):
+    return recipe.plain_torch()

@@ -1,0 +1,173 @@
+"""What a job promises in every front end. ``contract_rig`` describes how to add a promise or a front end."""
+
+import pytest
+from contract_probe import Fault, damage
+from contract_recipe import KEEP, SAVE_EVERY, STEPS
+
+NOT_WRITTEN = "checkpoints were not written"
+FRAMEWORKS = ("trainer", "accelerate", "lightning")
+
+# --- without a failure ---
+
+
+def slow_end(job):
+    """The first write after the last step takes longer than the launcher waits for a group that it stops."""
+    slow = Fault("sleep", "write", STEPS, seconds=5)
+    return job.launch(slow, keys="launch.stop_grace_s = 2", barriers=True)
+
+
+@pytest.fixture
+def undisturbed_run(once, layout):
+    return once(slow_end, layout)
+
+
+def test_a_slow_final_save_is_waited_for(undisturbed_run):
+    job, run = undisturbed_run
+    assert run.status == 0 and NOT_WRITTEN not in run.verdict and not run.summary["failures"], run
+    job.assert_right_output()
+    assert (run.folder / "exported").exists()
+    assert not list(job.output.rglob("*.partial"))
+    if job.name == "accelerate":
+        assert len(list(job.checkpoints()[STEPS].glob("random_states_*"))) == job.ranks
+    assert sorted(job.checkpoints())[-KEEP:] == [STEPS - SAVE_EVERY, STEPS]
+    assert len(job.checkpoints()) <= KEEP + (
+        job.name == "titan"
+    )  # TorchTitan does not prune after its last save.
+
+
+def test_the_manager_has_the_documented_members(undisturbed_run):
+    job, run = undisturbed_run
+    rows = run.rows("members")
+    assert len(rows) == 2 * job.ranks and {"is_writer", "shutdown"} < set(rows[0]["documented"]), run
+    assert [row["missing"] for row in rows] == [[]] * len(rows)
+
+
+@pytest.mark.front_ends(*FRAMEWORKS)
+def test_barriers_before_and_after_training_cover_the_job(undisturbed_run):
+    job, run = undisturbed_run
+    found = sorted((row["name"], row["found"]) for row in run.rows("barrier"))
+    assert found == [("after", True)] * 2 * job.ranks + [("before", True)] * 2 * job.ranks, run
+
+
+@pytest.mark.front_ends("trainer", "accelerate", ranks=(2,))
+def test_a_save_that_is_local_in_the_framework_may_be_called_on_the_main_process_only(job):
+    run = job.launch(saves_on_main_only=True)
+    assert run.status == 0 and NOT_WRITTEN not in run.verdict, run
+    assert sorted(job.checkpoints()) == [STEPS - SAVE_EVERY, STEPS]
+    job.assert_right_output()
+
+
+def test_a_second_training_in_one_script_is_refused_before_anything_is_trained_twice(job):
+    run = job.launch(trainings=2)
+    assert run.status == 2 and any("second" in log for log in run.logs.values()), run
+    steps = [(row["group"], row["rank"], row["step"]) for row in run.rows("step")]
+    assert len(steps) == len(set(steps)), run
+    job.assert_right_output()
+
+
+def test_a_url_as_the_folder_works_or_is_refused(job):
+    run = job.launch(url=job.output.as_uri())
+    assert not list(job.folder.rglob("file:")), run
+    if run.status == 0:
+        job.assert_right_output()
+    else:
+        assert run.status == 2 and run.first_step() is None and "URL" in "".join(run.logs.values()), run
+
+
+# --- periodic saves ---
+
+
+def test_training_continues_after_a_failed_save(job):
+    run = job.launch(Fault("full_disk", "write", 2 * SAVE_EVERY, rank=None, always=True))
+    assert run.status == 0 and NOT_WRITTEN in run.verdict and not run.summary["failures"], run
+    job.assert_right_output()
+    assert 2 * SAVE_EVERY not in job.checkpoints()
+
+
+def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_reported(job):
+    step = 2 * SAVE_EVERY
+    run = job.launch(Fault("kill", "write", step))
+    assert run.status == 0 and run.killed_groups_returned(), run
+    writers = {
+        row["group"] for row in run.rows("operation") if row["step"] == step and row["name"] == "write"
+    }
+    assert NOT_WRITTEN in run.verdict or writers - {run.rows("killed")[0]["group"]}, run
+    job.assert_right_output()
+
+
+# --- the end ---
+
+
+def test_a_failed_last_save_gives_status_8(job):
+    run = job.launch(Fault("full_disk", "write", STEPS, rank=None, always=True))
+    assert run.status == 8 and "all promises kept" not in run.verdict, run
+    assert run.summary["steps"] == STEPS and STEPS - SAVE_EVERY in job.checkpoints(), run
+
+
+def test_another_group_takes_over_if_the_writer_dies_in_the_final_save(job):
+    run = job.launch(Fault("kill", "write", STEPS))
+    assert run.status == 0, run
+    job.assert_right_output()
+    assert STEPS in job.checkpoints() or NOT_WRITTEN in run.verdict, run
+
+
+def test_a_writer_that_dies_in_the_scripts_own_code_is_reported(job):
+    run = job.launch(Fault("kill", "own_code"))
+    assert run.status != 0 and "may be missing" in run.console, run
+    assert not (run.folder / "exported").exists()
+
+
+# --- resuming ---
+
+
+def lost_job(job):
+    run = job.launch(Fault("kill_job", "step", 3 * SAVE_EVERY + 2))
+    assert sorted(job.checkpoints())[-2:] == [2 * SAVE_EVERY, 3 * SAVE_EVERY], run
+
+
+@pytest.fixture
+def lost_run(once, layout, job):
+    """Gives ``job`` the output of a job that was lost after its third checkpoint."""
+    job.start_from(once(lost_job, layout)[0])
+
+
+def named(job, step):
+    return {"step": step, "path": str(job.checkpoints()[step])}
+
+
+def test_a_restarted_group_does_not_need_the_newest_checkpoint(job):
+    """It is the only one, so nothing on disk is usable."""
+    run = job.launch(Fault("damage_newest_and_kill", "step", SAVE_EVERY, group=1))
+    assert run.status == 0 and run.killed_groups_returned(), run
+    job.assert_right_output()
+
+
+def test_a_lost_job_falls_back_from_a_damaged_checkpoint(job, lost_run):
+    damage(job.checkpoints()[3 * SAVE_EVERY])
+    run = job.launch()
+    # Lightning has another copy of its newest checkpoint.
+    assert run.status == 0 and run.first_step() == (3 if job.name == "lightning" else 2) * SAVE_EVERY + 1, run
+    job.assert_right_output()
+
+
+def test_a_lost_job_with_only_damaged_checkpoints_does_not_start_over(job, lost_run):
+    for checkpoint in {*job.checkpoints().values(), *job.output.rglob("*.ckpt")}:
+        damage(checkpoint)
+    run = job.launch()
+    assert run.status not in (0, 4) and run.first_step() is None, run
+    assert any(str(job.output) in log for log in run.logs.values()), run
+
+
+def test_a_named_checkpoint_is_loaded_and_may_be_pruned_later(job, lost_run):
+    run = job.launch(Fault("kill", "step", 4 * SAVE_EVERY, group=1), named=named(job, 2 * SAVE_EVERY))
+    assert run.status == 0 and run.first_step() == 2 * SAVE_EVERY + 1, run
+    assert run.summary["failure_count"] == 1, run
+    job.assert_right_output()
+
+
+def test_a_damaged_named_checkpoint_is_refused(job, lost_run):
+    checkpoint = job.checkpoints()[2 * SAVE_EVERY]
+    damage(checkpoint)
+    run = job.launch(named=named(job, 2 * SAVE_EVERY))
+    assert run.status not in (0, 4) and run.first_step() is None, run
+    assert any(checkpoint.name in log for log in run.logs.values()), run

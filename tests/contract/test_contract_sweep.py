@@ -1,0 +1,65 @@
+"""Kills the writer, and separately the whole job, at every file operation of a periodic save and of the final saves.
+
+``SWEEP_STRIDE=N`` takes only every Nth operation.
+"""
+
+import os
+
+import pytest
+from contract_probe import Fault
+from contract_recipe import KEEP, SAVE_EVERY, STEPS
+from contract_rig import Job
+
+PERIODIC = (KEEP + 1) * SAVE_EVERY
+"""The first save that prunes."""
+
+
+def undisturbed(job):
+    run = job.launch()
+    assert run.status == 0, run
+    return run
+
+
+def kill_writer(job, fault):
+    run = job.launch(fault)
+    assert run.status == 0 or (fault.step == STEPS and run.status == 8), run
+    if run.status == 0:
+        job.assert_right_output()
+    return f"status {run.status}"
+
+
+def kill_job(job, fault):
+    assert job.launch(fault).status != 0
+    run = job.launch()
+    assert run.status == 0, run
+    assert (run.first_step() or STEPS + 1) > fault.step - SAVE_EVERY, (
+        run
+    )  # The previous checkpoint has survived.
+    job.assert_right_output()
+    return f"resumed after step {(run.first_step() or STEPS + 1) - 1}"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("step", [PERIODIC, STEPS], ids=["periodic", "final"])
+@pytest.mark.parametrize(
+    ("action", "play"), [("kill", kill_writer), ("kill_job", kill_job)], ids=["writer", "job"]
+)
+def test_a_death_at_any_file_operation_leaves_the_right_output(layout, once, tmp_path, action, play, step):
+    rows = [row for row in once(undisturbed, layout)[1].rows("operation") if row["step"] == step]
+    operations = [
+        (rank, index, row)
+        for rank in range(layout[1])
+        for index, row in enumerate(row for row in rows if row["rank"] == rank)
+    ]
+    assert len(operations) >= 3
+    failures = []
+    for rank, index, row in operations[:: int(os.environ.get("SWEEP_STRIDE", 1))]:
+        place = f"rank {rank}, operation {index} of {len(operations)}: {row['name']} {row['path'].partition('/output/')[2]}"
+        try:
+            job = Job(*layout, tmp_path / f"{rank}-{index}")
+            print(place, "->", play(job, Fault(action, "operation", step, index, rank=rank)), flush=True)
+        except AssertionError as error:
+            print(place, "-> FAILED", flush=True)
+            failures.append(f"{place}\n{error}")
+    assert not failures, "\n\n".join(failures)
