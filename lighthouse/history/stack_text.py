@@ -11,7 +11,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.stacks import HOLDS_GIL, STOPPED, Doing, Frame, Stack, printable, stacks_in
 
 REQUESTED = "requested"
-"""The ``cause`` of stacks that an operator has asked for. The others are "overdue", "evicted", "silent" and "watchdog"."""
+"""The ``cause`` of stacks that an operator has asked for."""
 _MOST_BYTES = 200_000
 """An event must fit into one message to the Lighthouse."""
 _MOST_NAMES, _MOST_HOSTS, _BRIEF_STACKS, _LAST_FRAMES = 4, 2, 4, 3

@@ -12,6 +12,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.progress import RunProgress
 from lighthouse.history.stack_text import REQUESTED, event_fields, stack_lines
 from lighthouse.history.stacks import UNREAD, Doing, RankName, Stack, by_suspicion, stacks_in
+from torchft_plus.config import RunFile
 from torchft_plus.launch.fleet import Fleet
 from torchft_plus.launch.incarnations import Incarnations
 from torchft_plus.launch.stack_triggers import StackTriggers, Trigger
@@ -45,7 +46,7 @@ class StackCollector:
         incarnations: the groups that run on them.
         progress: the run's progress, which the caller updates before ``feed``.
         log: the launcher's event log.
-        ranks_per_host: the number of a group's ranks on each of its hosts.
+        run: the run file.
     """
 
     def __init__(
@@ -54,11 +55,12 @@ class StackCollector:
         incarnations: Incarnations,
         progress: RunProgress,
         log: EventLog,
-        ranks_per_host: int,
+        run: RunFile,
     ) -> None:
         self._fleet, self._incarnations, self._progress, self._log = fleet, incarnations, progress, log
-        self._ranks_per_host = ranks_per_host
-        self._triggers = StackTriggers(self._is_alive)
+        self._ranks_per_host = run.launch.ranks_per_host
+        busy_limit_ms = max(run.fault_tolerance.busy_timeout_ms, run.fault_tolerance.timeout_ms)
+        self._triggers = StackTriggers(self._is_alive, busy_limit_ms / 1000)
         self._open: dict[str, _Collection] = {}
 
     def feed(self, event: Event, now_s: float) -> None:

@@ -11,6 +11,8 @@ SILENT_S = 0.3
 """The Lighthouse may notice a group's death before the launcher does. A dead group has no stacks."""
 WAITING_S = 2.0
 """How long groups that only wait give the stuck one to report itself."""
+BUSY_SHARE = 0.9
+"""A group ends itself when it has been busy for too long. Its stacks are read after this share of that time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,10 +32,13 @@ class StackTriggers:
 
     Args:
         is_alive: takes a group and an incarnation, and returns whether that is the current one and is not ending.
+        busy_limit_s: how long a group may be busy.
     """
 
-    def __init__(self, is_alive: Callable[[str, str], bool]) -> None:
-        self._is_alive = is_alive
+    def __init__(self, is_alive: Callable[[str, str], bool], busy_limit_s: float) -> None:
+        self._is_alive, self._busy_s = is_alive, BUSY_SHARE * busy_limit_s
+        self._busy: dict[str, Trigger] = {}
+        """The groups that are in a ``busy`` or ``phase`` block."""
         self._stuck: dict[str, tuple[str, ...]] = {}
         """The groups that are known not to move, each with the names of its stuck ranks or else with its own name."""
         self._explained: set[str] = set()
@@ -53,7 +58,12 @@ class StackTriggers:
         group, kind = event.subject, event.kind
         ranks = tuple(f"{group}.{rank}" for rank in event.texts("ranks"))
         overdue = f"step {event.integer('step') + 1} is overdue"
-        if kind in ("commit", "resumed", "connected", "spawn"):
+        if kind in ("busy", "phase", "commit", "exit", "end", "spawn"):
+            self._busy.pop(group, None)
+        if kind in ("busy", "phase") and (activity := event.text("activity") or event.text("name")):
+            reason = f"{group} has been busy for {self._busy_s:.0f} s ({activity})"
+            self._busy[group] = Trigger("busy", reason, group, now_s + self._busy_s)
+        elif kind in ("commit", "resumed", "connected", "spawn"):
             self._explained.discard(group)
             self._stuck.pop(group, None)
             self._delayed.pop(group, None)
@@ -75,6 +85,8 @@ class StackTriggers:
     def tick(self, step: int, now_s: float) -> list[Trigger]:
         """Return the delayed triggers that are due, and still call for an explanation."""
         found: list[Trigger | None] = []
+        for group in [group for group, trigger in self._busy.items() if trigger.due_s <= now_s]:
+            found.append(self._accuse(self._busy.pop(group), (), step))
         for group, (trigger, incarnation) in list(self._delayed.items()):
             if trigger.due_s <= now_s:
                 del self._delayed[group]

@@ -188,9 +188,7 @@ class Supervisor:
             running_workers=self._workers.running,
         )
         self._start_watch = StartWatch()
-        self._stacks = StackCollector(
-            self._fleet, self._incarnations, history.progress, self._log, run.launch.ranks_per_host
-        )
+        self._stacks = StackCollector(self._fleet, self._incarnations, history.progress, self._log, run)
         self._finish = FinishWatch(history, run.commits, run.launch.restarts.finish_timeout_s)
         self._watchdog = Watchdog(
             run,
@@ -557,7 +555,7 @@ class Supervisor:
 
     def _watch_hangs(self, now_s: float) -> None:
         for hung in self._watchdog.poll(now_s):
-            self._stacks.before_kill([hung.replica_id], hung.reason, now_s)
+            self._stacks.before_kill([hung.replica_id], f"{hung.replica_id} is killed", now_s)
             self._decide(hung, now_s)
 
     def _on_standstill(self, warning: str, groups: list[str], now_s: float) -> None:

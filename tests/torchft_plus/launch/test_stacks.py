@@ -130,7 +130,7 @@ def event(writer: str, kind: str, **fields: Any) -> Event:
 
 
 def test_one_hang_is_explained_once_and_the_next_again() -> None:
-    triggers = StackTriggers(lambda *_: True)
+    triggers = StackTriggers(lambda *_: True, 100.0)
     overdue = event("a", "overdue", step=4, ranks=[1])
     assert triggers.feed(event("b", "overdue", step=4, ranks=[]), 4, 0.0) is None
     assert (first := triggers.feed(overdue, 4, 0.0)) and first.reason == "step 5 is overdue"
@@ -141,7 +141,7 @@ def test_one_hang_is_explained_once_and_the_next_again() -> None:
 
 
 def test_groups_that_only_wait_are_explained_once_if_nobody_is_stuck() -> None:
-    triggers = StackTriggers(lambda *_: True)
+    triggers = StackTriggers(lambda *_: True, 100.0)
     for group in "ab":
         triggers.feed(event(group, "overdue", step=4, ranks=[]), 4, 0.0)
     assert [len(triggers.tick(4, now_s)) for now_s in (0.1, 9.0, 10.0)] == [0, 1, 0]
@@ -149,8 +149,20 @@ def test_groups_that_only_wait_are_explained_once_if_nobody_is_stuck() -> None:
 
 @pytest.mark.parametrize(("alive", "left", "count"), [(True, False, 1), (False, False, 0), (True, True, 0)])
 def test_only_the_eviction_of_a_live_process_is_explained(alive: bool, left: bool, count: int) -> None:
-    triggers = StackTriggers(lambda *_: alive)
+    triggers = StackTriggers(lambda *_: alive, 100.0)
     assert (
         triggers.feed(event("lighthouse", "lost", replica_id="a", incarnation="1", left=left), 4, 0.0) is None
     )
     assert len(triggers.tick(4, 1.0)) == count
+
+
+@pytest.mark.parametrize("ends", [True, False])
+def test_a_busy_group_is_read_shortly_before_it_would_end_itself(ends: bool) -> None:
+    triggers = StackTriggers(lambda *_: True, 100.0)
+    triggers.feed(event("a", "busy", activity="saving"), 4, 0.0)
+    assert triggers.tick(4, 80.0) == []
+    if ends:
+        triggers.feed(event("a", "busy", activity=""), 4, 80.0)
+    assert [one.reason for one in triggers.tick(4, 99.0)] == ["a has been busy for 90 s (saving)"] * (
+        not ends
+    )
