@@ -77,6 +77,7 @@ class RunRecord:
         self.fatal_messages: dict[int, str] = {}
         """The last error message that a trainer logged for each exit status."""
         self.unseen_events = 0
+        self._skipped_step = 0
         self._began: float | None = None
         self._open_loss: tuple[int, int] | None = None
         """From a total loss until the next quorum: the last step before it, and the lost steps counted so far."""
@@ -141,6 +142,9 @@ class RunRecord:
                 self._count(
                     replace(event, kind="unfinished"), f"{event.subject} was killed: {event.text('reason')}"
                 )
+            case "batches_skipped" if event.integer("step") > self._skipped_step:  # Every group logs them.
+                self._skipped_step = event.integer("step")
+                self._count(event, "the batch of an absent group was skipped", event.integer("groups"))
             case "took_over":
                 self._count(
                     event, f"{event.replica_id} took over as the writer from {event.text('previous')}"
@@ -192,6 +196,7 @@ class RunRecord:
 
     def _total_loss(self, text: str, lost_steps: int) -> None:
         self.total_losses.append(text)
+        self._skipped_step = 0
         step, counted = self._open_loss or (self.step, 0)
         self.rolled_back_steps += max(0, lost_steps - counted)
         self._open_loss, self.step = (step, max(lost_steps, counted)), 0

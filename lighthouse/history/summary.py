@@ -188,6 +188,11 @@ def _with_cause(stall: Stall, stragglers: Stragglers) -> Stall:
 def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     kinds = {incident.kind for incident in summary.incidents}
     found = [text for kind, text in _RESERVATIONS.items() if kind in kinds] + record.saves.reservations()
+    found += [
+        f"{one.count} batches of absent groups were skipped"
+        for one in summary.incidents
+        if one.kind == "batches_skipped"
+    ]
     found += record.output.reservations()
     if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
         found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was detected")

@@ -13,6 +13,7 @@ _LABELS = {
     "revoked": "old quorum ended",
     "new quorum": "new quorum formed",
     "survivors' first commit": "survivors continued training",
+    "killed": "group killed by the launcher",
     "restarted": "group restarted",
     "woken": "group resumed",
     "program up": "trainer started",
@@ -127,7 +128,13 @@ class Timeline:
         return self.failure.after(name) is not None
 
     def _of_launcher(self, event: Event) -> None:
-        if (event.kind == "exit" and event.fields.get("first")) or event.kind == "killing":
+        if event.kind == "killing":
+            self._exited, evicted_s = event.text("incarnation"), self.failure.after("revoked")
+            if evicted_s is not None and not self.has("detected"):
+                self.failure.moments.insert(0, Moment("detected", evicted_s))
+            self._mark("detected", event)
+            self._mark("killed", event)
+        elif event.kind == "exit" and event.fields.get("first"):
             self._exited = event.text("incarnation")
             self._mark("detected", event)
         elif event.kind == "host":

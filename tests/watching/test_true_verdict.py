@@ -41,6 +41,12 @@ def test_a_calm_run_has_no_reservation():
     assert summary_of(start(), steps(1, 30), finish()).reservations == []
 
 
+def test_skipped_batches_are_counted_once_and_are_a_reservation():
+    skips = [event(group, 31, "batches_skipped", step=step, groups=2) for step in (4, 5, 6) for group in "ab"]
+    summary = summary_of(start(), steps(1, 30), skips, finish())
+    assert summary.reservations == ["6 batches of absent groups were skipped"]
+
+
 @pytest.mark.parametrize(("last", "late_s", "stalls"), [(30, 181, [2]), (3, 181, [2]), (30, 3, [])])
 def test_the_first_gap_is_a_stall_unless_it_may_be_warm_up(last, late_s, stalls):
     summary = summary_of(start(), steps(1, 1), steps(2, last, late_s=late_s))

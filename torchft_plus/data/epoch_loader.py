@@ -429,7 +429,8 @@ class EpochDataLoader:
                 else "no batches are skipped any more"
             )
             logger.log(logging.WARNING if absent else logging.INFO, "%s", text)
-            self._manager.events.emit("warning", text=text)
+        if absent and self._logs:
+            self._manager.events.emit("batches_skipped", step=outcome.head.step, groups=absent)
         self._absent = absent
 
     def _too_many(self) -> DataLoopError:

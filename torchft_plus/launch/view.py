@@ -170,6 +170,7 @@ class View:
         self._steps = steps
         self._began = time.time()
         self._shown_at = 0.0
+        self._skipped_step = 0
         self._done_step: int | None = None
         """The step at which a script has finished, until a later step is committed."""
         self._live = (
@@ -194,7 +195,11 @@ class View:
     def see(self, event: Event) -> None:
         """Print an event's message, if it has one."""
         text = message_of(event, "sync" if self._steps_per_commit > 1 else "step")
-        if event.kind == "end" and event.fields.get("done"):
+        if event.kind == "batches_skipped":
+            if (step := event.integer("step")) > self._skipped_step + 1 or not self._skipped_step:
+                text = f"from step {step} on, the batches of absent groups are skipped"
+            self._skipped_step = max(self._skipped_step, step)
+        elif event.kind == "end" and event.fields.get("done"):
             self._done_step = event.integer("step")
         elif event.kind == "commit" and event.integer("step") > (self._done_step or 0):
             self._done_step = None

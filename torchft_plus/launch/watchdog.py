@@ -90,7 +90,7 @@ class Watchdog:
 
     def poll(self, now_s: float) -> list[Hung]:
         """Return the groups that must be killed."""
-        if now_s - self._looked_s < LOOK_S:
+        if now_s - self._looked_s < LOOK_S or self._policy.is_stopping:  # A stop has its own limits.
             return []
         self._looked_s, before, self._watched = now_s, self._watched, {}
         # Nothing is known about a group on an unreachable host. ``HostWatch`` decides its fate.

@@ -154,5 +154,5 @@ def test_the_skipped_batches_of_absent_groups_reach_the_report(manager, monkeypa
     model, optimizer = training(manager)
     for batch in EpochDataLoader(manager, Numbers(12), group=0, groups=3):
         step(model, optimizer, batch)
-    (text,) = [fields["text"] for kind, fields in events if kind == "warning" and "skipped" in fields["text"]]
-    assert "step 1 " in text and "2 of 3 groups" in text
+    skipped = [(fields["step"], fields["groups"]) for kind, fields in events if kind == "batches_skipped"]
+    assert skipped[:3] == [(1, 2), (2, 2), (3, 2)]
