@@ -84,6 +84,8 @@ class FailureDetector:
             peer.waiting_since_ms = None
         elif peer.waiting_since_ms is None:
             peer.waiting_since_ms = self._timer.now_ms
+            if peer.first_wait[0] != position.progress.step:
+                peer.first_wait = (position.progress.step, self._timer.now_ms)
 
     def on_disconnect(self, peer: Peer) -> None:
         """Handle the end of the current stream of ``peer``."""
@@ -175,7 +177,10 @@ class FailureDetector:
         roster = self._roster
         there = [p for p in roster.peers.values() if p.connected and (roster.is_member(p) or p.request)]
         waits = [(p.waiting_since_ms, p) for p in there if p.waiting_since_ms is not None]
-        since_ms = min((since for since, _ in waits), default=NEVER_MS)
+        # A joiner that waits for a hung donor starts over after each timeout, which must not restart this clock.
+        since_ms = min(
+            (p.first_wait[1] if roster.is_joiner(p) else since for since, p in waits), default=NEVER_MS
+        )
         early_ms = min(
             (since for since, p in waits if p.position.progress.limit_ms and roster.is_member(p)),
             default=NEVER_MS,

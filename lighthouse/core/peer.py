@@ -61,6 +61,8 @@ class Peer:
     position: Position = NOWHERE
     waiting_since_ms: int | None = None
     """When the training thread began to wait for other groups; None if it is not waiting."""
+    first_wait: tuple[int, int] = (-1, 0)
+    """The last step at which the training thread was seen to wait, and when it first did so at that step."""
     overdue: bool = False
     """Others have waited too long for the training thread. Independent of the stream, and kept across reconnects."""
     had_quorum: bool = False

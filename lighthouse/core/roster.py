@@ -60,6 +60,11 @@ class Roster:
         """True if ``peer`` is in the last quorum."""
         return peer.process in self.ranks
 
+    def is_joiner(self, peer: Peer) -> bool:
+        """True if ``peer`` entered the last quorum without the state."""
+        rank = self.ranks.get(peer.process)
+        return self.q_last is not None and rank is not None and not self.q_last.members[rank].contributor
+
     def run_has_ended(self) -> bool:
         """Return True if every member of the last quorum has left gracefully."""
         return self.q_last is not None and all(self.gone.get(process) == LEFT for process in self.ranks)
