@@ -13,6 +13,7 @@ QUICK = {
     "acts_after_its_ask",
     "commit_without_vote",
     "digest_of_a_joiner_is_compared",
+    "drain_is_a_preemption",
     "each_rank_ends_its_window_by_itself",
     "early_wait_shows_nothing",
     "evidence_from_the_last_base",
@@ -29,6 +30,7 @@ QUICK = {
     "nothing_is_topped_up",
     "only_the_epoch_is_stored",
     "only_the_leader_has_looked",
+    "only_the_leader_is_watched",
     "own_positions_only",
     "relay_votes_for_its_subtree",
     "repeated_from_the_first_unfinished",
@@ -57,7 +59,11 @@ def _fails(mutation: Mutation, seed: int) -> bool:
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize(
     "mutation",
-    [pytest.param(m, id=m.name, marks=[] if m.name in QUICK else pytest.mark.long) for m in MUTATIONS],
+    [
+        pytest.param(m, id=m.name, marks=[] if m.name in QUICK else pytest.mark.long)
+        for m in MUTATIONS
+        if m.schedule is None
+    ],
 )
 def test_planted_bug_is_found(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
     mutation.patch(monkeypatch)
@@ -65,6 +71,18 @@ def test_planted_bug_is_found(mutation: Mutation, monkeypatch: pytest.MonkeyPatc
     assert seed is not None, mutation.rule
     monkeypatch.undo()
     assert not _fails(mutation, seed), f"seed {seed} fails without the planted bug"
+
+
+@pytest.mark.parametrize("mutation", [pytest.param(m, id=m.name) for m in MUTATIONS if m.schedule])
+def test_rare_planted_bug_is_found_by_its_schedule(
+    mutation: Mutation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert mutation.schedule is not None
+    mutation.schedule(monkeypatch)
+    monkeypatch.undo()
+    mutation.patch(monkeypatch)
+    with pytest.raises(AssertionError):
+        mutation.schedule(monkeypatch)
 
 
 def test_every_quick_one_exists() -> None:

@@ -4,8 +4,8 @@ python -m torchft_plus.simulator --seeds 1000        # many schedules of failure
 python -m torchft_plus.simulator --seed 17 --trace   # replay one seed, event by event
 
 The faults are partitions, delays and broken connections; deaths, pauses, hangs and duplicates of ranks, groups and the
-Lighthouse; lost stores; wrong exit reports; collectives that succeed at only some members; and bad transfers and
-replays. Clocks drift by up to 1 % with outages up to the limit (L5), or by 20 % without such outages.
+Lighthouse; lost stores; wrong exit reports; orders during a stall; collectives that succeed at only some members;
+and bad transfers and replays. Clocks drift by up to 1 % with outages up to the limit (L5), or by 20 % without such outages.
 ``manager/survivor.py`` and its retained shard are not simulated. At the end, all groups must commit three steps
 together within 60 s.
 
@@ -16,8 +16,9 @@ Assumptions and gaps:
 - A lost store with no reachable member may start a second run. A process that was replaced or falsely reported
   dead may extend an abandoned chain. Until such a process learns of this, it is checked against its own chain.
 - The announced size of a total loss omits the steps since the last heartbeat.
-- A hung group terminates itself after ``busy_timeout_ms``, which is 15 s here (M9). No other group may do so.
-- Three mechanisms save time but protect no promise, so the simulator does not notice their removal: the Lighthouse's
-  running clock, the overdue state and stored exits.
-- 1,000 seeds did not find the planted bug ``boundary_answered_twice``. A unit test of the step core covers it.
+- A hung group terminates itself after ``busy_timeout_ms``, which is 15 s here (M9). No other group may do so. The
+  profiles "hangs" and "hangs_and_more" add a model of the launcher's watchdog, and lower the floor of the learned limit.
+- Two mechanisms save time but protect no promise, so the simulator does not notice their removal: the Lighthouse's
+  running clock, and stored exits.
+- Seeds rarely reach some schedules. ``tests/simulation/schedules.py`` scripts those that a planted bug needs.
 """

@@ -421,7 +421,9 @@ class Faults:
         self._hang_rank(group)
         others = [one for one in self._launcher.groups.values() if one is not group]
         delay_ms = self._world.between((0, self._world.settings.timeouts.timeout_ms))
-        self._world.scheduler.after(delay_ms, self._strike, "drain", self._world.random.choice(others))
+        self._world.scheduler.after(
+            delay_ms, self._strike, "drain", self._world.random.choice(others or [group])
+        )
 
     def _hang_and_leave(self, group: Processes) -> None:
         """Ask a group to leave at about the time when it hangs."""

@@ -21,6 +21,7 @@ class Watchdog:
         self._world, self._groups = world, groups
         self._out_ms: dict[Process, int] = {}
         """Since when each process has been evicted, or has left."""
+        self._left: set[Process] = set()
         self._overdue_ms: dict[Process, int] = {}
         self._look()
 
@@ -28,8 +29,11 @@ class Watchdog:
         """Handle an event about ``process`` in the log of ``writer``: "lighthouse" or "group"."""
         if (writer, kind) in (("lighthouse", "lost"), ("group", "left")):
             self._out_ms.setdefault(process, self._world.now_ms)
-        elif writer == "lighthouse" and kind in ("resumed", "connected"):
-            self._out_ms.pop(process, None)
+            if kind == "left":
+                self._left.add(process)
+        elif writer == "lighthouse":
+            if kind in ("resumed", "connected") and process not in self._left:
+                self._out_ms.pop(process, None)
         elif kind == "overdue":
             self._overdue_ms[process] = self._world.now_ms
         elif kind == "resumed":

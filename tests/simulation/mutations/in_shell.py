@@ -6,6 +6,7 @@ import contextlib
 from dataclasses import replace
 
 import pytest
+import schedules
 
 from lighthouse.client import LighthouseClient
 from lighthouse.common import wire
@@ -14,6 +15,7 @@ from lighthouse.server.job import Job
 from lighthouse.server.storage import StorageError
 from mutations.registry import mutation
 from torchft_plus.communicators.base import Communicator
+from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.rank_core import RankCore
 from torchft_plus.manager.core.replica import Sync
 from torchft_plus.manager.core.voting import Voting
@@ -179,7 +181,10 @@ def shown_in_spite_of_an_abstention(m: pytest.MonkeyPatch) -> None:
     m.setattr(RecordedOperations, "begin", begin_once)
 
 
-@mutation("P6: a training thread that is held up within a step gives its state to a joiner", "shown")
+@mutation(
+    "P6: a training thread that is held up within a step gives its state to a joiner",
+    schedule=schedules.a_script_waits_for_the_joiner_that_needs_its_state,
+)
 def who_is_held_up_serves_nobody(m: pytest.MonkeyPatch) -> None:
     m.setattr(Server, "is_asked_for", lambda self, head: False)
 
@@ -213,3 +218,11 @@ def digest_of_a_joiner_is_compared(m: pytest.MonkeyPatch) -> None:
 @mutation("P11: which slice is digested is a function of the head", "flips")
 def slice_by_a_local_counter(m: pytest.MonkeyPatch) -> None:
     m.setattr(sentinel, "slice_of", lambda step, slices: 0)
+
+
+@mutation(
+    "M8: the core learns when the Lighthouse last answered",
+    schedule=schedules.the_lighthouse_is_unreachable_for_longer_than_the_outage_limit,
+)
+def outage_is_not_timed(m: pytest.MonkeyPatch) -> None:
+    m.setattr(LeaderAgent, "_now_ms", lambda self: int(1000 * self._system.now_s()))

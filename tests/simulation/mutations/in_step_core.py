@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+import schedules
 
 from lighthouse.common.messages import Head, Position
 from lighthouse.core import forming
@@ -127,7 +128,10 @@ def commits_in_an_outage(m: pytest.MonkeyPatch) -> None:
     m.setattr(StepCore, "_in_outage", lambda self, now_ms: False)
 
 
-@mutation("A patient rank's second report may cross the answer to the first", "windows")
+@mutation(
+    "A patient rank's second report may cross the answer to the first",
+    schedule=schedules.a_second_boundary_report_crosses_the_answer,
+)
 def boundary_answered_twice(m: pytest.MonkeyPatch) -> None:
     original = StepCore.rank_boundary
 
@@ -242,7 +246,10 @@ def the_first_one_is_right(m: pytest.MonkeyPatch) -> None:
     m.setattr(verdict, "_differences", differences)
 
 
-@mutation("M12: a yes that was held back goes before the fence", "joiners")
+@mutation(
+    "M12: a yes that was held back goes before the fence",
+    schedule=schedules.the_end_of_a_chain_commits_and_dies_before_its_yes_arrives,
+)
 def fence_overtakes_the_yes(m: pytest.MonkeyPatch) -> None:
     m.setattr(Relay, "_before_fence", lambda self: [])
 

@@ -19,16 +19,20 @@ class Mutation:
     patch: Patch
     profile: str | None = None
     """Faults under which it shows soonest; None: those that the seed chooses."""
+    schedule: Patch | None = None
+    """If seeds find it too rarely: a function of ``schedules`` that fails with it."""
 
 
 MUTATIONS: list[Mutation] = []
 
 
-def mutation(rule: str, profile: str | None = None) -> Callable[[Patch], Patch]:
+def mutation(
+    rule: str, profile: str | None = None, schedule: Patch | None = None
+) -> Callable[[Patch], Patch]:
     """Register a planted bug; its name is the function's."""
 
     def register(patch: Patch) -> Patch:
-        MUTATIONS.append(Mutation(patch.__name__, rule, patch, profile))
+        MUTATIONS.append(Mutation(patch.__name__, rule, patch, profile, schedule))
         return patch
 
     return register

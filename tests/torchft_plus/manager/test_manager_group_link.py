@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+import pytest
+
+from lighthouse.common.messages import Progress
 from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.agent.group_link import LeaderHub, RankLink
@@ -15,6 +18,7 @@ from torchft_plus.pb import peer_pb2 as pb
 class Group:
     def __init__(self, world_size: int, limit_ms: int = 5_000, security: Security | None = None) -> None:
         self.reports: list[tuple[int, pb.RankFrame]] = []
+        self.heartbeats: list[tuple[int, pb.RankFrame]] = []
         self.lost: list[tuple[int, str]] = []
         self.commands: dict[int, list[pb.Command]] = {rank: [] for rank in range(1, world_size)}
         self.leader_lost: list[tuple[int, str]] = []
@@ -30,23 +34,26 @@ class Group:
         for rank in connect:
             await self.link(rank, "r0")
 
-    async def link(self, rank: int, replica_id: str) -> RankLink:
+    async def link(self, rank: int, replica_id: str, **changes: object) -> RankLink:
         hello = pb.RankHello(
             job_id="job", replica_id=replica_id, group_rank=rank, group_world_size=self.world_size
         )
+        for name, value in changes.items():
+            setattr(hello, name, value)
         link = RankLink(
             hello,
             self.timeouts,
             lambda command: (self.commands[rank].append(command), self.changed.set()),
             lambda reason: (self.leader_lost.append((rank, reason)), self.changed.set()),
             self.security,
+            progress=lambda: Progress(4, "compute", 10 + rank),
         )
         await link.connect(self.address, 5_000)
         self.links[rank] = link
         return link
 
     def _report(self, rank: int, frame: pb.RankFrame) -> None:
-        self.reports.append((rank, frame))
+        (self.heartbeats if frame.HasField("heartbeat") else self.reports).append((rank, frame))
         self.changed.set()
 
     def _rank_lost(self, rank: int, reason: str) -> None:
@@ -101,6 +108,49 @@ def test_a_rank_of_another_group_is_not_let_in() -> None:
         await group.link(1, "other")
         await group.until(lambda: bool(group.leader_lost))
         assert await group.hub.wait_complete(100) == [1]
+
+    run(test)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"job_id": "other"}, {"group_world_size": 4}, {"group_rank": 0}, {"group_rank": 3}, {"group_rank": 1}],
+    ids=str,
+)
+def test_a_hello_that_does_not_fit_the_group_is_refused(changes: dict[str, object]) -> None:
+    async def test() -> None:
+        group = Group(3)
+        await group.open([1])
+        group.links[1].send(pb.RankFrame(bye=pb.RankBye()))
+        await group.until(lambda: bool(group.reports))
+        await group.link(2, "r0", **changes)
+        await group.until(lambda: bool(group.leader_lost))
+        assert [rank for rank, _ in group.leader_lost] == [2] and await group.hub.wait_complete(10) == [2]
+
+    run(test)
+
+
+def test_the_heartbeats_of_a_rank_carry_its_progress() -> None:
+    async def test() -> None:
+        group = Group(2, limit_ms=2_000)
+        await group.open([1])
+        await group.until(lambda: bool(group.heartbeats))
+        assert group.heartbeats[0] == (
+            1,
+            pb.RankFrame(heartbeat={"step": 4, "phase": "compute", "counter": 11}),
+        )
+
+    run(test)
+
+
+@pytest.mark.parametrize("beat", [{"counter": 2**63}, {"step": 2**63}, {"phase": "x" * 1_000}])
+def test_progress_that_the_lighthouse_would_refuse_loses_its_rank(beat: dict[str, object]) -> None:
+    async def test() -> None:
+        group = Group(2)
+        await group.open([1])
+        group.links[1].send(pb.RankFrame(heartbeat=beat))
+        await group.until(lambda: bool(group.lost))
+        assert "its heartbeat" in group.lost[0][1]
 
     run(test)
 

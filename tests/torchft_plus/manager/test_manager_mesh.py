@@ -236,6 +236,22 @@ def test_another_incarnation_at_the_same_address_is_refused() -> None:
     run(test)
 
 
+def test_a_hello_of_another_job_is_refused() -> None:
+    async def test() -> None:
+        members = await leaders(2)
+        quorum, hello = quorum_of(members), members[1].hello(7)
+        hello.job_id = "another job"
+        called = asyncio.create_task(
+            members[0].mesh(quorum).connect(members[0].service, members[0].hello(7), 20_000)
+        )
+        with pytest.raises(MeshError, match="no connection to r0"):
+            await members[1].mesh(quorum).connect(members[1].service, hello, 20_000)
+        assert not called.done()
+        called.cancel()
+
+    run(test)
+
+
 def test_a_broken_connection_is_news() -> None:
     async def test() -> None:
         members = await leaders(3)

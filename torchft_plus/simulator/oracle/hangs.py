@@ -52,7 +52,7 @@ class HangOracle:
         if writer == "lighthouse":
             if kind == "lost" and fields.get("stalled") and not hung:
                 self._world.fail("L6", f"{process} is evicted as stalled, but none of its ranks is hung")
-            if kind == "resumed" and hung:
+            if kind == "resumed" and hung and group.core is not None and group.core.ended is None:
                 self._world.fail("M19", f"{process} may rejoin, although its ranks {sorted(hung)} are hung")
         elif kind == "overdue" and fields["ranks"]:
             self._world.hit("a stuck rank is named")

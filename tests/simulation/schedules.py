@@ -1,0 +1,136 @@
+"""Schedules that random faults reach too rarely. Each passes, and fails with the planted bug that names it."""
+
+from __future__ import annotations
+
+import pytest
+from scripted import SHORT, Scripted
+
+from lighthouse.common.timeouts import Timeouts
+from torchft_plus.manager.agent.leader import LeaderAgent
+from torchft_plus.manager.agent.mesh import Mesh
+from torchft_plus.manager.core.topology import TreeShape
+from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.simulator.network import LIGHTHOUSE_ADDRESS
+
+CONSTANT = pb.BatchPolicy(shards=2, top_up=True)
+STEPS = {"compute_ms": (350, 350)}
+"""With the default timeouts, these are the steps for which the documentation states its figures."""
+
+
+def a_second_boundary_report_crosses_the_answer(m: pytest.MonkeyPatch) -> None:
+    """A joiner reports that its state has arrived, just as its leader releases it to take a step without the state."""
+    report, send, held, crossed = LeaderAgent._on_report, LeaderAgent._send_commands, [], []
+
+    def on_report(self: LeaderAgent, rank: int, frame: pb.RankFrame) -> None:
+        if frame.boundary.fetched and not crossed:
+            held.append(frame)
+        else:
+            report(self, rank, frame)
+
+    def send_commands(self: LeaderAgent, commands: list[pb.Command]) -> None:
+        send(self, commands)
+        if commands[0].HasField("boundary") and held:
+            crossed.append(held.pop())
+            self._call(report, self, 0, crossed[0])
+
+    m.setattr(LeaderAgent, "_on_report", on_report)
+    m.setattr(LeaderAgent, "_send_commands", send_commands)
+    changes = {"window": 4, "compute_ms": (100, 100), "transfer_ms": (100, 100), "chaos_ms": 2_000}
+    run = Scripted(timeouts=SHORT, equal_start=False, **changes)
+    run.run()
+    assert crossed and not run.events("fault") and not run.events("replay_rejected")
+
+
+def a_script_waits_for_the_joiner_that_needs_its_state(m: pytest.MonkeyPatch) -> None:
+    """A standby takes over in the middle of the holder's step, and needs the base before it can post anything."""
+    run = Scripted(timeouts=SHORT, operations=8, standbys=True, compute_ms=(200, 200), chaos_ms=5_000)
+    run.once(0, "commit", lambda: run.at(50, lambda: run.group(1).end("killed")), step=8)
+    run.run()
+    assert run.world.hits["a standby takes over"] and not run.world.hits["a fetch fails"]
+    assert not [one for one in run.events("fault") if "timed out" in one.fields["reason"]]
+
+
+def the_end_of_a_chain_commits_and_dies_before_its_yes_arrives(m: pytest.MonkeyPatch) -> None:
+    """The relay in the middle fences while it still holds back its own yes from the root (F41)."""
+    send = Mesh.send
+    m.setattr(Mesh, "send", lambda self, frame: (self.rank, frame.vote.step) == (2, 5) or send(self, frame))
+    run = Scripted(3, timeouts=SHORT, tree=TreeShape(2, 1), delay_ms=(2, 2), chaos_ms=1_500)
+    run.once(2, "commit", lambda: run.group(2).end("killed"), step=5)
+    run.run()
+    assert len({one.fields["quorum_id"] for one in run.events("commit") if one.fields["step"] == 5}) == 1
+
+
+def the_lighthouse_is_unreachable_for_longer_than_the_outage_limit(m: pytest.MonkeyPatch) -> None:
+    """Training continues up to the limit, stops there, and resumes when the Lighthouse answers again (M8)."""
+    run = Scripted(timeouts=Timeouts(1_000, 2_000, 400), compute_ms=(50, 50), chaos_ms=5_000)
+    pairs = [(f"host_replica_{index}", LIGHTHOUSE_ADDRESS) for index in range(2)]
+    run.at(1_000, lambda: run.cluster.network.cut_off([*pairs, *[(b, a) for a, b in pairs]]))
+    run.run()
+    assert 2_500 < max(one.at_ms for one in run.events("commit") if one.at_ms < 5_000) <= 3_000
+
+
+def another_rank_moves_after_the_eviction(m: pytest.MonkeyPatch) -> None:
+    """Rank 1 hangs in its optimizer. Rank 0 is slow at the same time, and continues after the eviction (F67)."""
+    run = Scripted(timeouts=SHORT, ranks=2, compute_ms=(50, 50))
+    run.hang(1, 1, "optimizer", after_step=5)
+    run.once(1, "lighthouse lost", lambda: run.at(500, run.trainer(1, 0).runtime.touch))
+    run.play(4_000)
+    assert len(run.events("lighthouse lost")) == 1 and not run.events("lighthouse resumed")
+    assert not run.events("resumed", 1) and len(run.stalls_ms(0, 500)) == 1
+
+
+def a_rank_blocks_before_it_has_posted(m: pytest.MonkeyPatch) -> None:
+    run = Scripted(timeouts=SHORT, compute_ms=(50, 50))
+    run.hang(1, 0, "device", after_step=5)
+    run.play(4_000)
+    assert [(one.name, one.fields["stalled"]) for one in run.events("lighthouse lost")] == [
+        ("replica_1", True)
+    ]
+    assert [one.fields["ranks"] for one in run.events("overdue", 1)] == [[0]]
+
+
+def _leaves_while_hung(rank: int) -> None:
+    run = Scripted(timeouts=SHORT, ranks=rank + 1, busy_timeout_ms=3_000, compute_ms=(50, 50), chaos_ms=2_500)
+    run.hang(1, rank, "optimizer" if rank else "loader", after_step=5)
+    leave = pb.RankFrame(leave_wanted=pb.RankLeaveWanted())
+    run.once(1, "lighthouse lost", lambda: run.trainer(1).runtime.agent.report(leave))
+    if rank:  # The leader's process exits after it has left, as one that is not blocked in a collective does.
+        run.once(1, "left", lambda: run.at(100, lambda: run.group(1).exit(run.group(1).lives[0], "left", 0)))
+    assert run.run().incarnations == 3 and run.events("left", 1)
+
+
+def a_hung_leader_is_asked_to_leave(m: pytest.MonkeyPatch) -> None:
+    """The Lighthouse closes the stream of a group that has left. The group must still exit, to be replaced (M9)."""
+    _leaves_while_hung(0)
+
+
+def a_group_with_a_hung_rank_is_asked_to_leave(m: pytest.MonkeyPatch) -> None:
+    _leaves_while_hung(1)
+
+
+def a_pause_recurs_in_one_group(m: pytest.MonkeyPatch) -> None:
+    """The first pause of 20 s is taken for a hang. It ends by itself, so the second is waited for (F69)."""
+    pauses = tuple(("replica_1", step, step, 20 / 0.35) for step in (8, 40))
+    run = Scripted(batch=CONSTANT, slowdowns=pauses, **STEPS)
+    run.play(120_000, lambda: run.cluster.quorums.lineage.last_step > 42)
+    assert len(run.events("lighthouse lost")) == len(run.events("lighthouse resumed")) == 1
+    assert len(run.launcher.all) == 2 and run.events("commit", 1)[-1].fields["contributed"]
+    first, second = run.stalls_ms(0, 2_000)
+    assert first < 15_000 and second >= 20_000
+
+
+def a_group_hangs_in_a_run_with_an_elastic_batch(m: pytest.MonkeyPatch) -> None:
+    """The hang is reported at the learned limit. An eviction would change the result, so it waits for ``timeout_ms``."""
+    run = Scripted(ranks=2, **STEPS)
+    run.hang(1, 1, "loader", after_step=8)
+    run.play(70_000)
+    (stall_ms,), (overdue,) = run.stalls_ms(0, 2_000), run.events("overdue", 1)
+    assert 60_000 <= stall_ms <= 63_000 and overdue.at_ms < 18_000 and overdue.fields["ranks"] == [1]
+
+
+def all_groups_hang(m: pytest.MonkeyPatch) -> None:
+    """No group waits for another, so only their reports tell the watchdog to restart the run (F68)."""
+    run = Scripted(timeouts=SHORT, watchdog=True, disk="shared", restart_timeout_ms=500, chaos_ms=2_000)
+    for index in range(2):
+        run.hang(index, 0, "loader", after_step=8)
+    assert run.run().total_losses == 1 and run.world.hits["the watchdog kills all groups"] == 2

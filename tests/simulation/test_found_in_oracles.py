@@ -1,0 +1,35 @@
+"""Correct runs that the simulator's oracles once rejected."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from scripted import SHORT, Scripted
+
+from torchft_plus.simulator.doubles.donors import Directory
+from torchft_plus.simulator.doubles.replica import Replica
+
+
+def test_a_joiner_that_gets_the_state_after_its_eviction_may_lose_a_gradient(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def download(self: Directory, reader: Any, donor: str, total_ms: int, cancel: Any, on_bytes: Any) -> bool:
+        while len(run.cluster.quorums.by_id) < 3:  # The third quorum is the one without the joiner.
+            cancel.wait(0.005)
+        return True
+
+    monkeypatch.setattr(Directory, "_download", download)
+    monkeypatch.setattr(Replica, "obstacles_to_catch_up", lambda self: ("it cannot replay",))
+    run = Scripted(timeouts=SHORT, equal_start=False, only_deaths=True, compute_ms=(100, 100), chaos_ms=4_000)
+    assert run.run().lost_gradients == 1 and len(run.events("catching_up", 1)) == 2
+
+
+def test_a_diverged_group_may_die_before_the_verdict() -> None:
+    run = Scripted(3, timeouts=SHORT, slices=1, delay_ms=(2, 2), chaos_ms=3_000)
+    run.cluster.network.slow_down([("host_replica_2", "host_replica_0")], (30, 30))
+    run.once(2, "commit", lambda: setattr(run.trainer(2).view.replica, "flips", frozenset({1})), step=3)
+    run.once(2, "divergence", lambda: run.group(2).end("killed"))
+    run.run()
+    (verdict,), (last_word,) = run.events("divergence", 1), run.events("divergence", 2)
+    assert verdict.fields["condemned"] == ["replica_2"] and verdict.at_ms >= last_word.at_ms
