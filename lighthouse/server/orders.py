@@ -1,4 +1,4 @@
-"""An operator's drain and stop orders. Groups leave by rule M10, so the cores need not know about orders."""
+"""An operator's drain and stop orders. Groups leave by rules M10 and M21, so the quorum core ignores orders."""
 
 from __future__ import annotations
 
