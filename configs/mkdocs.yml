@@ -14,6 +14,7 @@ nav:
   - Train:
       - Quickstart: quickstart.md
       - PyTorch: pytorch.md
+      - Data: data.md
       - Trainer, Accelerate, Lightning: frameworks.md
       - TorchTitan: torchtitan.md
       - From torchft: from-torchft.md

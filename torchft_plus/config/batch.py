@@ -2,10 +2,15 @@
 
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from typing import Literal
+from typing import Any, Literal
 
-from torchft_plus.config.strict_table import ConfigError, aliased, number
+from torchft_plus.config.options import variable_of
+from torchft_plus.config.strict_table import ConfigError, aliased, load_table, number, override_value
+
+BatchMode = Literal["elastic", "constant", "wait"]
+MAX_SHARDS = 65_536
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,10 +33,27 @@ class ShardOptions:
 
 
 @dataclass(frozen=True, kw_only=True)
-class BatchOptions(ShardOptions):
-    """``ShardOptions``, plus the keys that only the TorchTitan plugin reads."""
+class LoaderOptions(ShardOptions):
+    """The keys that the launcher passes on to the loader of a script, as variables."""
 
-    batch: Literal["elastic", "constant"] = "elastic"
+    batch: BatchMode | None = None
+    """None: the front end's default, which is "elastic" for ``prepare`` and TorchTitan."""
+    virtual_groups: int = number(0, 0, most=MAX_SHARDS)
+    """0: as in the checkpoint, else the most groups that the launcher may run."""
+
+    def variables(self) -> dict[str, str]:
+        """Return the environment variables from which ``resolve_batch`` reads the same values."""
+        return {variable_of(key): str(getattr(self, key)) for key in self.changed(LoaderOptions)}
+
+    def changed(self, table: type[ShardOptions]) -> list[str]:
+        """Return the keys of ``table`` that differ from their defaults."""
+        return [field.name for field in fields(table) if getattr(self, field.name) != field.default]
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchOptions(LoaderOptions):
+    """``LoaderOptions``, plus the keys that only the TorchTitan plugin reads."""
+
     lr_scale: Literal["none", "sqrt", "linear"] = "none"
     budget: Literal["steps", "tokens"] = "steps"
 
@@ -40,10 +62,6 @@ class BatchOptions(ShardOptions):
         """True if the remaining groups compute the micro-batches of missing groups."""
         return self.batch == "constant"
 
-    def changed(self, table: type[ShardOptions]) -> list[str]:
-        """Return the keys of ``table`` that differ from their defaults."""
-        return [field.name for field in fields(table) if getattr(self, field.name) != field.default]
-
     def lr_factor(self, share: float) -> float:
         """Return the learning-rate factor for a step that has ``share`` of the full batch."""
         return share ** {"none": 0, "sqrt": 0.5, "linear": 1}[self.lr_scale]
@@ -51,14 +69,39 @@ class BatchOptions(ShardOptions):
 
 def check_batch(options: BatchOptions, windowed: bool, groups: int) -> None:
     """Raise ConfigError if the keys conflict with each other, with semi-sync training, or with ``groups`` (0: unknown)."""
-    if windowed and (keys := options.changed(BatchOptions)):
+    keys = [key for key in options.changed(BatchOptions) if getattr(options, key) != "elastic"]
+    if windowed and keys:
         raise ConfigError(
             f"fault_tolerance.{keys[0]} applies only when gradients are averaged in every step, which"
             " semi_sync_method turns off: remove one of the two."
         )
-    if not options.is_constant and (keys := options.changed(ShardOptions)):
+    if not options.is_constant and (keys := _constant_keys(options)):
         raise ConfigError(f'fault_tolerance.{keys[0]} needs batch = "constant": set that, or remove it.')
     if options.active_groups > groups > 0:
         raise ConfigError(
             f"fault_tolerance.active_groups is {options.active_groups}, but there are only {groups} groups: lower it."
         )
+
+
+def resolve_batch(
+    arguments: Mapping[str, Any], environment: Mapping[str, str], default: BatchMode
+) -> LoaderOptions:
+    """Take each setting of a loader from its argument unless that is None, else from its variable, else its default.
+
+    Raises:
+        ConfigError: an argument is unknown or invalid, or does not apply to the mode.
+    """
+    values = {key: value for key, value in arguments.items() if value is not None}
+    for field in fields(LoaderOptions):
+        if field.name not in values and (text := environment.get(variable := variable_of(field.name))):
+            values[field.name] = override_value(text, field.type, variable)
+    options = load_table(LoaderOptions, {"batch": default} | values, "prepare")
+    if options.batch != "constant" and (keys := _constant_keys(options)):
+        raise ConfigError(
+            f'{keys[0]} needs batch="constant", but batch is "{options.batch}": change one of the two.'
+        )
+    return options
+
+
+def _constant_keys(options: LoaderOptions) -> list[str]:
+    return [key for key in options.changed(LoaderOptions) if key != "batch"]

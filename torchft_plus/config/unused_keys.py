@@ -8,12 +8,13 @@ from dataclasses import fields
 from typing import Any
 
 from torchft_plus.compat.keys import ADVICE
+from torchft_plus.config.batch import LoaderOptions
 from torchft_plus.config.options import Options
 
 _READ_BY_LAUNCHER = {
     *("enable", "process_group", "replica_id", "group_size", "min_replica_size", "lighthouse", "budget"),
     *("semi_sync_method", "sync_steps", "num_fragments", "module_fqns_per_model_fragment"),
-    *(field.name for field in fields(Options)),
+    *(field.name for field in (*fields(Options), *fields(LoaderOptions))),
 }
 """The keys of ``[fault_tolerance]`` that the launcher uses, or passes on as variables."""
 SET_BY_LAUNCHER = {

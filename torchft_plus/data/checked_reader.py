@@ -63,6 +63,7 @@ class CheckedReader:
         note_every: batches between two calls of ``state_dict``. Values below ``CHECK_EVERY`` are raised to it.
         state_every: batches between two references that are shared with the other groups.
         identify: returns the part of a batch that is fingerprinted; None: all of it.
+        iterate: returns the batches of one pass, in place of ``set_epoch`` and ``iter`` on ``loader``.
     """
 
     def __init__(
@@ -76,9 +77,10 @@ class CheckedReader:
         note_every: int,
         state_every: int,
         identify: Callable[[Any], object] | None = None,
+        iterate: Callable[[], Iterator[Any]] | None = None,
     ) -> None:
         self._loader, self._name, self._emit, self._saver = loader, name, emit, saver
-        self._epochs, self._identify = epochs, identify
+        self._epochs, self._identify, self._iterate = epochs, identify, iterate
         self._note_every, self._state_every = max(note_every, CHECK_EVERY), state_every
         self._lag = max(CHECKED_BATCHES, 4 * getattr(loader, "num_workers", 0))
         self._streams = HuggingFaceStreams(loader)
@@ -339,9 +341,9 @@ class CheckedReader:
         for epoch in (
             itertools.count(first_epoch) if self._epochs is None else range(first_epoch, self._epochs)
         ):
-            if hasattr(self._loader, "set_epoch"):
+            if self._iterate is None and hasattr(self._loader, "set_epoch"):
                 self._loader.set_epoch(epoch)
-            began, iterator = self.position, iter(self._loader)
+            began, iterator = self.position, self._iterate() if self._iterate else iter(self._loader)
             while True:
                 position = self.position
                 starts_epoch = position == began and not mid_epoch

@@ -13,10 +13,11 @@ from torch.distributed.fsdp import FSDPModule
 from torchft_plus.config.batch import ShardOptions
 from torchft_plus.config.strict_table import load_table
 from torchft_plus.data.fingerprint import probe
+from torchft_plus.data.policy import batch_policy
 from torchft_plus.data.shard_opener import ShardOpener
+from torchft_plus.data.step import LEAST_WEIGHT, Rounds
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
-from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.model_buffers import persistent_buffers
 from torchft_plus.reduce.reducer import GradientReducer
@@ -24,10 +25,6 @@ from torchft_plus.reduce.reducer import GradientReducer
 logger = logging.getLogger(__name__)
 
 B = TypeVar("B")
-
-MAX_SHARDS = 65_536
-LEAST_WEIGHT = 2.0**-40
-"""Weight of micro-batches that have no tokens. With weight 0 their positions would never advance."""
 
 
 class ConstantBatch(Generic[B]):
@@ -87,26 +84,15 @@ class ConstantBatch(Generic[B]):
         per_rank: bool | None = None,
         **options: Any,
     ) -> None:
-        chosen = load_table(ShardOptions, options, "ConstantBatch")
-        if not 1 <= shards <= MAX_SHARDS:
-            raise ValueError(f"shards is {shards}: it must be from 1 to {MAX_SHARDS}")
+        policy = self._policy = batch_policy(load_table(ShardOptions, options, "ConstantBatch"), shards)
         if attach and manager.attached:
             raise ManagerError(
                 "ConstantBatch averages the gradients itself: do not wrap the model in DistributedDataParallel"
             )
         self._manager, self._model, self._stride = manager, model, stride
         self._load, self._count, self._backward = load, count, backward
-        self._policy = pb.BatchPolicy(
-            shards=shards,
-            top_up=chosen.on_death == "top_up",
-            max_micro_batches=min(chosen.max_micro_batches, shards),
-            active_groups=min(chosen.active_groups, shards),
-            balance=chosen.balance,
-            audit_every=chosen.audit_every,
-            audit_tolerance=chosen.audit_tolerance,
-        )
-        self._audited = [load(0, 0)] if chosen.audit_every else []
-        self._step = manager.use_shards(self._policy)
+        self._audited = [load(0, 0)] if policy.audit_every else []
+        self._step = manager.use_shards(policy)
         self._opener = ShardOpener(open_shard, stride)
         self._tokens = self._loss_sum = 0.0
         if attach:
@@ -152,9 +138,16 @@ class ConstantBatch(Generic[B]):
         self._tokens = self._loss_sum = 0.0
         if self._audited and not plan.catching_up and plan.step % self._policy.audit_every == 0:
             self._audit(plan.step)
-        committed, shards, positions = self._manager.positions, plan.shards, dict[str, int]()
+        committed, positions = self._manager.positions, dict[str, int]()
+
+        def finish() -> StepOutcome:
+            coming = [shard for shard in self._step.coming if str(shard) not in positions]
+            self._step.opened(self._opener.advance(coming, committed))
+            own = {"loss": self._loss_sum / (self._tokens or 1), "loss_sum": self._loss_sum}
+            return self._manager.finish_step({**scalars(positions), **own}, positions)
+
         self._opener.advance(self._step.coming, committed)
-        while True:
+        for shards in (rounds := Rounds(plan.shards, finish)):
             starts = {shard: committed.get(str(shard), 0) for shard in shards}
             if not starts.keys().isdisjoint(self._opener.running):
                 self._opener.wait()
@@ -162,12 +155,8 @@ class ConstantBatch(Generic[B]):
                 with self._step.computing():
                     self._accumulate([self._load(shard, start) for shard, start in starts.items()])
             positions |= {str(shard): start + self._stride for shard, start in starts.items()}
-            coming = [shard for shard in self._step.coming if str(shard) not in positions]
-            self._step.opened(self._opener.advance(coming, committed))
-            own = {"loss": self._loss_sum / (self._tokens or 1), "loss_sum": self._loss_sum}
-            outcome = self._manager.finish_step({**scalars(positions), **own}, positions)
-            if not (shards := outcome.top_up):
-                return outcome
+        assert rounds.outcome is not None
+        return rounds.outcome
 
     def _accumulate(self, batches: Sequence[B]) -> None:
         """Accumulate ``batches``. The gradients remain the mean over this group's tokens, so its weight is the token count."""

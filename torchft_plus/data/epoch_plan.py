@@ -27,7 +27,7 @@ class EpochPlan:
 
     def batches_left(self, position: int) -> int:
         """Return the number of batches per rank from ``position`` to the end of its epoch."""
-        own = self._samples_left(position)
+        own = self.samples_left(position)
         return own // self.batch_size if self.drop_last else -(-own // self.batch_size)
 
     def first_readable(self, position: int) -> int:
@@ -42,12 +42,13 @@ class EpochPlan:
 
     def batches(self, order: torch.Tensor, position: int, rank: int) -> Iterator[list[int]]:
         """Yield the dataset indices of ``rank``'s batches up to the end of the epoch, whose order is ``order``."""
-        places = position + rank + self.ranks * torch.arange(self._samples_left(position))
+        places = position + rank + self.ranks * torch.arange(self.samples_left(position))
         own = order[places % self.samples]
         for first in range(0, self.batches_left(position) * self.batch_size, self.batch_size):
             yield own[first : first + self.batch_size].tolist()
 
-    def _samples_left(self, position: int) -> int:
+    def samples_left(self, position: int) -> int:
+        """Return the number of samples per rank from ``position`` to the end of its epoch."""
         left = self._next_epoch(position) - position
         return -(-left // self.ranks) if self.pad else left // self.ranks
 

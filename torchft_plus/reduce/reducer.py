@@ -39,7 +39,7 @@ from torchft_plus.reduce.model_buffers import BufferPlace, ModelBuffers
 from torchft_plus.reduce.readiness import Readiness
 from torchft_plus.reduce.reduction import AttachedReduction, Posted
 from torchft_plus.reduce.scale import average_factor, contribution_factor
-from torchft_plus.reduce.staging import CompressedBucket, StagedBucket, read_absent, unpack
+from torchft_plus.reduce.staging import CompressedBucket, StagedBucket, read_absent, scaled_copy, unpack
 from torchft_plus.reduce.streams import streams_for
 
 logger = logging.getLogger(__name__)
@@ -171,6 +171,10 @@ class GradientReducer:
         """The script sums the gradients of the group's ranks itself, so they must not be averaged."""
         self.share = 1.0
         """The factor that the last step's results still need. A lone group skips weighting, but its ranks' weights may differ."""
+        self.unit: float | None = None
+        """None if ``.grad`` is this rank's mean. Otherwise it is a weighted sum divided by this number (see ``TurnSums``)."""
+        self.sends_buffers: bool | None = None
+        """None if buffers are averaged. Otherwise all take those of rank 0 of the one group in which this is True."""
         self._replaced: set[int] = set()
         hooks = [
             _add_hook(parameter, functools.partial(self._fired, index))
@@ -256,7 +260,9 @@ class GradientReducer:
             self._launch(len(self._order.buckets))
             if self._buffer_operations is None:
                 with self._streams.packing(self._streams.producers()):
-                    self._buffer_operations = self._buffers.post(communicator, self._factor(communicator))
+                    self._buffer_operations = self._buffers.post(
+                        communicator, self._buffer_factor(communicator)
+                    )
             operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
             stale = self._stale or any(self._is_asked_for(bucket) for bucket in self._order.asleep())
             return Posted(operations, stale=stale, finite=self._is_finite())
@@ -286,7 +292,10 @@ class GradientReducer:
         """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
         self._in_step, self.share = False, 1.0
         if self._communicator is None or _alone(self._communicator):
-            self.share = self._weight / total_weight
+            if self.unit is None:
+                self.share = self._weight / total_weight
+            else:
+                self.scale_gradients(self.unit / total_weight)
             return
         scale = average_factor(total_weight, self._communicator.spec.world_size, self._scale_exponent)
         self._streams.produced()
@@ -307,7 +316,7 @@ class GradientReducer:
             if isinstance(staged, CompressedBucket):
                 staged.commit()
         unpack(parts, scale)
-        self._buffers.write_back(scale)
+        self._buffers.write_back(scale if self.sends_buffers is None else 1.0)
 
     @torch.no_grad()
     def discard(self) -> None:
@@ -344,6 +353,21 @@ class GradientReducer:
     def check_buffers(self) -> None:
         """Check the buffers once the step's inputs are complete. See ``ModelBuffers.check``."""
         self._buffers.check()
+
+    def restore_buffers(self) -> None:
+        """Give the buffers the values that they had when the step began."""
+        self._buffers.restore()
+
+    @torch.no_grad()
+    def scale_gradients(self, factor: float) -> None:
+        """Multiply the local gradients by ``factor``."""
+        present = [local_part(one.grad) for _, one in self._parameters if one.grad is not None]
+        if factor != 1:
+            scaled_copy(list(zip(present, present, strict=True)), factor)
+
+    def watch_gradients(self, before_gradient: Callable[[int, torch.Tensor], bool | None]) -> None:
+        """Replace the constructor's ``before_gradient``. Call outside a backward."""
+        self._before_gradient, self._task = before_gradient, None
 
     def flush(self) -> None:
         """Post all buckets at the end of a backward, unless more backwards are expected in this step."""
@@ -509,6 +533,12 @@ class GradientReducer:
 
     def _factor(self, communicator: Communicator) -> float:
         """Return this rank's weight, scaled down so that the sum cannot overflow if the average fits."""
+        weight = self.unit if self.unit is not None and self._weight else self._weight
+        return contribution_factor(weight, communicator.spec.world_size, self._scale_exponent)
+
+    def _buffer_factor(self, communicator: Communicator) -> float:
+        if self.sends_buffers is not None:
+            return float(self.sends_buffers and self._weight > 0)
         return contribution_factor(self._weight, communicator.spec.world_size, self._scale_exponent)
 
     def _gradients(self, bucket: int) -> list[torch.Tensor | None]:

@@ -26,6 +26,7 @@ from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan, UnsupportedLoopError
 from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.recorded import RecordedOperations
+from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.script.coverage import Coverage
 from torchft_plus.script.loop_checks import UpdatesInBackward
@@ -110,6 +111,13 @@ class TrainingLoop(StepObserver):
     def has_requested_step(self) -> bool:
         return self.votes.wanted
 
+    @property
+    def has_turns(self) -> bool:
+        """Whether a loader's ``steps`` begins and ends the steps, so that nothing is inferred here."""
+        return any(
+            isinstance(one, GradientReducer) and one.unit is not None for one in self._manager.attached
+        )
+
     def open_wanted_step(self) -> None:
         """Start the step that ``zero_grad`` has asked for, if there is one."""
         if not self._manager.in_step and self.votes.wanted:
@@ -136,7 +144,9 @@ class TrainingLoop(StepObserver):
             for reduction in self._manager.attached:
                 if reduction.has_posted():
                     reduction.inputs_changed()
-        elif self._early is None or all(model.has_dropped_gradients() for model in self.models):
+        elif not self.has_turns and (
+            self._early is None or all(model.has_dropped_gradients() for model in self.models)
+        ):
             self._discard_vote()
             self._open_step(OpenedBy.FORWARD)
 
@@ -213,6 +223,11 @@ class TrainingLoop(StepObserver):
         Raises:
             UnsupportedLoopError: the gradients belong to the previous step.
         """
+        if self._manager.in_step and self.has_turns:
+            raise UnsupportedLoopError(
+                "optimizer.step() was called before `for batch in step` had ended, when the gradients are not averaged "
+                "yet: call it after that loop, and do not leave that loop with break"
+            )
         if self._overtaken and self._manager.in_step and not self._has_inputs() and self._has_old_gradients():
             raise UnsupportedLoopError(
                 "the next step began between loss.backward() and optimizer.step(): draw the next batch, or call "

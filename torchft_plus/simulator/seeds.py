@@ -191,6 +191,11 @@ def _with_constant_batch(settings: Settings) -> Settings:
     else:
         compute_ms = (5, 50)
     moments = ("top_up", "top_up", "top_up", "block", "vote", "quorum", "fault")
+    if (
+        random.random() < 0.25
+    ):  # The groups wait for each other. Failed fetches leave a shard without a holder.
+        batch, moments = pb.BatchPolicy(shards=settings.groups, wait=True), ("transfer", *moments[3:])
+        settings = settings.but(bad_transfer_chance=0.3, min_replica_size=settings.groups)
     return settings.but(
         batch=batch, window=0, compute_ms=compute_ms, moments=moments, aimed_chance=0.5, faults=12
     )

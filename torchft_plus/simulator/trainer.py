@@ -47,7 +47,8 @@ class Trainer:
         self._loop, self._core, self._replica = runtime.loop, view.core, view.replica
         settings = self._settings = cluster.world.settings
         self._schedule = Schedule(settings.fragments * max(1, settings.window), settings.fragments)
-        self._core.use_shards(settings.batch)
+        pinned = int(view.group.process.replica_id.rpartition("_")[2]) if settings.batch.wait else None
+        self._core.use_shards(settings.batch, pinned)
         self._gradients = Gradients(cluster.world, cluster.steps.dropped)
         runtime.loop.reductions.append(cast(Any, self._gradients))
 

@@ -10,7 +10,9 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
+from torchft_plus.config.batch import BatchMode
 from torchft_plus.data.epoch_loader import EpochDataLoader
+from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.manager import Manager
 from torchft_plus.torchft_api.optim import Optimizer
@@ -19,14 +21,17 @@ from torchft_plus.torchft_api.optim import Optimizer
 def prepare(
     manager: Manager,
     *objects: Any,
+    batch: BatchMode | None = None,
+    virtual_groups: int | None = None,
     accumulate: int = 1,
     rank_local: Iterable[nn.Module | torch.Tensor] | None = None,
+    **options: Any,
 ) -> Any:
     """Make a script's objects fault tolerant, and return them in the same order. One object is returned bare.
 
-    A model becomes a ``DistributedDataParallel``, an optimizer an ``Optimizer``, and a training ``DataLoader`` an
-    ``EpochDataLoader``. A learning-rate scheduler, or any other object with ``state_dict`` and ``load_state_dict``, such
-    as a ``GradScaler``, is registered as plain values and returned unchanged.
+    A model becomes a ``DistributedDataParallel``, an optimizer an ``Optimizer``, and a training ``DataLoader`` or a
+    function ``(rank, world_size) -> loader`` a ``StepLoader``. A learning-rate scheduler, or any other object with
+    ``state_dict`` and ``load_state_dict``, such as a ``GradScaler``, is registered as plain values and returned unchanged.
 
     Example::
 
@@ -35,21 +40,32 @@ def prepare(
     Args:
         manager: this rank's Manager, before its first step.
         objects: what training changes or consumes. Do not pass an evaluation loader or a frozen model.
-        accumulate: batches per step, for the loaders.
+        batch: "constant", "wait" or "elastic": whether the batches of a group that is down are computed by the others,
+            waited for, or skipped. Default: the run file's ``fault_tolerance.batch``, else "elastic".
+        virtual_groups: under "constant", the number of groups of the DDP job that the run equals.
+        accumulate: batches of each virtual rank in a step.
         rank_local: the modules and tensors that differ between the ranks of a group on purpose, or ``[]`` if there are
             none. See ``Manager.set_rank_local``. By default the layout is detected.
+        options: further arguments of ``StepLoader``, such as ``seed``, ``active_groups`` and ``audit_every``.
 
     Raises:
-        TypeError: an object is none of these.
+        TypeError: an object is none of these, or there are settings for a loader but no loader.
     """
     if rank_local is not None:
         manager.set_rank_local(rank_local)
-    prepared = [_prepare(manager, one, accumulate) for one in objects]
+    named = {"batch": batch, "virtual_groups": virtual_groups, **options}
+    options = {name: value for name, value in named.items() if value is not None}
+    if options and not any(isinstance(one, DataLoader) or _is_function(one) for one in objects):
+        raise TypeError(
+            f"prepare() got {next(iter(options))}= but no loader: pass the DataLoader, or a function "
+            "(rank, world_size) -> loader, in the same call"
+        )
+    prepared = [_prepare(manager, one, accumulate, options) for one in objects]
     return prepared[0] if len(prepared) == 1 else tuple(prepared)
 
 
-def _prepare(manager: Manager, thing: Any, accumulate: int) -> Any:
-    if isinstance(thing, DistributedDataParallel | Optimizer | EpochDataLoader):
+def _prepare(manager: Manager, thing: Any, accumulate: int, options: dict[str, Any]) -> Any:
+    if isinstance(thing, DistributedDataParallel | Optimizer | StepLoader):
         return thing
     if isinstance(thing, LRScheduler):
         manager.script_state.adopt_scheduler(thing)
@@ -58,14 +74,20 @@ def _prepare(manager: Manager, thing: Any, accumulate: int) -> Any:
         return DistributedDataParallel(manager, thing)
     if isinstance(thing, torch.optim.Optimizer):
         return Optimizer(manager, thing)
-    if isinstance(thing, DataLoader):
+    if isinstance(thing, DataLoader) or _is_function(thing):
         name = manager.script_state.unused_name("data")
-        return EpochDataLoader.from_loader(manager, thing, accumulate=accumulate, name=name)
+        if isinstance(thing, DataLoader) and not options:
+            return EpochDataLoader.from_loader(manager, thing, accumulate=accumulate, name=name)
+        return StepLoader(manager, thing, accumulate=accumulate, **({"name": name} | options))
     if hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict"):
         name = manager.script_state.unused_name(type(thing).__name__)
         manager.state.register_values(name, thing.state_dict, thing.load_state_dict)
         return thing
     raise TypeError(
-        f"prepare() cannot handle a {type(thing).__name__}: pass modules, optimizers, DataLoaders, or objects with "
-        "state_dict() and load_state_dict()"
+        f"prepare() cannot handle a {type(thing).__name__}: pass modules, optimizers, DataLoaders, functions "
+        "(rank, world_size) -> loader, or objects with state_dict() and load_state_dict()"
     )
+
+
+def _is_function(thing: Any) -> bool:
+    return callable(thing) and not hasattr(thing, "state_dict")

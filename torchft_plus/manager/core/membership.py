@@ -23,7 +23,7 @@ class Standing(Enum):
     FENCED = auto()
     """The group has no quorum under which it may act."""
     TOO_FEW = auto()
-    """The quorum is smaller than ``min_replica_size``, so the group takes no steps."""
+    """The quorum is smaller than ``min_replica_size``, or than a batch that waits for all groups, so the group takes no steps."""
     CONFIGURING = auto()
     """The mesh or a rank's communicator is still being built."""
     READY = auto()
@@ -82,7 +82,8 @@ class Membership:
     def adopt(self, quorum: Quorum, rank: int) -> None:
         """Act under ``quorum`` from now on, as replica ``rank``."""
         self._set_quorum(quorum, rank)
-        enough = len(quorum.members) >= self.group.min_replica_size
+        batch = self.group.batch
+        enough = len(quorum.members) >= max(self.group.min_replica_size, batch.shards if batch.wait else 0)
         self.standing = Standing.CONFIGURING if enough else Standing.TOO_FEW
         self.requested = False
         self._watch.new_quorum()
@@ -108,6 +109,8 @@ class Membership:
                 self._refuse_layout(rank, hello)
                 return
         self.hellos, quorum = hellos, self.quorum
+        # No step can be committed without the joiner's shard, so there would be nothing to record.
+        self._replica.exact_recovery |= self.group.batch.wait
         self._replica.exact_recovery |= any(hello.exact_recovery for hello in hellos.values())
         holders = [rank for rank, member in enumerate(quorum.members) if member.contributor]
         configure = pb.ConfigureCommand(

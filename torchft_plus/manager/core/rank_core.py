@@ -104,6 +104,7 @@ class RankCore:
         """With a constant batch, this group's shards for the step after the head (rule M13)."""
         self.coming: tuple[int, ...] = ()
         """Shards that this group gets once all its ranks have opened their readers."""
+        self._pinned: int | None = None
         self._patience_ms = patience_ms
         self._round = 0
         self._step = _Step()
@@ -116,6 +117,11 @@ class RankCore:
     def abstention(self) -> str | None:
         """Why this group contributes nothing to the running step, or None."""
         return self._step.abstention
+
+    @property
+    def weight(self) -> float:
+        """This rank's weight in the running step."""
+        return self._step.weight
 
     def deadline_ms(self) -> int | None:
         """Return when to call ``waits`` again, or None."""
@@ -187,6 +193,8 @@ class RankCore:
             self._visits += 1
         elif body in ("left", "fatal"):
             self.ended = True
+        if self._pinned is not None:
+            self.shards = () if self.catching_up else (self._pinned,)
         return [command]
 
     # --- between steps ---------------------------------------------------------------------------------------
@@ -195,9 +203,9 @@ class RankCore:
         """Continue from ``head``, whose state was loaded from a checkpoint. Call before the first step."""
         self.head = head
 
-    def use_shards(self, policy: pb.BatchPolicy) -> None:
-        """Train with a constant batch (rule M13). Call before the first step."""
-        self.batch = policy
+    def use_shards(self, policy: pb.BatchPolicy, pinned: int | None = None) -> None:
+        """Train with a constant batch (rule M13). Call before the first step. ``policy.wait`` needs a ``pinned`` shard."""
+        self.batch, self._pinned = policy, pinned
 
     def end(self) -> None:
         """Record that all ranks of the group end here, so no final command needs to be awaited."""

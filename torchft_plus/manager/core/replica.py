@@ -50,6 +50,8 @@ class Replica:
         """The head of the last replay, until its result is verified. A checkpoint of it does not count."""
         self.returned_at: int | None = None
         """The step of an exact recovery, until the result of the group's first own update has been compared."""
+        self.arriving = True
+        """The group has committed no step since it started or joined, so its loop may be out of phase (rule M22)."""
         self._condemned = False
         """The sentinel has found this group to diverge, and handles a repeated divergence itself."""
         self._rejected = False
@@ -82,7 +84,7 @@ class Replica:
         """Become a joiner at ``base``: the ranks drop their step and their saved gradients."""
         self._out.note(f"joins at step {base.step} of quorum {base.quorum_id}, was at {self.head}")
         self.sync, self.head, self.base = Sync.FETCHING, base, base
-        self.at_boundary, self.returned_at = {}, None
+        self.at_boundary, self.returned_at, self.arriving = {}, None, True
         self._joins += 1
         self._out.tell(pb.Command(join=pb.JoinCommand(head=from_head(base), epoch=self._joins)))
         self._out.emit("catching_up", base_step=base.step)

@@ -28,11 +28,13 @@ class Coverage:
     """The moves in ``next_step`` that are due to the members' speeds."""
     announced: Sequence[balance.Move] = ()
     """Moves that follow once their targets have opened the readers."""
+    awaited: Sequence[int] = ()
+    """With ``policy.wait``, the shards that no in-sync member has. The round must not be voted on."""
 
     @property
     def is_final(self) -> bool:
         """True if the round may be voted on."""
-        return not self.excluded and not self.top_ups
+        return not (self.excluded or self.top_ups or self.awaited)
 
 
 def common_policy(policy: pb.BatchPolicy) -> pb.BatchPolicy:
@@ -94,6 +96,14 @@ def cover(
         else:
             counted[one.replica_rank] = one.shards
             taken.update(one.shards)
+    if policy.wait:
+        own = {one.replica_rank: list(one.shards) for one in work}
+        awaited = sorted(set(range(policy.shards)).difference(*own.values()))
+        if len(taken | dropped) < policy.shards:
+            excluded.update(
+                counted
+            )  # Nobody can stand in for a member that abstains, so all take their batches again.
+        return Coverage(frozenset(excluded), {}, len(taken), own, awaited=awaited)
     missing = set(range(policy.shards)) - taken - dropped if policy.top_up else set[int]()
     if by_speed and any(one.cost_us for one in work):
         helpers = [one for one in work if one.replica_rank in counted] if missing else []

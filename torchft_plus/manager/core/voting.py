@@ -1,8 +1,9 @@
-"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17). Pure."""
+"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22). Pure."""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head, Vote
@@ -16,6 +17,7 @@ from torchft_plus.manager.core.control_blocks import (
     has_staying_holder,
     mean_weight,
     merge_scalars,
+    ranks_of,
     same_head,
     script_scalars,
     summarise,
@@ -226,6 +228,8 @@ class Voting:
             scalars=merge_scalars([report.scalars for report in reports]),
             positions=positions,
             unverified=replica.unverified,
+            loop_phase=reports[0].loop_phase,
+            arriving=replica.arriving,
             returned=replica.returned_at == replica.head.step,
             on_trial=returned and replica.returned_at != replica.head.step,
         )
@@ -261,13 +265,17 @@ class Voting:
                 mismatched,
             )
             return
+        if any(block.loop_phase for block in blocks) and not self._is_in_phase(blocks):
+            return
         if any(block.unverified or block.on_trial for block in blocks) and not self._verify(blocks):
             return
         summary, coverage = summarise(blocks), self._cover(blocks) if self._group.batch.shards else None
         if not member.in_force():
             return  # The audit has ended this group.
         exponent = next_exponent(self.scale_exponent, [block.heaviest or block.weight for block in blocks])
-        if coverage and not coverage.is_final:
+        if coverage and coverage.awaited:
+            self._await_shards(blocks, coverage.awaited)
+        elif coverage and not coverage.is_final:
             self.scale_exponent = exponent
             self._retry(keep_recorded=False, coverage=coverage)
         elif summary.stale or exponent != self.scale_exponent:
@@ -279,6 +287,40 @@ class Voting:
             attempt.heard.yes |= 1 << member.rank
             vote = pb.PeerVote(quorum_id=member.quorum.id, step=attempt.step, round=attempt.round)
             member.send(pb.PeerFrame(vote=vote))
+
+    def _is_in_phase(self, blocks: list[pb.ControlBlock]) -> bool:
+        """Admit a member only at a step for which it and the others have drawn a batch (rule M22).
+
+        Returns:
+            True if the round may go on. Otherwise it is repeated without the arriving members, or they fence.
+        """
+        settled = [block.loop_phase for block in blocks if not block.arriving]
+        run_is_within = any(settled)
+        late = {
+            rank
+            for at, block in enumerate(blocks)
+            if settled and block.arriving and not block.fetch_failed and (run_is_within or block.loop_phase)
+            for rank in ranks_of(blocks, at)
+        }
+        if is_late := self._member.rank in late:
+            self._replica.sync = Sync.NEEDS_BASE
+        if late and run_is_within:
+            self._retry(keep_recorded=False, rejected=is_late)
+        elif is_late:  # Its step is refused, so its loop moves on while the run stays at this step.
+            self._member.fence("this group's loop has not reached its next batch")
+        return not late
+
+    def _await_shards(self, blocks: list[pb.ControlBlock], shards: Sequence[int]) -> None:
+        """Hold the vote for shards that only a joiner can compute. A new quorum restarts its fetch (rule M13)."""
+        if not any(block.fetch_failed or block.HasField("fetching") for block in blocks):
+            self._member.end_fatally(
+                f'with batch = "wait" every group computes the shard of its index, but none has shard {shards[0]}: '
+                "give the groups replica ids that end in different numbers, from 0 up"
+            )
+            return
+        if not self._replica.computes:
+            self._replica.sync = Sync.NEEDS_BASE
+        self._member.fence(f"the step waits for shard {shards[0]}")
 
     def _verify(self, blocks: list[pb.ControlBlock]) -> bool:
         """Check returning members before anything is concluded from their blocks (rules M15, M17).
@@ -436,7 +478,7 @@ class Voting:
             self._attendance.change_wanted = True  # Another group holds the state now (F35).
         if summary.skip and self._replica.returned_at == self._replica.head.step:
             self._replica.returned_at = head.step  # There was no update to check.
-        self._replica.head, self._replica.open_vote = head, None
+        self._replica.head, self._replica.open_vote, self._replica.arriving = head, None, False
         command = pb.CommitCommand(
             head=from_head(head),
             skip=summary.skip,

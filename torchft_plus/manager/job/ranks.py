@@ -130,7 +130,11 @@ class GroupRanks(StepObserver):
         buffers = {
             tensor.data_ptr(): tensor for one in self._layout.buffers if (tensor := one.tensor()) is not None
         }
-        group.average([*tensors, *buffers.values()], share)
+        if self.reducer is None or self.reducer.sends_buffers is None:
+            group.average([*tensors, *buffers.values()], share)
+        else:
+            group.average(tensors, share)
+            group.average(list(buffers.values()), 0 if self.rank else self.size)  # This selects rank 0's.
 
     def _report_differences(self, step: int) -> None:
         found = differences(self.exchange(f"digests {step}", self._comparison.digests()))

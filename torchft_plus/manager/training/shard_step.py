@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -42,3 +43,57 @@ class ShardStep:
     def audited(self, fingerprint: pb.Fingerprint) -> None:
         """Record this rank's gradient fingerprint for the audit's micro-batch."""
         self._loop.core.audited(fingerprint)
+
+
+class TurnCalls(ShardStep):
+    """The further calls that a ``StepLoader`` needs. It has one whether or not the quorum assigns its shards."""
+
+    def use(self, policy: pb.BatchPolicy, pinned: int | None) -> None:
+        """Follow ``policy`` from the first step on. Several loaders may do so if their policies are equal.
+
+        Args:
+            policy: how the quorum assigns shards.
+            pinned: the shard that this group always computes, or None.
+
+        Raises:
+            UnsupportedLoopError: another policy is in force.
+        """
+        core = self._loop.core
+        if core.batch.shards and core.batch != policy:
+            raise UnsupportedLoopError(
+                "the loaders of one Manager have different batch settings, or one is combined with ConstantBatch or "
+                "FIXED_WITH_SPARES: use one loader, or give all the same batch and virtual_groups"
+            )
+        core.use_shards(policy, pinned)
+
+    @property
+    def shards(self) -> tuple[int, ...]:
+        """The shards of the running step, without top-ups."""
+        return self._loop.core.shards
+
+    @property
+    def weight(self) -> float:
+        """This rank's weight in the running step."""
+        return self._loop.core.weight
+
+    @property
+    def balances(self) -> bool:
+        """Whether shards are assigned by the time of ``computing``."""
+        return self._loop.core.batch.balance
+
+    @property
+    def audit_is_due(self) -> bool:
+        """Whether this group takes part in an audit in the running step."""
+        core = self._loop.core
+        every = core.batch.audit_every
+        return every > 0 and not core.catching_up and (core.head.step + 1) % every == 0
+
+    @property
+    def audit_has_tolerance(self) -> bool:
+        """Whether an audit's fingerprint needs a sketch."""
+        return self._loop.core.batch.audit_tolerance > 0
+
+    @property
+    def has_own_reductions(self) -> bool:
+        """Whether the script has called ``Manager.allreduce`` in the running step."""
+        return not self._loop._recorded.is_empty()  # pyright: ignore[reportPrivateUsage]

@@ -12,6 +12,16 @@ from torchft_plus.pb import peer_pb2 as pb
 
 NOT_DATA = "#"
 """A position whose name starts with this holds a loader's own bookkeeping, and counts no samples."""
+MAX_LOOP_PHASE = 256
+"""A loop that has taken this many steps since its last draw is taken to have left its loader."""
+
+
+class LoopPhase:
+    """Counts the steps since a loop has drawn a batch. A group joins only at a step that begins with a draw (rule M22)."""
+
+    def __init__(self) -> None:
+        self.steps: int | None = None
+        """None outside the loop. The loop sets it to 0 when it draws, and ``StepData`` counts."""
 
 
 class DataOfSteps(Protocol):
@@ -44,12 +54,16 @@ class StepData:
         self.positions: dict[str, int] = {}
         """The positions of all groups that have ever contributed, as of the last committed step."""
         self._all: list[DataOfSteps] = []
+        self.phases: list[LoopPhase] = []
+        """One for each loop over data or steps."""
         self._own: dict[str, int] = {}
         """Positions after the running step."""
 
     def add(self, data: DataOfSteps) -> None:
         """Add a data source."""
         self._all.append(data)
+        if isinstance(phase := getattr(data, "_phase", None), LoopPhase):
+            self.phases.append(phase)
 
     def __bool__(self) -> bool:
         return bool(self._all)
@@ -75,7 +89,11 @@ class StepData:
         self._own = dict(positions)
         for data in self._all:
             self._own.update(data.positions())
-        outcome = loop.finish(scalars, self._own, reader_states)
+        phase = min((one.steps for one in self.phases if one.steps is not None), default=0)
+        outcome = loop.finish(scalars, self._own, reader_states, phase if phase < MAX_LOOP_PHASE else 0)
+        for one in self.phases:
+            if one.steps is not None and not outcome.top_up:
+                one.steps += 1
         for data in () if outcome.top_up else self._all:
             data.step_ended()
         return outcome

@@ -268,11 +268,15 @@ class StepLoop:
         scalars: Mapping[str, float],
         positions: Mapping[str, int],
         reader_states: Sequence[pb.ReaderState],
+        loop_phase: int = 0,
     ) -> StepOutcome:
         """Reduce, vote and learn the outcome, over as many quorums as it takes."""
         core = self.core
         self._from_script = pb.RankPosted(
-            scalars=dict(scalars), positions=dict(positions), reader_states=reader_states
+            scalars=dict(scalars),
+            positions=dict(positions),
+            reader_states=reader_states,
+            loop_phase=loop_phase,
         )
         with self._lock:
             self._carry_out(core.finish())

@@ -16,5 +16,7 @@ def check_batch(world: World, outcome: StepOutcome, result: tuple[Gradient, ...]
     if any(len(gradient.batches) > most for gradient in result):
         world.fail("P13", f"the limit is {most} micro-batches per group, but {what}")
     capacity = most * min(len(result), policy.active_groups or len(result))
+    if policy.wait and outcome.applied and len(outcome.positions) < policy.shards:
+        world.fail("P13", f"every step must wait for all {policy.shards} shards, but {what}")
     if policy.top_up and len(outcome.positions) < min(policy.shards, capacity):
         world.fail("P13", f"a full batch has {policy.shards} micro-batches, but {what}")

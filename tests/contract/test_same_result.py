@@ -1,0 +1,242 @@
+"""Failures do not change the result of a plain loop: it equals that of the stock script under torchrun."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+import torch
+from forks import Forked
+from ports import free_port
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
+long = pytest.mark.long
+
+HERE = Path(__file__).parent
+PRELOAD = (
+    "torchft_plus.preload",
+    "torchft_plus.launch.run",
+    "torch.distributed.fsdp",
+    "torch.distributed.run",
+)
+RECIPE_OPTIONS = {"data", "epochs", "accumulate", "float64", "norm", "tokens", "scaler", "ema", "fsdp"}
+CONSTANT = {"batch": "constant"}
+TWO_KILLS = [("kill", 0, 4, 2), ("kill", 2, 20, 1)]
+"""First the group that starts with shard 0."""
+
+
+def run_python(arguments, folder):
+    """Run ``python ARGUMENT...`` to its end, and return its status."""
+    paths = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(HERE), str(HERE.parents[1])]))
+    variables = {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    process = Forked(list(map(str, arguments)), os.environ | variables, folder / "console.txt", PRELOAD)
+    try:
+        return process.wait(400)
+    finally:
+        process.kill()
+        process.wait()
+
+
+@pytest.fixture(scope="session")
+def stock(tmp_path_factory):
+    """``stock(world_size, options)`` returns the result of the stock job."""
+    results = {}
+
+    def result(world_size, options):
+        options = {name: options[name] for name in sorted(RECIPE_OPTIONS & options.keys())}
+        if (key := (world_size, json.dumps(options))) not in results:
+            folder = tmp_path_factory.mktemp("stock")
+            torchrun = [
+                "-m",
+                "torch.distributed.run",
+                f"--nproc-per-node={world_size}",
+                "--start-method=fork",
+            ]
+            torchrun += ["--master-addr=127.0.0.1", f"--master-port={free_port()}", "--run-path"]
+            script = [HERE / "same_result_stock.py", json.dumps(options | {"folder": str(folder)})]
+            assert run_python([*torchrun, *script], folder) == 0, (folder / "console.txt").read_text()
+            results[key] = torch.load(folder / "result.pt")
+        return results[key]
+
+    return result
+
+
+class Run:
+    """A launch of the ported script that has ended."""
+
+    def __init__(self, folder, groups=3, ranks=1, keys="", script="same_result_port.py", **options):
+        folder.mkdir(exist_ok=True)
+        self.folder, self.options, self.world_size = folder, options, groups * ranks
+        command = [
+            "python",
+            str(HERE / script),
+            json.dumps(options | {"folder": str(folder), "groups": groups}),
+        ]
+        (folder / "run.toml").write_text(
+            f"{keys}\nlaunch.replicas = {groups}\nlaunch.ranks_per_replica = {ranks}\nlaunch.deadline_s = 300\n"
+            f'launch.command = {json.dumps(command)}\nlaunch.folder = "{folder}/run"\n'
+        )
+        self.status = run_python([HERE / "contract_launcher.py", "run", folder / "run.toml"], folder)
+        self.console = (folder / "console.txt").read_text()
+        self.logs = "".join(file.read_text() for file in sorted(folder.glob("run/logs/replica_*.log")))
+        self.steps = read_lines(folder / "steps.jsonl")
+        self.results = [torch.load(file) for file in folder.glob("result-*.pt")]
+
+    def __repr__(self):
+        return f"status {self.status} in {self.folder}\n{self.console[-2000:]}\n{self.logs[-3000:]}"
+
+    def events(self, kind):
+        rows = (row for file in self.folder.glob("run/events/*.jsonl") for row in read_lines(file))
+        return [row for row in rows if row["kind"] == kind]
+
+    def difference(self, expected):
+        """Return the largest difference between any group's result and ``expected``."""
+        assert self.status == 0 and self.results, self
+        assert len(list(self.folder.glob("fault-*"))) == len(self.options.get("faults", [])), self
+        assert all(own.keys() == expected.keys() for own in self.results)
+        gaps = [
+            (own[name] - one).abs().max().double() for own in self.results for name, one in expected.items()
+        ]
+        return float(torch.stack(gaps).max())
+
+    def assert_equals(self, stock, world_size=None):
+        expected = stock(world_size or self.world_size, self.options)
+        assert self.difference(expected["state"]) < (1e-12 if self.options.get("float64") else 1e-5), self
+        if not self.options.get("flat") and not self.options.get("tokens"):
+            logged = [row["loss"] for row in self.steps]
+            assert logged == pytest.approx(
+                [expected["losses"][row["step"] - 1] for row in self.steps], abs=1e-4
+            )
+
+    def assert_recovered(self, top_up=True):
+        """Check that the failures were real: batches were computed in a top-up, and restarted groups computed again."""
+        killed = [group for action, group, *_ in self.options["faults"] if action == "kill"]
+        for group in set(killed):
+            processes = {row["process"] for row in self.steps if row["group"] == group and row["contributed"]}
+            assert len(processes) == 1 + killed.count(group), self
+        assert bool(self.events("top_up")) == top_up, self
+
+
+def read_lines(file):
+    return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"norm": 1, "float64": 1, "ema": 1}, id="map"),
+        pytest.param({"data": "stream", "tokens": 1}, id="stream_with_token_weights"),
+        pytest.param({"data": "running"}, id="stream_without_set_epoch", marks=long),
+        pytest.param({"data": "buckets", "scaler": 1}, id="batch_sampler_with_overflows", marks=long),
+        pytest.param({"accumulate": 1, "epochs": 3}, id="no_accumulation", marks=long),
+    ],
+)
+def test_two_kills_change_nothing(tmp_path, stock, options):
+    faults = [(*one[:3], min(one[3], options.get("accumulate", 2))) for one in TWO_KILLS]
+    run = Run(tmp_path, prepare=CONSTANT, faults=faults, **options)
+    run.assert_equals(stock)
+    run.assert_recovered()
+    assert {row["shards"] for row in run.steps} == {3}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"fsdp": 1}, id="fsdp2"),
+        pytest.param({"norm": 1, "tokens": 1, "float64": 1}, id="plain", marks=long),
+    ],
+)
+def test_two_ranks_in_a_group(tmp_path, stock, options):
+    keys = 'fault_tolerance.batch = "constant"'
+    run = Run(tmp_path, groups=2, ranks=2, keys=keys, faults=[("kill", 0, 4, 2)], **options)
+    run.assert_equals(stock)
+    run.assert_recovered()
+
+
+def test_elastic_fails_the_comparison_and_says_so(tmp_path, stock):
+    run = Run(tmp_path, flat=1, faults=TWO_KILLS[:1], norm=1, float64=1, ema=1)
+    assert run.difference(stock(3, run.options)["state"]) > 1e-3
+    assert 'batch="constant" or batch="wait"' in run.logs, run
+
+
+def test_wait_commits_no_short_step_after_a_failed_fetch(tmp_path, stock):
+    options = {"flat": 1, "norm": 1, "float64": 1, "ema": 1}
+    run = Run(tmp_path, prepare={"batch": "wait"}, faults=TWO_KILLS, fail_fetch=1, **options)
+    run.assert_equals(stock)
+    run.assert_recovered(top_up=False)
+    assert (tmp_path / "failed-fetch").exists() and run.events("refused"), run
+    assert {row["groups"] for row in run.steps} == {3}
+
+
+def test_a_death_in_a_top_up_and_in_the_last_step_of_an_epoch(tmp_path, stock):
+    faults = [("kill", 0, 3, 1), ("kill", 1, 3, 3), ("kill", 2, 26, 1)]
+    run = Run(tmp_path, prepare=CONSTANT, faults=faults, data="running")
+    run.assert_equals(stock)
+    run.assert_recovered()
+
+
+@long
+def test_an_evicted_group_returns(tmp_path, stock):
+    keys = "fault_tolerance.timeout_ms = 4000"
+    run = Run(tmp_path, keys=keys, prepare=CONSTANT, faults=[("sleep 9", 1, 5, 2)], data="stream")
+    run.assert_equals(stock)
+    assert run.events("top_up") and [row for row in run.steps if row["group"] == 1][-1]["contributed"], run
+
+
+@long
+def test_a_spare_takes_over_and_audits_pass(tmp_path, stock):
+    prepare = CONSTANT | {"virtual_groups": 2, "audit_every": 5, "balance": False}
+    run = Run(tmp_path, prepare=prepare, faults=[("kill", 0, 6, 1)], expected=2, norm=1, float64=1)
+    run.assert_equals(stock, world_size=2)
+    spare = [row["contributed"] for row in run.steps if row["group"] == 2]
+    assert not spare[0] and spare[-1], run
+    assert run.events("audit") and not any(event["distrusted"] for event in run.events("audit"))
+
+
+def test_six_virtual_groups_on_one_then_three_then_two_groups(tmp_path, stock):
+    keys = 'launch.max_replicas = 3\nfault_tolerance.batch = "constant"\nfault_tolerance.virtual_groups = 6'
+    faults = [("scale 3", 0, 2, 1), ("scale 2", 0, 20, 1)]
+    run = Run(tmp_path, groups=1, keys=keys, faults=faults, accumulate=1, prepare={"balance": False})
+    run.assert_equals(stock, world_size=6)
+    sizes = [row["groups"] for row in run.steps if row["group"] == 0]
+    assert (sizes[0], max(sizes), sizes[-1]) == (1, 3, 2), run
+
+
+@long
+def test_shards_leave_a_slow_group(tmp_path, stock):
+    run = Run(tmp_path, prepare=CONSTANT | {"virtual_groups": 6}, slow=1, accumulate=1)
+    run.assert_equals(stock, world_size=6)
+    assert any("replica_1" in event["source"] for event in run.events("shards_moved")), run
+
+
+@long
+@pytest.mark.parametrize(
+    "loop", [{"prepare": CONSTANT}, {"prepare": {"batch": "wait"}, "flat": 1}], ids=["constant", "wait"]
+)
+def test_dropout_and_augmentation_in_workers_do_not_depend_on_kills(tmp_path, stock, loop):
+    calm = Run(tmp_path / "calm", noise=1, workers=0, **loop)
+    killed = Run(tmp_path / "killed", noise=1, workers=1, faults=TWO_KILLS, **loop)
+    assert killed.difference(calm.results[0]) < 1e-5
+    assert not torch.allclose(calm.results[0]["0.weight"], stock(3, {})["state"]["0.weight"], atol=1e-3)
+
+
+@long
+def test_a_shuffled_stream_in_a_stateful_loader_is_exact(tmp_path, stock):
+    faults = [("kill", 0, 28, 2), ("kill", 2, 60, 1)]
+    run = Run(tmp_path, prepare=CONSTANT, faults=faults, data="stateful", epochs=3)
+    run.assert_equals(stock)
+    assert run.events("top_up") and not run.events("samples_lost"), run
+
+
+def test_a_run_resumes_with_another_number_of_groups_or_is_refused(tmp_path, stock):
+    options = {"prepare": CONSTANT, "norm": 1, "float64": 1, "ema": 1}
+    first = Run(tmp_path / "first", save_at=13, **options)
+    options["resume"] = str(first.folder / "checkpoints")
+    resumed = Run(tmp_path / "resumed", groups=2, **options)
+    resumed.assert_equals(stock, world_size=3)
+    assert resumed.steps[0]["step"] == 14
+    # A schedule that was built from the length belongs to two groups.
+    refused = Run(tmp_path / "refused", groups=2, asks_length=1, **options)
+    assert refused.status == 2 and "saved with virtual_groups=3" in refused.logs and not refused.steps, (
+        refused
+    )

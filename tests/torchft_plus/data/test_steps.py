@@ -1,0 +1,188 @@
+"""``loader.steps()`` beside a real Manager: one group that plays all virtual ranks, against plain torch."""
+
+import copy
+import random
+
+import pytest
+import torch
+from data_world import Numbers
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from torchft_plus import DataLoopError, EpochDataLoader, UnsupportedLoopError, prepare
+
+
+@pytest.fixture(autouse=True)
+def three_groups(monkeypatch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "3")
+
+
+def training(manager, data, batch="constant", **options):
+    model = nn.Linear(1, 1)
+    return prepare(manager, model, torch.optim.SGD(model.parameters(), 0.01), data, batch=batch, **options)
+
+
+def backward(model, batch):
+    model(batch.float()[:, None] / 10).square().mean().backward()
+
+
+def batches_by_step(model, optimizer, steps):
+    seen = []
+    for step in steps:
+        seen.append([])
+        for batch in step:
+            seen[-1].append(batch.tolist())
+            backward(model, batch)
+        optimizer.step()
+    return seen
+
+
+class Range(IterableDataset):
+    def __init__(self, *arguments):
+        self._arguments = arguments
+
+    def __iter__(self):
+        return iter(range(*self._arguments))
+
+
+def test_the_gradient_is_the_mean_over_virtual_ranks_wherever_zero_grad_is(manager):
+    model, optimizer, loader = training(manager, DataLoader(Numbers(12), 2), accumulate=2)
+    reference = copy.deepcopy(model.module)
+    for batch in DataLoader(Numbers(12), 2, sampler=[0, 3, 6, 9, 1, 4, 7, 10, 2, 5, 8, 11]):
+        backward(reference, batch)
+    optimizer.zero_grad()
+    for step in loader.steps():
+        for batch in step:
+            optimizer.zero_grad()
+            backward(model, batch)
+            step.add(batches=1)
+    torch.testing.assert_close(model.module.weight.grad, reference.weight.grad / 3)
+    assert (step.number, step.sums) == (0, {"batches": 6})
+
+
+def test_weights_of_whole_turns_give_the_mean_over_all_tokens(manager):
+    model, _, loader = training(manager, lambda rank, _: DataLoader(Numbers(2 + rank), 2), accumulate=2)
+    reference = copy.deepcopy(model.module)
+    backward(reference, torch.tensor([0, 1, 0, 1, 2, 0, 1, 2, 3]))
+    for batch in (step := next(loader.steps())):
+        tokens = sum(map(len, step.turn))
+        step.weigh(tokens, whole_turn=True)
+        (model(batch.float()[:, None] / 10).square().sum() / tokens).backward()
+    torch.testing.assert_close(model.module.weight.grad, reference.weight.grad)
+
+
+def test_an_epoch_ends_with_the_shortest_stream_and_stop_counts_across_epochs(manager):
+    model, optimizer, loader = training(manager, lambda rank, ranks: DataLoader(Range(rank, 7, ranks)))
+    epoch = [[[0], [1], [2]], [[3], [4], [5]]]
+    assert batches_by_step(model, optimizer, loader.steps(5)) == [*epoch, *epoch, epoch[0]]
+    assert (loader.epoch, loader.batches_done) == (2, 1)
+
+
+def test_batches_leave_the_global_generators_alone_and_differ_in_their_random_numbers(manager):
+    model, optimizer, loader = training(manager, DataLoader(Numbers(12)), accumulate=2)
+    before, drawn = (random.getstate(), torch.get_rng_state().tolist()), set()
+    for step in loader.steps():
+        for batch in step:
+            drawn.add((random.random(), float(torch.rand(()))))
+            backward(model, batch)
+        optimizer.step()
+    assert len(drawn) == 12 and before == (random.getstate(), torch.get_rng_state().tolist())
+
+
+@pytest.mark.parametrize("batch", ["elastic", "wait"])
+def test_the_other_modes_have_steps_too(manager, monkeypatch, batch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    model, optimizer, loader = training(manager, DataLoader(Numbers(5), 2), batch, accumulate=2)
+    assert batches_by_step(model, optimizer, loader.steps()) == [[[0, 1], [2, 3]], [[4]]]
+
+
+@pytest.mark.parametrize("as_function", [False, True])
+def test_the_position_of_an_earlier_release_keeps_its_order(manager, as_function):
+    def make_loader(rank, ranks):
+        return DataLoader(Numbers(20), 2, sampler=DistributedSampler(Numbers(20), ranks, rank, seed=5))
+
+    model, optimizer, loader = training(manager, make_loader if as_function else make_loader(0, 3))
+    manager.load_progress(manager.progress() | {"positions": {"data: all groups, 20 samples, seed 5": 32}})
+    stock = [make_loader(rank, 3) for rank in range(3)]
+    for one in stock:
+        one.sampler.set_epoch(1)
+    expected = [[batch.tolist() for batch in step] for step in zip(*stock, strict=True)]
+    seen = [batches_by_step(model, optimizer, loader.steps()) for _ in loader.epochs(2)]
+    assert seen == [expected[2:]]
+
+
+@pytest.mark.parametrize("change", [{"accumulate": 2}, {"virtual_groups": 3}, {"batch": "wait"}])
+def test_a_checkpoint_with_other_steps_is_refused(manager, change):
+    *_, loader = training(manager, DataLoader(Numbers(12)), **change)
+    layout = {"#data: virtual ranks": 2, "#data: accumulate": 1, "#data: batches": 6}
+    manager.load_progress(manager.progress() | {"positions": layout})
+    with pytest.raises(DataLoopError, match="saved with virtual_groups=2, accumulate=1 and 6 batches"):
+        next(loader.steps())
+
+
+MISUSES = {
+    "clip": "a gradient was changed",
+    "step": "optimizer.step.. was called before",
+    "break": "left before its end",
+    "model.zero_grad": "gradients were cleared",
+    "late backward": "a backward ran outside",
+    "late weigh": "before the backward",
+    "set_weight": "step.weigh",
+    "allreduce": "step.add",
+}
+
+
+@pytest.mark.parametrize("misuse", MISUSES)
+def test_misuses_of_the_inner_loop_are_refused_in_the_first_step(manager, misuse):
+    model, optimizer, loader = training(manager, DataLoader(Numbers(4)), virtual_groups=1)
+    before = {
+        "model.zero_grad": model.zero_grad,
+        "set_weight": lambda: manager.set_weight(3),
+        "allreduce": lambda: manager.allreduce(torch.ones(1)),
+    }
+    after = {"clip": lambda: nn.utils.clip_grad_norm_(model.parameters(), 1e9), "step": optimizer.step}
+    with pytest.raises(UnsupportedLoopError, match=MISUSES[misuse]):
+        for step in loader.steps():
+            for batch in step:
+                before.get(misuse, list)()
+                backward(model, batch)
+                (after | {"late weigh": lambda step=step: step.weigh(2)}).get(misuse, list)()
+                if misuse == "break":
+                    break
+            if misuse == "late backward":
+                backward(model, batch)
+    assert step.number == 0
+
+
+def test_a_flat_loop_is_refused_where_it_would_not_be_exact(manager):
+    with pytest.raises(DataLoopError, match=r"loader\.steps"):
+        next(iter(EpochDataLoader(manager, Numbers(4), batch="constant")))
+
+
+def test_wait_refuses_two_steps_for_a_batch(manager, monkeypatch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    model, optimizer, loader = training(manager, DataLoader(Numbers(4)), "wait")
+    with pytest.raises(UnsupportedLoopError, match="second step"):
+        for batch in loader:
+            for _ in range(2):
+                optimizer.zero_grad()
+                backward(model, batch)
+                optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "message"),
+    [
+        (DataLoader(Numbers(9)), {"batch": "fixed"}, "prepare.batch"),
+        (DataLoader(Numbers(9)), {"virtual_groups": 2}, 'virtual_groups needs batch="constant"'),
+        (DataLoader(Numbers(9)), {"batch": "constant", "virtual_groups": -1}, "prepare.virtual_groups"),
+        (DataLoader(Numbers(9)), {"batch": "constant", "balanse": False}, "balance"),
+        (DataLoader(Range(9)), {"batch": "constant"}, r"function \(rank, world_size\)"),
+        (lambda *_: iter([1]), {"batch": "constant"}, "in every epoch"),
+        (lambda *_: DataLoader(Range(9)), {}, 'batch="constant" or "wait"'),
+        (nn.Linear(1, 1), {"batch": "constant"}, "no loader"),
+    ],
+)
+def test_bad_settings_name_the_fix(manager, data, options, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        prepare(manager, data, **options)

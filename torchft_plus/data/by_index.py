@@ -1,0 +1,85 @@
+"""Loads given batches of a map-style dataset with torch's ``DataLoader``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from torchft_plus.data.seeding import generators_kept, seed_all
+
+_OPTIONS = (
+    "num_workers",
+    "collate_fn",
+    "pin_memory",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "prefetch_factor",
+    "persistent_workers",
+)
+_END = object()
+
+
+def options_of(loader: DataLoader[Any]) -> dict[str, Any]:
+    """Return the arguments of ``loader`` that do not choose its samples."""
+    return {option: getattr(loader, option) for option in _OPTIONS}
+
+
+class IndexLoader:
+    """One ``DataLoader`` that is reused for different batches, so that persistent workers stay alive."""
+
+    def __init__(self, dataset: Any, options: Mapping[str, Any]) -> None:
+        self._batches = _Batches()
+        # torch's loader draws a seed for its workers. Keep that draw off the default generator, which the model uses.
+        self._generator = torch.Generator()
+        named: dict[str, Any] = {"generator": self._generator, **options, "batch_sampler": self._batches}
+        self._loader: Any = DataLoader(dataset, **named)
+
+    def load(self, batches: Iterable[list[int]], worker_seed: int) -> Iterator[Any]:
+        """Load ``batches``, which are lists of indices. Random augmentation depends on what was loaded before."""
+        self._batches.given = batches
+        self._generator.manual_seed(worker_seed)
+        return iter(self._loader)
+
+    def load_seeded(self, batches: Iterable[tuple[list[int], int]]) -> Iterator[Any]:
+        """Load each list of indices under the seed that comes with it. The global generators are left as they were."""
+
+        def seeded() -> Iterator[list[int]]:
+            for indices, seed in batches:
+                yield _SeedsWorker(indices, seed) if self._loader.num_workers else _seed_for(indices, seed)
+
+        loaded = self.load(seeded(), 0)
+        while True:
+            with generators_kept():
+                batch = next(loaded, _END)
+            if batch is _END:
+                return
+            yield batch
+
+
+class _Batches:
+    """The ``batch_sampler``. It stays in this process even if the loader has workers."""
+
+    given: Iterable[list[int]] = ()
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return iter(self.given)
+
+
+class _SeedsWorker(list[int]):
+    """Indices that seed the worker which unpickles them, just before it loads them. The dataset needs no wrapper."""
+
+    def __init__(self, indices: list[int], seed: int) -> None:
+        super().__init__(indices)
+        self._seed = seed
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _seed_for, (list(self), self._seed)
+
+
+def _seed_for(indices: list[int], seed: int) -> list[int]:
+    seed_all(seed)
+    return indices

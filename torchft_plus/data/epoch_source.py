@@ -1,0 +1,234 @@
+"""Sources whose shares, the *virtual ranks*, all have one position and end an epoch together."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+import xxhash
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
+
+from torchft_plus.data.by_index import IndexLoader, options_of
+from torchft_plus.data.epoch_plan import EpochPlan
+from torchft_plus.data.place import rank_in_group
+from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.data.source import Read
+from torchft_plus.manager.training.readers import ReaderState
+
+USE_FUNCTION = (
+    'pass a function (rank, world_size) -> loader to prepare(..., batch="constant"), or use CommittedStream'
+)
+ALL_GROUPS = "all groups"
+"""Follows the loader's name in the name of a ``SplitSource``'s position."""
+
+
+class EpochSource(ABC):
+    """A ``Source`` for ``ranks`` virtual ranks. A position is ``epoch * period + offset``."""
+
+    name: str
+    """The name of the committed position."""
+    ranks: int
+    period: int
+    batches: int | None
+    """Batches of one virtual rank in an epoch, or None if that is unknown."""
+    dataset: Any
+    batch_size: int | None
+    is_stream = False
+    """Opening a share may have to read all that comes before the position."""
+
+    @abstractmethod
+    def read(self, share: int, position: int) -> Iterator[Read]:
+        """See ``Source``."""
+
+    @abstractmethod
+    def committed(self, positions: Mapping[str, int]) -> int:
+        """Return the position that ``Manager.positions`` holds."""
+
+    @abstractmethod
+    def positions_after(self, start: int, count: int, ends_epoch: bool) -> dict[str, int]:
+        """Return what to commit for a step that takes ``count`` batches from ``start`` on, or the rest of the epoch."""
+
+    @abstractmethod
+    def batches_before(self, position: int) -> int:
+        """Return the number of batches of one virtual rank between the start of the epoch and ``position``."""
+
+    @abstractmethod
+    def samples_in(self, start: int, count: int) -> int:
+        """Return the samples of one virtual rank in ``count`` batches from ``start`` on, or 0 if that is unknown."""
+
+    @abstractmethod
+    def keep(self, shares: Collection[int] = ()) -> None:
+        """Free the loaders of all shares but ``shares``."""
+
+    def readable(self, position: int) -> int:
+        """Return ``position``, or the start of the next epoch if no batch is left in this one."""
+        return position
+
+    def states(self) -> Mapping[str, ReaderState]:
+        """See ``Reader``."""
+        return {}
+
+
+@dataclass(frozen=True)
+class Split:
+    """A map-style dataset, and how to split it as ``DistributedSampler`` does. ``EpochDataLoader`` explains the fields."""
+
+    dataset: Any
+    batch_size: int = 1
+    shuffle: bool = True
+    seed: int = 0
+    drop_last: bool = False
+    pad: bool = True
+    sampler: Any = None
+    options: Mapping[str, Any] = field(default_factory=dict[str, Any])
+
+    def __post_init__(self) -> None:
+        if self.batch_size < 1:
+            raise ValueError(f"batch_size is {self.batch_size}: it must be at least 1")
+        if isinstance(self.dataset, IterableDataset) or {"batch_sampler", "in_order"} & self.options.keys():
+            raise TypeError(
+                f"it is unknown how an iterable dataset or a batch_sampler splits the data by rank: {USE_FUNCTION}"
+            )
+        if hasattr(self.sampler, "num_replicas"):
+            raise TypeError(
+                f"sampler is a {type(self.sampler).__name__}, which splits the data by rank in an unknown way: pass a "
+                f"sampler of the whole dataset, or {USE_FUNCTION}"
+            )
+
+
+def split_of(loader: DataLoader[Any]) -> tuple[Split, dict[str, int]]:
+    """Return the settings of a torch ``DataLoader``, and ``rank`` and ``ranks`` if its sampler names them.
+
+    Raises:
+        TypeError: ``loader`` has an iterable dataset, its own ``batch_sampler`` or ``__iter__``, or no batch size.
+    """
+    if type(loader.batch_sampler) is not BatchSampler or type(loader).__iter__ is not DataLoader.__iter__:
+        raise TypeError(
+            f"this {type(loader).__name__} has no batch_size, or its own batch_sampler or __iter__: {USE_FUNCTION}"
+        )
+    batches: Any = loader.batch_sampler
+    dataset: Any = loader.dataset
+    sampler, place = batches.sampler, dict[str, int]()
+    taken: dict[str, Any] = {"batch_size": batches.batch_size, "drop_last": batches.drop_last}
+    if getattr(type(sampler), "__iter__", None) is DistributedSampler.__iter__:
+        taken |= {"shuffle": sampler.shuffle, "seed": sampler.seed, "pad": not sampler.drop_last}
+        # With tensor parallelism the script has named the data-parallel ranks of its group.
+        if sampler.num_replicas < rank_in_group(None, None)[1] and not hasattr(sampler, "global_rank"):
+            place = {"rank": sampler.rank, "ranks": sampler.num_replicas}
+    elif type(sampler) is SequentialSampler and len(sampler) == len(dataset):
+        taken["shuffle"] = False
+    elif type(sampler) is not RandomSampler or sampler.replacement or len(sampler) != len(dataset):
+        taken["sampler"] = sampler
+    return Split(dataset=dataset, options=options_of(loader), **taken), place
+
+
+class SplitSource(EpochSource):
+    """Reads a ``Split``. Its position counts samples, as ``EpochPlan`` explains.
+
+    Args:
+        split: the data.
+        ranks: the number of virtual ranks.
+        name: the loader's name.
+        seed: each batch is loaded under a seed derived from this. With None, the global generators run on.
+
+    Raises:
+        ValueError: an epoch has no batch.
+    """
+
+    def __init__(self, split: Split, ranks: int, name: str, seed: int | None) -> None:
+        samples = len(split.dataset if split.sampler is None else split.sampler)
+        self._split, self._seed = split, seed
+        self._plan = EpochPlan(samples, ranks, split.batch_size, split.drop_last, split.pad)
+        if not samples or not self._plan.batches_left(0):
+            raise ValueError(
+                f"{samples} samples give no batch of {split.batch_size} on each of {ranks} ranks: use more data, "
+                "a smaller batch_size, or drop_last=False"
+            )
+        order = f"seed {split.seed}" if split.shuffle or split.sampler is not None else "in order"
+        self.name = f"{name}: {ALL_GROUPS}, {samples} samples, {order}"
+        self.ranks, self.period, self.batches = ranks, samples, self._plan.batches_left(0)
+        self.dataset, self.batch_size = split.dataset, split.batch_size
+        self._loaders: dict[int, IndexLoader] = {}
+        IndexLoader(split.dataset, split.options)  # This checks the options.
+
+    def read(self, share: int, position: int) -> Iterator[Read]:
+        split, plan, epoch = self._split, self._plan, position // self.period
+        if share not in self._loaders:
+            self._loaders[share] = IndexLoader(split.dataset, split.options)
+        set_epoch(split.dataset, epoch)
+        batches = plan.batches(self._order(epoch), position, share)
+        if self._seed is None:
+            seed = xxhash.xxh3_64_intdigest(f"{split.seed} {position} {share}".encode())
+            loaded = self._loaders[share].load(batches, seed)
+        else:
+            numbered = enumerate(batches, self.batches_before(position))
+            seeded = ((one, seed_of(self._seed, "load", share, epoch, at)) for at, one in numbered)
+            loaded = self._loaders[share].load_seeded(seeded)
+        for batch in loaded:
+            position = plan.after_batch(position)
+            yield Read(batch, position, position % self.period == 0)
+
+    def committed(self, positions: Mapping[str, int]) -> int:
+        return positions.get(self.name, 0)
+
+    def positions_after(self, start: int, count: int, ends_epoch: bool) -> dict[str, int]:
+        for _ in range(min(count, self._plan.batches_left(start))):
+            start = self._plan.after_batch(start)
+        return {self.name: start}
+
+    def batches_before(self, position: int) -> int:
+        return self._plan.batches_left(0) - self._plan.batches_left(position)
+
+    def samples_in(self, start: int, count: int) -> int:
+        batches = min(count, self._plan.batches_left(start))
+        return min(batches * self._plan.batch_size, self._plan.samples_left(start))
+
+    def keep(self, shares: Collection[int] = ()) -> None:
+        self._loaders = {share: one for share, one in self._loaders.items() if share in shares}
+
+    def readable(self, position: int) -> int:
+        return self._plan.first_readable(position)
+
+    def _order(self, epoch: int) -> torch.Tensor:
+        """Return the indices of ``epoch``, drawn so that they are the same in every process."""
+        sampler, seed = self._split.sampler, self._split.seed + epoch
+        if sampler is None and self._split.shuffle:
+            return torch.randperm(self.period, generator=torch.Generator().manual_seed(seed))
+        if sampler is None:
+            return torch.arange(self.period)
+        set_epoch(sampler, epoch)
+        if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+            generator.manual_seed(seed)
+        with generators_kept():
+            seed_all(seed)
+            order = torch.tensor([int(index) for index in sampler], dtype=torch.int64)
+        if len(order) != self.period:
+            raise ValueError(
+                f"the sampler yields {len(order)} indices in epoch {epoch}, but its length was {self.period}"
+            )
+        return order
+
+
+def set_epoch(part: Any, epoch: int) -> None:
+    """Call ``set_epoch`` on all of ``epoch_takers(part)``."""
+    for one in epoch_takers(part):
+        one.set_epoch(epoch)
+
+
+def epoch_takers(part: Any) -> list[Any]:
+    """Return those of a loader, its samplers and its dataset that have ``set_epoch``, outermost first."""
+    parts = [part]
+    for one in parts:
+        inner = [getattr(one, name, None) for name in ("batch_sampler", "sampler", "dataset")]
+        parts += {id(new): new for new in inner if all(new is not old for old in (None, *parts))}.values()
+    return [one for one in parts if callable(getattr(one, "set_epoch", None))]

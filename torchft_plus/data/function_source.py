@@ -1,0 +1,203 @@
+"""Reads each virtual rank's batches with the loader that the script builds for it.
+
+The loaders run under seeds that are equal for all virtual ranks, so that a sampler or stream that shuffles with a global
+generator and then takes its rank's part splits the data correctly. Only map-style batches get seeds of their own.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Collection, Iterator, Mapping, Sized
+from dataclasses import dataclass
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from torchft_plus.config import DEFAULT_READER_STATE_EVERY
+from torchft_plus.data.by_index import IndexLoader, options_of
+from torchft_plus.data.checked_reader import CheckedReader
+from torchft_plus.data.committed import FollowedManager
+from torchft_plus.data.epoch_source import EpochSource, epoch_takers, set_epoch
+from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.data.source import Read, with_ends
+from torchft_plus.manager.training.readers import ReaderState
+from torchft_plus.manager.training.step_data import NOT_DATA
+
+LoaderFunction = Callable[[int, int], Any]
+"""Returns the loader that rank ``rank`` of a DDP job of ``world_size`` ranks would build."""
+_END = object()
+
+
+@dataclass(slots=True)
+class _Share:
+    """The loader of one virtual rank."""
+
+    loader: Any
+    epoch: int = -1
+    """The last epoch that the loader has begun."""
+    by_index: IndexLoader | None = None
+    checked: CheckedReader | None = None
+
+
+class FunctionSource(EpochSource):
+    """Its position counts batches. An epoch ends with the shortest loader.
+
+    Args:
+        manager: has the committed positions and reader states.
+        function: builds the loader of a virtual rank. It is called whenever a share is opened.
+        ranks: the number of virtual ranks.
+        name: the loader's name.
+        seed: all seeds are derived from this.
+
+    Raises:
+        TypeError: ``function`` does not return a loader that can be iterated more than once.
+    """
+
+    period = 1 << 32
+
+    def __init__(
+        self, manager: FollowedManager, function: LoaderFunction, ranks: int, name: str, seed: int
+    ) -> None:
+        self._manager, self._function, self._seed, self._loader_name = manager, function, seed, name
+        self.name, self.ranks = f"{name}: batches of each virtual rank", ranks
+        self._ended = f"{NOT_DATA}{name}: epochs ended"
+        """Any virtual rank can end an epoch, so that has a name of its own, which the others do not overwrite."""
+        self._shares: dict[int, _Share] = {}
+        first = self._build(0)
+        if isinstance(first, Iterator) or not hasattr(first, "__iter__"):
+            raise TypeError(
+                f"the function (rank, world_size) returned a {type(first).__name__}: it must return a loader that "
+                "can be iterated in every epoch, such as a DataLoader"
+            )
+        self.dataset, self.batch_size = getattr(first, "dataset", None), getattr(first, "batch_size", None)
+        self.is_stream = not _has_indices(first)
+        self._needs_history = self.is_stream and not epoch_takers(first)
+        """Nothing tells the stream its epoch, so its order may depend on how often and how far it was read."""
+        try:
+            with generators_kept():
+                self.batches = len(first)
+        except TypeError:
+            self.batches = None
+
+    def read(self, share: int, position: int) -> Iterator[Read]:
+        epoch, start = divmod(position, self.period)
+        own = self._shares.pop(share, None)
+        if own is None or own.epoch >= epoch or (self.is_stream and not self._needs_history):
+            own = None  # This shuts down its workers.
+            own = _Share(self._build(share))
+        self._shares[share] = own
+        batches = (self._stream if self.is_stream else self._by_index)(share, own, epoch, start)
+        return with_ends(batches, position)
+
+    def committed(self, positions: Mapping[str, int]) -> int:
+        return max(positions.get(self.name, 0), positions.get(self._ended, 0) * self.period)
+
+    def positions_after(self, start: int, count: int, ends_epoch: bool) -> dict[str, int]:
+        epoch, positions = start // self.period, {self.name: start + count}
+        if ends_epoch:
+            positions[self._ended] = epoch + 1
+        if self._needs_history and start == epoch * self.period and epoch:
+            positions[self._length_name(epoch - 1)] = self._length(epoch - 1)
+        return positions
+
+    def batches_before(self, position: int) -> int:
+        return position % self.period
+
+    def samples_in(self, start: int, count: int) -> int:
+        return count * (self.batch_size or 0)
+
+    def keep(self, shares: Collection[int] = ()) -> None:
+        self._shares = {share: one for share, one in self._shares.items() if share in shares}
+
+    def states(self) -> Mapping[str, ReaderState]:
+        epoch, done = divmod(self.committed(self._manager.positions), self.period)
+        return {
+            name: ReaderState(epoch * self.period + state.position, state.json)
+            for own in self._shares.values()
+            if own.checked is not None and own.epoch == epoch
+            for name, state in own.checked.states(done).items()
+        }
+
+    def _build(self, share: int) -> Any:
+        with generators_kept():
+            seed_all(seed_of(self._seed, "build"))
+            return self._function(share, self.ranks)
+
+    def _by_index(self, share: int, own: _Share, epoch: int, start: int) -> Iterator[Any]:
+        loader, order = own.loader, list[Any]()
+        with generators_kept():
+            # A sampler may keep a generator from epoch to epoch, so earlier epochs are sampled too. No data is read.
+            for sampled in range(own.epoch + 1, epoch + 1):
+                seed_all(seed_of(self._seed, "order", sampled))
+                set_epoch(loader, sampled)
+                order = [list(indices) for indices in loader.batch_sampler]
+        own.epoch = epoch
+        own.by_index = own.by_index or IndexLoader(loader.dataset, options_of(loader))
+        return own.by_index.load_seeded(
+            (order[at], seed_of(self._seed, "load", share, epoch, at)) for at in range(start, len(order))
+        )
+
+    def _stream(self, share: int, own: _Share, epoch: int, start: int) -> Iterator[Any]:
+        """Yield the batches of ``epoch`` from ``start`` on. A ``CheckedReader`` covers one epoch."""
+        loader, base = own.loader, epoch * self.period
+        with generators_kept():
+            for earlier in range(own.epoch + 1, epoch) if self._needs_history else ():
+                # As far as the group that trained on it has read, which was one batch ahead.
+                for _ in itertools.islice(self._iterate(loader, earlier), self._length(earlier) + 1):
+                    pass
+            own.epoch = epoch
+            seed_all(seed_of(self._seed, "order", epoch))
+            set_epoch(loader, epoch)
+            # A used loader's state cannot be told from that of one which has read nothing in this epoch.
+            stateful = hasattr(loader, "load_state_dict") and not (self._needs_history and epoch)
+            checked = own.checked = CheckedReader(
+                loader,
+                f"{self._loader_name}: virtual rank {share} of {self.ranks}",
+                lambda kind, **fields: self._manager.events.emit(kind, **fields),
+                saver=loader if stateful else None,
+                epochs=1,
+                note_every=1,
+                state_every=DEFAULT_READER_STATE_EVERY,
+                iterate=lambda: self._iterate(loader, epoch, checked.position),
+            )
+            saved = self._manager.reader_states.items()
+            checked.adopt({name: (at - base, text) for name, (at, text) in saved if 0 <= at - base <= start})
+            checked.seek(start)
+        while True:
+            with generators_kept():
+                read = next(checked, None)
+            if read is None:
+                return
+            yield read[0]
+
+    def _iterate(self, loader: Any, epoch: int, start: int = 0) -> Iterator[Any]:
+        """Begin a pass over a stream whose next batch is number ``start``. This seeds the global generators."""
+        seed_all(seed_of(self._seed, "order", epoch))
+        batches = iter(loader)
+
+        def seeded() -> Iterator[Any]:
+            for at in itertools.count(start):
+                seed_all(seed_of(self._seed, "read", epoch, at))
+                if (batch := next(batches, _END)) is _END:
+                    return
+                yield batch
+
+        return seeded()
+
+    def _length_name(self, epoch: int) -> str:
+        return f"{NOT_DATA}{self._loader_name}: batches of epoch {epoch}"
+
+    def _length(self, epoch: int) -> int:
+        """Return how many batches of each virtual rank the run has taken from an earlier epoch."""
+        positions = self._manager.positions
+        last_epoch, last = divmod(positions.get(self.name, 0), self.period)
+        return positions.get(self._length_name(epoch), last if last_epoch == epoch else 0)
+
+
+def _has_indices(loader: Any) -> bool:
+    """Return whether ``loader`` only loads the batches of a finite ``batch_sampler``, so that any can be read at once."""
+    plain = type(loader).__iter__.__qualname__ in ("DataLoader.__iter__", "StatefulDataLoader.__iter__")
+    if not (plain and isinstance(loader, DataLoader)) or isinstance(loader.dataset, IterableDataset):  # pyright: ignore[reportUnknownMemberType]
+        return False
+    batches: Any = loader.batch_sampler
+    return isinstance(batches, Sized) and isinstance(getattr(batches, "sampler", batches), Sized)

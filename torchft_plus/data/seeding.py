@@ -1,0 +1,44 @@
+"""Seeds the global generators of Python, NumPy and torch for a piece of work, so that any process can repeat it."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Generator
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+import xxhash
+
+
+def seed_of(*key: object) -> int:
+    """Return a 64-bit seed for ``key``, which consists of numbers and strings."""
+    return xxhash.xxh3_64_intdigest(repr(key).encode())
+
+
+def seed_all(seed: int) -> None:
+    """Seed the global generators, including that of the current GPU."""
+    random.seed(seed)
+    np.random.seed(seed % 2**32)
+    for generator in _torch_generators():
+        generator.manual_seed(seed)
+
+
+@contextmanager
+def generators_kept() -> Generator[None]:
+    """Restore the generators that ``seed_all`` seeds when the block ends. Only for a thread that owns them."""
+    python, numpy = random.getstate(), np.random.get_state()
+    states = [(generator, generator.get_state()) for generator in _torch_generators()]
+    try:
+        yield
+    finally:
+        random.setstate(python)
+        np.random.set_state(numpy)
+        for generator, state in states:
+            generator.set_state(state)
+
+
+def _torch_generators() -> list[torch.Generator]:
+    if torch.cuda.is_initialized():
+        return [torch.default_generator, torch.cuda.default_generators[torch.cuda.current_device()]]
+    return [torch.default_generator]

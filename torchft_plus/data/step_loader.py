@@ -1,0 +1,439 @@
+"""The loader that ``prepare`` returns: the data of a DDP job of virtual ranks, whichever groups are running."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from torchft_plus.config.batch import BatchMode, resolve_batch
+from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Split, SplitSource, split_of
+from torchft_plus.data.epochs import DataLoopError, EpochLoop
+from torchft_plus.data.function_source import FunctionSource, LoaderFunction
+from torchft_plus.data.layout import Layout
+from torchft_plus.data.place import declare_fixed_split, rank_in_group
+from torchft_plus.data.policy import batch_policy
+from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.data.source import Cursors, Read
+from torchft_plus.data.step import Step, Turns
+from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.manager.job.place import group_in_run
+from torchft_plus.manager.job.services import job_of
+from torchft_plus.manager.manager import Manager
+from torchft_plus.manager.training.outcome import StepOutcome, UnsupportedLoopError
+from torchft_plus.manager.training.readers import ReaderState
+from torchft_plus.manager.training.shard_step import TurnCalls
+from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.reduce.turn_sums import TurnSums
+
+logger = logging.getLogger(__name__)
+
+
+class StepLoader(EpochLoop):
+    """Yields the steps of a DDP job of ``virtual_groups`` groups. See docs/data.md.
+
+    In groups of R ranks, rank r of the group that computes shard s plays the *virtual rank* ``s * R + r``. All virtual
+    ranks share one position, which advances with each committed step, so a restarted group resumes at the run's epoch
+    and batch. Drawing a batch or a step begins a step. Use an ordinary ``DataLoader`` for evaluation.
+
+    Example::
+
+        for epoch in loader.epochs(3):
+            for step in loader.steps():
+                for inputs, labels in step:
+                    loss_fn(model(inputs), labels).backward()
+                optimizer.step()
+
+    Args:
+        manager: this rank's Manager, before its first step.
+        data: a ``DataLoader`` of a map-style dataset, which is split as ``DistributedSampler`` does, or a function
+            ``(rank, world_size) -> loader`` that builds any loader for a virtual rank.
+        batch: what happens to the batches of a group that is down. "constant": the other groups compute them, and the
+            loop must use ``steps``. "wait": the other groups wait. "elastic": they are skipped. Default:
+            ``fault_tolerance.batch`` of the run file, else ``default_batch``.
+        default_batch: the mode if neither the script nor the run file names one.
+        virtual_groups: for "constant". Default: the run file's key, else the number in the checkpoint, else
+            ``launch.max_replicas``, else ``launch.replicas``.
+        accumulate: batches of each virtual rank in a step. The last step of an epoch takes the remainder.
+        seed: dropout and augmentation are seeded by this and the batch, except in a flat loop under "elastic". Default: the
+            seed of the ``DistributedSampler``, or 0.
+        name: distinguishes this loader's position if the script has several loaders.
+        whole_turns: a turn that does not count has as many batches as a real one, and not just one.
+        earlier: the ``DataLoader`` to read in place of the function if the run has an ``EpochDataLoader``'s position.
+            Default: the function's result.
+        group, groups, rank, ranks: as in ``CommittedDataLoader``.
+        options: for "constant", those of ``ConstantBatch``: ``active_groups``, ``balance``, ``audit_every``, ...
+
+    Raises:
+        ValueError: an argument is invalid, or an epoch has no batch.
+        TypeError: it is unknown how ``data`` splits by rank, or it is a stream under "elastic".
+    """
+
+    def __init__(
+        self,
+        manager: Manager,
+        data: DataLoader[Any] | LoaderFunction | Split,
+        *,
+        batch: BatchMode | None = None,
+        default_batch: BatchMode = "elastic",
+        virtual_groups: int | None = None,
+        accumulate: int = 1,
+        seed: int | None = None,
+        name: str = "data",
+        whole_turns: bool = False,
+        earlier: DataLoader[Any] | None = None,
+        group: int | None = None,
+        groups: int | None = None,
+        rank: int | None = None,
+        ranks: int | None = None,
+        **options: Any,
+    ) -> None:
+        if isinstance(data, DataLoader):
+            data, place = split_of(data)
+            rank, ranks = place.get("rank") if rank is None else rank, ranks or place.get("ranks")
+        self._options = resolve_batch(
+            options | {"batch": batch, "virtual_groups": virtual_groups}, os.environ, default_batch
+        )
+        self.batch: BatchMode = self._options.batch or default_batch
+        """The mode in force."""
+        self._data, self._earlier, self._whole_turns = data, earlier, whole_turns
+        self._seed = seed if seed is not None else data.seed if isinstance(data, Split) else 0
+        self._rank, self._ranks = rank_in_group(rank, ranks)
+        self._group: int | None = None
+        """The shard that this group always computes. None if the quorum assigns the shards."""
+        if self.batch == "constant":
+            self._groups = self._options.virtual_groups or group_in_run(0, groups, "")[1]
+        else:
+            self._group, self._groups = group_in_run(group, groups, manager.replica_id())
+            advice = 'use batch="constant" and loader.steps()'
+            declare_fixed_split(
+                manager.events, f'EpochDataLoader with batch="{self.batch}"', self._groups, advice
+            )
+        self._manager, self._name = manager, name
+        self._chosen = self._make_source(data)
+        if self._chosen.is_stream and self.batch == "elastic":
+            raise TypeError(
+                'a stream cannot skip the batches of a group that is down: pass batch="constant" or "wait" to prepare(), '
+                "or use CommittedStream"
+            )
+        self._cursors = Cursors(self._chosen)
+        self._length_is_known = False
+        """The script has asked for the length, so its schedule may depend on the layout."""
+        self._is_settled = False
+        self._calls = TurnCalls(manager._loop, manager._runtime.touch)  # pyright: ignore[reportPrivateUsage]
+        self._turns: Turns | None = None
+        self._filler: list[Read] = []
+        self._seeded = ExitStack()
+        """Restores the global generators after the step of a flat loop."""
+        super().__init__(manager, name, accumulate)
+        follower = _Follower(self._first_start, self._step_finished, lambda: self._source.states())
+        manager._observe(follower)  # pyright: ignore[reportPrivateUsage]
+        if self._chosen.is_stream:
+            manager.add_reader(follower)
+        self._absent = 0
+
+    # --- for the training loop ---
+
+    def __len__(self) -> int:
+        """Return the number of batches of one virtual rank in an epoch, as under DDP.
+
+        Raises:
+            TypeError: the data is a stream without a length.
+        """
+        batches, self._length_is_known = self._source.batches, True
+        if batches is None:
+            raise TypeError("this loader reads a stream that has no length")
+        return batches
+
+    def __bool__(self) -> bool:
+        return True
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """Number of steps in a whole epoch."""
+        return -(-len(self) // self.accumulate)
+
+    @property
+    def world_size(self) -> int:
+        """The number of virtual ranks, which is the world size of the DDP job that this run equals."""
+        ranks, self._length_is_known = self._source.ranks, True
+        return ranks
+
+    @property
+    def dataset(self) -> Any:
+        """The dataset of virtual rank 0."""
+        return self._chosen.dataset
+
+    @property
+    def batch_size(self) -> int | None:
+        """Samples of one virtual rank in a batch, or None if the loader does not say."""
+        return self._chosen.batch_size
+
+    @property
+    def batches_done(self) -> int:
+        """Batches of ``epoch`` that are committed, or that a flat loop has drawn for the running step.
+
+        Use it in place of ``enumerate(loader)``, which counts from 0 in a group that restarts within an epoch.
+        """
+        drawn = self._draw.count if self._draw and self._turns is None else 0
+        return self._source.batches_before(self._position()) + drawn
+
+    @property
+    def ends_step(self) -> bool:
+        """In a flat loop, whether the batch that was yielded last is the last of its step. Run the others in ``no_sync()``."""
+        return self._draw is None or self._is_complete(self._draw)
+
+    def steps(self, stop: int | None = None) -> Iterator[Step]:
+        """Yield the remaining steps of the epoch. Iterate over each to its end, and then step the optimizer.
+
+        Args:
+            stop: continue from epoch to epoch instead, until the run has committed this many steps.
+
+        Raises:
+            UnsupportedLoopError: the loop over a step was left early.
+            DataLoopError: the loop of a job that resumes from a checkpoint starts at an earlier epoch.
+        """
+        if stop is None:
+            yield from self._steps(None)
+        while stop is not None and self._manager.current_step() < stop:
+            self._held.begun[self._inside] = -1  # This loop has no code between two epochs.
+            self._locate()
+            self.set_epoch(self.epoch)
+            yield from self._steps(stop)
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yield the remaining batches of the epoch. A batch that no step has used, such as a peek, is yielded again.
+
+        Raises:
+            DataLoopError: ``batch`` is "constant", a step took more or fewer batches than ``accumulate``, or the loop
+                of a job that resumes from a checkpoint starts at an earlier epoch.
+            ValueError: the committed position belongs to a different dataset length or seed.
+        """
+        if self._group is None or self._turns is not None:
+            raise DataLoopError(
+                'with batch="constant", or after loader.steps(), a step has a varying number of batches: write the loop as '
+                '`for step in loader.steps(): for batch in step: ...`, or keep this loop and pass batch="wait"'
+            )
+        for draw in self._draws():
+            if self._is_complete(draw):
+                raise self._too_many()
+            self._open(self._group, draw.end)
+            reads = self._cursors.take(self._share(self._group), draw.end, 1)
+            if not reads:
+                raise self._no_batch(self._group, draw.end)
+            if self.batch == "wait":
+                self._seeded.close()
+                self._seeded.enter_context(generators_kept())
+                seed_all(seed_of(self._seed, self._share(self._group), self.epoch, self.batches_done))
+            draw.count, draw.end, draw.ends_epoch = draw.count + 1, reads[0].end, reads[0].ends_epoch
+            yield reads[0].batch
+
+    # --- for the Manager (DataOfSteps) ---
+
+    def positions(self) -> dict[str, int]:
+        """See ``DataOfSteps``."""
+        if self._phase.steps and self.batch == "wait":
+            raise UnsupportedLoopError(
+                'with batch="wait" a restarted group must be able to compute any step, but this loop takes a second step '
+                'for one batch: pass batch="elastic"'
+            )
+        positions = super().positions()
+        if positions and Layout.stored(self._manager.positions, self._name) != self._layout():
+            positions |= self._layout().as_positions(self._name)
+        return positions
+
+    def step_ended(self) -> None:
+        """See ``DataOfSteps``."""
+        self._seeded.close()
+        super().step_ended()
+
+    # --- the layout ---
+
+    @property
+    def _source(self) -> EpochSource:
+        """The source for the layout of the run, which a checkpoint can change until the first step."""
+        if not self._is_settled:
+            self._adopt_checkpoint()
+        return self._chosen
+
+    def _layout(self) -> Layout:
+        return Layout(self._chosen.ranks, self.accumulate, self._chosen.batches or 0)
+
+    def _make_source(self, data: LoaderFunction | Split) -> EpochSource:
+        ranks = self._groups * self._ranks
+        if isinstance(data, Split):
+            return SplitSource(data, ranks, self._name, None if self.batch == "elastic" else self._seed)
+        return FunctionSource(self._manager, data, ranks, self._name, self._seed)
+
+    def _adopt_checkpoint(self) -> None:
+        positions, data, groups = self._manager.positions, self._data, self._groups
+        stored = Layout.stored(positions, self._name)
+        if (
+            stored
+            and self.batch == "constant"
+            and not (self._options.virtual_groups or self._length_is_known)
+        ):
+            groups = max(1, stored.virtual_ranks // self._ranks)
+        if not isinstance(data, Split) and any(f"{self._name}: {ALL_GROUPS}," in one for one in positions):
+            data = split_of(self._earlier or data(0, 1))[0]
+        if data is not self._data or groups != self._groups:
+            self._data, self._groups = data, groups
+            self._chosen = self._make_source(data)
+            self._cursors = Cursors(self._chosen)
+
+    def _first_start(self) -> None:
+        """Fix the layout, and tell the Manager how the shards are assigned."""
+        self._adopt_checkpoint()
+        self._is_settled = True
+        stored, own = Layout.stored(self._manager.positions, self._name), self._layout()
+        if stored not in (None, own):
+            assert stored is not None
+            change = f"the checkpoint was saved with {stored.describe(self._ranks)}, but this run has {own.describe(self._ranks)}"
+            if self.batch != "elastic":
+                raise DataLoopError(
+                    f'{change}, so its steps and schedule would differ. Resume with batch="constant" and the '
+                    "checkpoint's settings, which work with any number of groups, or pass another name= to start the data over"
+                )
+            job_of(self._manager).warn(
+                f"{change}: the samples continue, but in other steps than they would have had"
+            )
+        if self.batch == "constant":
+            self._calls.use(batch_policy(self._options, self._groups), None)
+        elif self.batch == "wait":
+            self._calls.use(pb.BatchPolicy(shards=self._groups, wait=True), self._group)
+        for reducer in self._reducers() if self.batch == "wait" else ():
+            reducer.sends_buffers = self._group == 0
+        if self.batch == "constant":
+            self._begin_turns()
+
+    # --- steps ---
+
+    def _steps(self, stop: int | None) -> Iterator[Step]:
+        manager = self._manager
+        for draw in self._draws():
+            if stop is not None and manager.current_step() >= stop:
+                self._draw = None  # A group that has caught up finds the run finished.
+                return
+            manager.ensure_step()
+            turns, draw.count = self._turns or self._begin_turns(), self.accumulate
+            pinned = () if self._group is None or not manager.is_participating() else (self._group,)
+            shards = self._calls.shards if self._group is None else pinned
+            self._keep([self._share(shard) for shard in shards])
+            step = Step(turns, shards, self.epoch, self._source.batches_before(draw.start))
+            yield step
+            if step.outcome is None:
+                raise UnsupportedLoopError(
+                    "the loop `for batch in step` was left before its end, so the step was never committed: remove the "
+                    "break, and leave the loop over loader.steps() after optimizer.step()"
+                )
+            if stop is not None and manager.current_step() >= stop:
+                return
+
+    def _begin_turns(self) -> Turns:
+        first_buffers = self.batch != "elastic" and not self._options.max_micro_batches
+        sums = TurnSums(self._reducers(), first_buffers, UnsupportedLoopError)
+        self._turns = Turns(
+            self._manager, self._calls, sums, self._seed, self._share, self._open, self._read, self._fill
+        )
+        return self._turns
+
+    def _reducers(self) -> list[GradientReducer]:
+        return [one for one in self._manager.attached if isinstance(one, GradientReducer)]
+
+    def _share(self, shard: int) -> int:
+        return shard * self._ranks + self._rank
+
+    def _keep(self, shares: list[int]) -> None:
+        self._cursors.keep(shares)
+        self._source.keep(shares)
+
+    def _open(self, shard: int, position: int | None = None) -> None:
+        """Seek within a phase, so that a group which reads a stream again is not taken to hang."""
+        share, position = self._share(shard), self._position() if position is None else position
+        if not self._cursors.is_at(share, position):
+            with ExitStack() as stack:
+                if self._source.is_stream:
+                    stack.enter_context(self._manager.phase("opening the data"))
+                self._cursors.seek(share, position)
+
+    def _read(self, shard: int) -> list[Any]:
+        draw = self._draw
+        assert draw is not None
+        reads = self._cursors.take(self._share(shard), draw.start, self.accumulate)
+        if not reads and not self._source.batches_before(draw.start):
+            raise self._no_batch(shard, draw.start)
+        draw.ends_epoch |= not reads or reads[-1].ends_epoch
+        return [read.batch for read in reads]
+
+    def _fill(self) -> list[Any]:
+        if not self._filler:
+            self._keep([])  # The loaders may share a dataset, whose epoch changes here.
+            self._open(0, 0)
+            self._filler = self._cursors.take(self._share(0), 0, 1)
+            self._keep([])
+        if not self._filler:
+            raise self._no_batch(0, 0)
+        count, batches = self.accumulate if self._whole_turns else 1, self._source.batches
+        if batches is not None:
+            count = max(1, min(count, batches - self.batches_done))
+        return [copy.deepcopy(self._filler[0].batch) for _ in range(count)]
+
+    def _no_batch(self, shard: int, position: int) -> DataLoopError:
+        return DataLoopError(
+            f"the loader of rank {self._share(shard)} of {self._source.ranks} has no batch "
+            f"{self._source.batches_before(position)} in epoch {position // self._source.period}: give every rank "
+            "data, and return a loader that can be iterated in every epoch"
+        )
+
+    def _step_finished(self, outcome: StepOutcome) -> None:
+        if outcome.applied and not outcome.catching_up and 0 < outcome.micro_batches < self._groups:
+            for reducer in self._reducers():
+                if (
+                    reducer.sends_buffers is not None
+                ):  # The turn of virtual rank 0 may be the one that is missing.
+                    reducer.restore_buffers()
+        if self.batch == "elastic" and self._ended is not None and outcome.contributed and not self._rank:
+            self._report_absent(max(0, self._groups - outcome.contributors), outcome.head.step)
+
+    def _report_absent(self, absent: int, step: int) -> None:
+        if absent != self._absent:
+            text = f"from step {step} on, " + (
+                f"the batches of {absent} of {self._groups} groups are skipped because those groups do not contribute. "
+                'To train on them, pass batch="constant" or batch="wait" to prepare()'
+                if absent
+                else "no batches are skipped any more"
+            )
+            logger.log(logging.WARNING if absent else logging.INFO, "%s", text)
+        if absent:
+            self._manager.events.emit("batches_skipped", step=step, groups=absent)
+        self._absent = absent
+
+
+class _Follower(StepObserver):
+    """Passes the Manager's calls on to a loader. It is also the ``Reader`` of a stream, which seeks only when it is read."""
+
+    def __init__(
+        self,
+        first_start: Callable[[], None],
+        step_finished: Callable[[StepOutcome], None],
+        states: Callable[[], Mapping[str, ReaderState]],
+    ) -> None:
+        self._first_start, self._step_finished, self._states = first_start, step_finished, states
+
+    def first_start(self) -> None:
+        self._first_start()
+
+    def step_finished(self, outcome: StepOutcome) -> None:
+        self._step_finished(outcome)
+
+    def plan_seek(self) -> None:
+        return None
+
+    def states(self) -> Mapping[str, ReaderState]:
+        return self._states()

@@ -1,0 +1,158 @@
+"""Lets one rank compute the batches of several virtual ranks, one *turn* after the other, as if each had its own model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from torchft_plus.reduce.backward import BackwardWatch
+from torchft_plus.reduce.fingerprints import version
+from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.reduce.reducer import GradientReducer
+
+
+class TurnSums:
+    """Keeps the weighted sum of a step's batches in ``.grad``, and starts every turn from the step's buffers.
+
+    It takes over the reducers' gradient hooks, so that no backward ends a step.
+
+    Args:
+        reducers: the reducers of all wrapped models.
+        first_buffers: the buffers become those of virtual rank 0, as in torch's DDP. Otherwise they are averaged.
+        misuse: the type of the errors about the script's loop.
+    """
+
+    def __init__(
+        self, reducers: Sequence[GradientReducer], first_buffers: bool, misuse: type[Exception]
+    ) -> None:
+        self._reducers, self._first_buffers, self._misuse = reducers, first_buffers, misuse
+        self._parameters: list[Any] = [one for reducer in reducers for _, one in reducer.held_parameters()]
+        self._watch = BackwardWatch(self._backward_ended)
+        self.unit = 1.0
+        """``.grad`` is the weighted sum divided by this, so a backward adds to the sum with this weight."""
+        self.in_batch = self.has_backward = False
+        self._before: list[torch.Tensor | None] = []
+        """The gradients when the running batch began."""
+        self._after: list[object] = []
+        """The versions of the gradients after its last backward."""
+        self._has_batches = False
+        self._buffers_changed = False
+        self._kept: tuple[int, list[torch.Tensor]] | None = None
+        """The lowest shard that was computed in this step, and the buffers after its turn."""
+        self.take_over()
+
+    def take_over(self) -> None:
+        """Make the reducers follow this object. Each loader of a Manager has its own."""
+        for reducer in self._reducers:
+            reducer.unit = self.unit
+            reducer.watch_gradients(self._gradient_arrives)
+
+    def step_begins(self) -> None:
+        """Forget the last step."""
+        self._kept, self._buffers_changed = None, False
+        self.take_over()
+        self.clear()
+
+    def clear(self) -> None:
+        """Drop the gradients."""
+        for parameter in self._parameters:
+            parameter.grad = None
+
+    def gradients(self) -> list[torch.Tensor]:
+        """Return the local part of each gradient, or an empty tensor where there is none."""
+        return [torch.zeros(0) if one.grad is None else local_part(one.grad) for one in self._parameters]
+
+    def set_unit(self, unit: float) -> None:
+        """Make the next backward count with the weight ``unit``. Equal weights cost no pass over the gradients."""
+        if unit != self.unit:
+            for reducer in self._reducers:
+                reducer.scale_gradients(self.unit / unit)
+                reducer.unit = unit
+            self.unit = unit
+
+    # --- a batch ---
+
+    def batch_begins(self) -> None:
+        """Call before the script gets a batch."""
+        self._watch.forget_failed()
+        self.in_batch, self.has_backward, self._after = True, False, []
+        if not self._has_batches:
+            # One zero gradient shows in the very first batch whether the script drops those of earlier batches.
+            for one in [one for one in self._parameters if one.requires_grad and local_part(one) is one][:1]:
+                one.grad = torch.zeros_like(one, dtype=getattr(one, "grad_dtype", None))
+        self._before = [one.grad for one in self._parameters]
+
+    def batch_ended(self) -> None:
+        """Check that the script has only added to the gradients. No step ends by this.
+
+        Raises:
+            Exception: of the type ``misuse``, if it has done anything else.
+        """
+        self.in_batch, before, self._before = False, self._before, []
+        is_first, self._has_batches = not self._has_batches, True
+        if self._after and self._after != self._versions():
+            raise self._misuse(
+                "a gradient was changed inside `for batch in step`, where it is not averaged yet: clip, scale or clear "
+                "the gradients after that loop"
+            )
+        for parameter, was in zip(self._parameters, before, strict=True):
+            if was is None:
+                continue
+            now = parameter.grad
+            if now is None or (
+                now is not was and not now.requires_grad
+            ):  # create_graph=True adds out of place.
+                raise self._misuse(
+                    "the gradients were cleared inside `for batch in step`, which drops the step's earlier batches: "
+                    "remove model.zero_grad() there, since each step begins without gradients"
+                )
+            if is_first and now is was and not version(was)[1]:
+                parameter.grad = None
+
+    # --- a turn ---
+
+    def turn_begins(self) -> None:
+        """Give the buffers the values that they had when the step began."""
+        if self._buffers_changed:
+            self.restore_buffers()
+        self._buffers_changed = True
+
+    def turn_ended(self, shard: int) -> None:
+        """Keep the buffers if they are the ones that this group sends. Call only for a turn that counts."""
+        if self._kept is None or shard < self._kept[0]:
+            self._kept = shard, [one.clone() for one in self._buffers()]
+
+    @torch.no_grad()
+    def vote_begins(self) -> None:
+        """Put the buffers that this group sends in place."""
+        if self._kept is not None:
+            for tensor, kept in zip(self._buffers(), self._kept[1], strict=True):
+                tensor.copy_(kept)
+        for reducer in self._reducers if self._first_buffers else ():
+            reducer.sends_buffers = self._kept is not None and self._kept[0] == 0
+
+    def restore_buffers(self) -> None:
+        """Undo the step's changes to the buffers."""
+        for reducer in self._reducers:
+            reducer.restore_buffers()
+
+    def _buffers(self) -> list[torch.Tensor]:
+        return [one for reducer in self._reducers for one in reducer.kept_buffers()]
+
+    def _gradient_arrives(self, index: int, parameter: torch.Tensor) -> bool:
+        if not self.in_batch:
+            raise self._misuse(
+                "a backward ran outside `for batch in step`, so its gradients would not be averaged: move it into that "
+                "loop. A loop with two updates for a batch, such as a GAN's, needs `for batch in loader`"
+            )
+        self.has_backward = True
+        self._watch.ends(self._watch.enter())
+        return True
+
+    def _backward_ended(self) -> None:
+        self._after = self._versions()
+
+    def _versions(self) -> list[object]:
+        return [None if one.grad is None else version(one.grad) for one in self._parameters]
