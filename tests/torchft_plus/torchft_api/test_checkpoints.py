@@ -267,6 +267,12 @@ def test_a_start_beside_an_interrupted_first_save_is_reported(tmp_path, events):
     assert "starts from step 0" in events("warning")[0]["text"]
 
 
+def test_a_start_beside_a_newer_checkpoint_without_its_file_is_reported(saved, events):
+    file_of(saved, 6).unlink()
+    assert resume(saved) == (4, plain_weights(8))
+    assert "starts from step 4, because the checkpoint" in events("warning")[0]["text"]
+
+
 def test_a_group_whose_peers_hold_the_state_needs_no_checkpoint(saved):
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         first, stop = Job(manager_of(lighthouse)), [10**9]

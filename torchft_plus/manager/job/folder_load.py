@@ -56,7 +56,7 @@ class Search:
         self.damaged: list[str] = []
         """This rank's files of the checkpoints that were skipped."""
         self.unfinished = ""
-        """If nothing was found, the name of a checkpoint whose save was interrupted."""
+        """The newest checkpoint, if it lacks a file. Its save was interrupted, or is still running."""
 
     def run(self) -> Verified | None:
         """Return the checkpoint to resume from, or None if the job has completed none.
@@ -74,7 +74,10 @@ class Search:
         listing: dict[Head, list[str]] = {}
         on_all_ranks(job.exchange, lambda: listing.update(folder.listing()))
         committed = job.exchange([(head.step, head.quorum_id) for head in folder.committed(listing)])
-        if complete := common_heads(committed):
+        complete, newest = common_heads(committed), max(listing, key=lambda head: head.order, default=None)
+        if newest is not None and newest not in complete:
+            self.unfinished = folder.storage.describe(folder.path(newest).rpartition("/")[0])
+        if complete:
             try:
                 return self._newest(complete)
             except NoUsableCheckpoint as error:
@@ -103,7 +106,8 @@ class Search:
         present = self._job.exchange([(head.step, head.quorum_id) for head in folder.present(listing)])
         try:
             if copied := common_heads(present):
-                return self._newest(copied)
+                found, self.unfinished = self._newest(copied), ""
+                return found
             if present[0]:  # This raises CheckpointMismatch if the files are those of a smaller group.
                 self._newest(common_heads(present[:1])[:1])
         except NoUsableCheckpoint:
@@ -119,9 +123,6 @@ class Search:
                 f"{folder.name} has no checkpoint, but release 0.2.0 has saved into the local folder"
                 f" ./{os.path.normpath(folder.name)} instead: copy its contents to that URL, or remove it"
             )
-        if listing:
-            newest = max(listing, key=lambda head: head.order)
-            self.unfinished = folder.storage.describe(folder.path(newest).rpartition("/")[0])
         return None
 
     def _newest(self, heads: list[Head]) -> Verified:

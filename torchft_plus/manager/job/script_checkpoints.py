@@ -223,8 +223,8 @@ class ScriptCheckpoints(StepObserver):
                 raise
             self._is_first = False
             return None
+        self._report_unfinished(search.unfinished, 0 if found is None else found.plan.manifest.head.step)
         if found is None:
-            self._report_unfinished(search.unfinished)
             return None
         found.apply(state)
         if self.windows is not None:
@@ -236,12 +236,12 @@ class ScriptCheckpoints(StepObserver):
         logger.info("resuming from step %d of the checkpoint %s", self._resumed[0].step, found.name)
         return self._resumed[0]
 
-    def _report_unfinished(self, name: str) -> None:
-        """Warn of a start from step 0 beside an incomplete checkpoint, unless a running group is just writing it."""
+    def _report_unfinished(self, name: str, step: int) -> None:
+        """Warn of a start from ``step`` beside a newer, incomplete checkpoint, unless a running group is just writing it."""
         own = self._job.settings
         place = (own.lighthouse_address, own.job_id, own.replica_id, own.security)
         if name and own.group_rank == 0 and not loading.peers_hold_state(*place):
-            text = f"{own.replica_id} starts from step 0, because the checkpoint {name} is incomplete"
+            text = f"{own.replica_id} starts from step {step}, because the checkpoint {name} is incomplete"
             logger.warning("%s", text)
             self._job.warn(text)
 
