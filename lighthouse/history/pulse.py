@@ -37,10 +37,17 @@ class Pulse:
     """The ranks that its Manager has reported as overdue, until they move again."""
     waits: bool = False
     """Whether its step is overdue only because it waits for other groups."""
-    is_out: bool = False
-    """Whether it was evicted, has left or has failed, and has not returned since."""
+    is_evicted: bool = False
+    """Whether the Lighthouse has lost it, and it has not returned since."""
+    has_left: bool = False
+    """Whether a rank has left the run, shut down or failed. Others may still hang."""
     is_unheard: bool = False
     """Whether the Lighthouse misses its heartbeats. No event shows that, so the launcher's watchdog sets it."""
+
+    @property
+    def is_out(self) -> bool:
+        """Whether the group is known to be in no quorum."""
+        return self.is_evicted or self.has_left
 
     @property
     def is_stuck(self) -> bool:
@@ -57,21 +64,22 @@ class Pulse:
             case "resumed":
                 self.stuck_ranks, self.waits = (), False
             case "commit":
-                self.stuck_ranks, self.waits, self.is_out = (), False, False
+                self.stuck_ranks, self.waits = (), False
+                self.is_evicted = self.has_left = False
             case "quorum":
-                self.is_out = False
+                self.is_evicted = self.has_left = False
             case "busy":
                 self.is_busy = bool(event.text("activity"))
             case "phase":
                 self.is_in_phase = bool(event.text("name"))
             case "left":
-                self.is_out = True
+                self.has_left = True
             case "fatal" | "crashed" | "end":
-                self.is_out, self.is_busy, self.is_in_phase = True, False, False
+                self.has_left, self.is_busy, self.is_in_phase = True, False, False
             case _:
                 pass
 
     def of_lighthouse(self, event: Event) -> None:
         """Process an event of the Lighthouse about this incarnation."""
         if event.kind in ("lost", "connected", "resumed"):
-            self.is_out = event.kind == "lost"
+            self.is_evicted = event.kind == "lost"

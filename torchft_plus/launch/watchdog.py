@@ -21,7 +21,8 @@ from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Overrun, Vi
 from torchft_plus.launch.policy.interface import Hung
 from torchft_plus.pb import host_pb2 as pb
 
-LOOK_S = 0.1
+LOOK_S, LONGEST_LOOK_S = 0.1, 1.0
+"""The time between two looks grows with the number of groups, by a millisecond for each."""
 MEASURE_S = 1.0
 MOVED_BYTES = 16 << 10
 """Less than this between two measurements is not progress. Heartbeats and logs of a hung rank stay far below it."""
@@ -90,7 +91,8 @@ class Watchdog:
 
     def poll(self, now_s: float) -> list[Hung]:
         """Return the groups that must be killed."""
-        if now_s - self._looked_s < LOOK_S or self._policy.is_stopping:  # A stop has its own limits.
+        every_s = min(LOOK_S + len(self._watched) / 1000, LONGEST_LOOK_S)
+        if now_s - self._looked_s < every_s or self._policy.is_stopping:  # A stop has its own limits.
             return []
         self._looked_s, before, self._watched = now_s, self._watched, {}
         # Nothing is known about a group on an unreachable host. ``HostWatch`` decides its fate.

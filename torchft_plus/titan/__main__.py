@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from lighthouse.common import exit_status
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.process import last_words
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.check import check_checkpoint_folder, check_layout
@@ -48,6 +49,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if isinstance(error, SetupError):
             traceback.print_exception(error.__cause__)
         print(f"torchft-plus: {error}", file=sys.stderr)
+        last_words.report(exit_status.REFUSED, str(error))
         return exit_status.REFUSED
     return 0
 

@@ -11,6 +11,8 @@ import pytest
 from launching import eventually, scripted
 from policy_driver import A, B, Policy, gone, start
 
+from lighthouse.history.event import Event
+from lighthouse.history.pulse import Pulse
 from torchft_plus.config import RunFile
 from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Vitals
 from torchft_plus.launch.policy.interface import Emit, Hung, Kill
@@ -71,6 +73,16 @@ def test_progress_restarts_the_time_and_0_turns_a_limit_off() -> None:
 def test_a_pause_of_the_launcher_is_not_counted() -> None:
     clocks = HangClocks(LIMITS)
     assert [clocks.look({"a": EVICTED, "b": HEALTHY}, False, now_ms) for now_ms in (0, 10**8)] == [[], []]
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_moving_again_ends_an_eviction_but_not_a_departure(has_left: bool) -> None:
+    pulse = Pulse()
+    pulse.of_lighthouse(Event("lighthouse", 0, 0.0, "lost"))
+    pulse.of_group(Event("a", 0, 0.0, "left" if has_left else "revoked"))
+    assert pulse.is_out
+    pulse.of_lighthouse(Event("lighthouse", 0, 0.0, "resumed"))
+    assert pulse.is_out == has_left
 
 
 def test_the_default_limits(tmp_path: Path) -> None:
