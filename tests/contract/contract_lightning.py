@@ -16,6 +16,8 @@ def train(probe):
             probe.hand_over("before", lambda: trainer.is_global_zero, trainer.strategy.barrier)
 
         def training_step(self, batch):
+            # It improves at each step in one group, and never in the other, which is the writer.
+            self.log("own", float(probe.group * -self.global_step))
             return self(*batch)["loss"]
 
         def configure_optimizers(self):
@@ -35,6 +37,9 @@ def train(probe):
         save_last=True,
         every_n_train_steps=recipe.SAVE_EVERY,
     )
+    by_own_metric = ModelCheckpoint(
+        f"{probe.save_to}/best", "{own}", "own", every_n_train_steps=recipe.SAVE_EVERY
+    )
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=probe.ranks,
@@ -43,7 +48,7 @@ def train(probe):
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        callbacks=[saver],
+        callbacks=[saver, *[by_own_metric] * bool(probe.options.get("own_metric"))],
     )
     loader = recipe.make_loader(probe.groups * probe.ranks)
     loader = torch.utils.data.DataLoader(

@@ -57,6 +57,14 @@ def test_a_save_that_is_local_in_the_framework_may_be_called_on_the_main_process
     job.assert_right_output()
 
 
+@pytest.mark.front_ends("lightning", ranks=(1,))
+def test_a_save_that_only_another_group_asks_for_is_not_missing(job):
+    run = job.launch(own_metric=True)
+    assert run.status == 0 and NOT_WRITTEN not in run.verdict, run
+    assert [path.name for path in job.output.glob("best/*")] == ["own=0.0.ckpt"]
+    job.assert_right_output()
+
+
 def test_a_second_training_in_one_script_is_refused_before_anything_is_trained_twice(job):
     run = job.launch(trainings=2)
     assert run.status == 2 and any("second" in log for log in run.logs.values()), run

@@ -271,6 +271,10 @@ class _FaultTolerant(_Base):
     # --- saving ---
 
     @property
+    def _savers(self) -> list[Any]:
+        return [one for one in self._trainer.callbacks if isinstance(one, ModelCheckpoint)]
+
+    @property
     def _is_over(self) -> bool:
         job, loader = self._job, self._loader
         return (
@@ -297,7 +301,14 @@ class _FaultTolerant(_Base):
             if save.is_writer:
                 staging.commit(hidden)
 
-        self._last_written = storage.save(filepath, write, self._is_over, discard=staging and staging.discard)
+        name, last = str(filepath), self._is_over
+        for index, saver in enumerate(self._savers):
+            # A file's name, and whether it is among the best, may depend on a group's own training metrics.
+            if filepath == saver.last_model_path:
+                name = f"last checkpoint {index}"
+            elif filepath == saver.best_model_path or filepath in saver.best_k_models:
+                name, last = f"checkpoint {index}", None if last and saver.monitor else last
+        self._last_written = storage.save(name, write, last, discard=staging and staging.discard)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint that a newer one has replaced, unless that could not be written."""
@@ -347,7 +358,7 @@ class _FaultTolerant(_Base):
                     "weights with load_from_checkpoint, and call fit() without ckpt_path"
                 )
 
-        savers = [one for one in self._trainer.checkpoint_callbacks if isinstance(one, ModelCheckpoint)]
+        savers = self._savers
         folder = Path(savers[0].dirpath or "") if savers and not path else None
         chosen = storage.resume(lambda: [path] if path else _last_checkpoints(savers), load, folder)
         if chosen is None:
@@ -427,8 +438,8 @@ class FaultTolerantModelParallelStrategy(_FaultTolerant, _ModelParallelStrategy)
         refuse({"tensor_parallel_size above 1 (its default is devices)": self._tensor_parallel_size != 1})
         # self.model stays unwrapped, because Lightning's checkpoints use its parameter names.
         self._job.wrap_model(self.model, sharded=True)
-        for saver in trainer.checkpoint_callbacks:
-            local_path(getattr(saver, "dirpath", None) or "", "the dirpath of ModelCheckpoint")
+        for saver in self._savers:
+            local_path(saver.dirpath or "", "the dirpath of ModelCheckpoint")
         super().setup_optimizers(trainer)
 
     def optimizer_state(self, optimizer: Any) -> Any:

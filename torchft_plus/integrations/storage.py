@@ -48,7 +48,7 @@ class Storage:
         """Call ``write`` if this group is or becomes the writer. Return whether it has written.
 
         Args:
-            name: the path, which is the same in all groups.
+            name: tells the saves of one step apart, and is the same in all groups.
             write: writes in the framework's format.
             last: whether training is over, or None if that is not known. ``write`` may then be called when it ends.
             options: fields of ``Request``.

@@ -373,7 +373,7 @@ class FaultTolerantMixin(_Base):
             if self.is_fsdp_enabled
             else {"local": True}
         )
-        storage.save(folder, write, self._is_over, **options)
+        storage.save(os.path.relpath(folder, self.args.output_dir), write, self._is_over, **options)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         storage, state = self._job.storage, self.state
@@ -401,7 +401,7 @@ class FaultTolerantMixin(_Base):
                 for old in checkpoint_folder.surplus(target, _PREFIX, limit, Path(best) if best else None):
                     staging.delete(old)
 
-        storage.save(target, write, self._is_over, discard=staging.discard)
+        storage.save(target.name, write, self._is_over, discard=staging.discard)
 
     def _get_output_dir(self, trial: Any) -> str:
         return self._staged_in or super()._get_output_dir(trial)

@@ -98,6 +98,12 @@ class Meetings:
                 " step, has not started: what that group prepares may be missing or out of date"
             )
 
+    def count_barrier(self) -> None:
+        """Pass a barrier without waiting. The writer thereby releases groups from earlier saves that it has not made."""
+        self._follow_head()
+        self._barriers += 1
+        self.attend(wait=False)
+
     def pass_barriers(self) -> None:
         """Tell the board that this group reaches no further barrier before its next commit."""
         self._follow_head()

@@ -147,6 +147,7 @@ class JobServices:
             self._settle_role()
             self._meetings.attend(wait=True)
             self._manager.shutdown()
+            self._meetings.count_barrier()
 
     def exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]:
         """Return the JSON values of all ranks of this group. See ``GroupExchange``."""
