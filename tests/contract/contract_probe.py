@@ -76,7 +76,11 @@ class Actions:
     def damage_newest_and_kill(self):
         probe = self._probe
         step = probe.manager.current_step()
-        wait_until(lambda: any(row["writer"] for row in probe.rows("step") if row["step"] == step))
+        wait_until(
+            lambda: any(
+                row["writer"] for row in probe.rows("step") if (row["step"], row["rank"]) == (step, 0)
+            )
+        )
         checkpoints = probe.front_end.checkpoints(probe.output)
         damage(checkpoints[max(checkpoints)])
         self.kill()

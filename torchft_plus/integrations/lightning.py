@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import os
+import re
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -122,6 +123,8 @@ class _FaultTolerant(_Base):
         trainer = self._trainer
         if self._fitting:
             self._check_settings()
+            for saver in self._savers:
+                _refuse_mangled_url(saver.dirpath or "")
         super().setup_environment()
         if self._job is None:
             self._job = Job(self._given_manager)
@@ -284,6 +287,7 @@ class _FaultTolerant(_Base):
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Save if this is the writer group. After the last step the others wait, and one takes over if it fails."""
         storage, write_files = self._job.storage, super().save_checkpoint
+        _refuse_mangled_url(filepath)
         path = self._path_to_stage(filepath)
         staging = path and storage.staging(path)
 
@@ -538,6 +542,15 @@ class _TrainingLoader:
             vars(tracker).update(dict.fromkeys(vars(tracker), count))
         loop._batches_that_stepped = steps
         fit_loop._data_fetcher.fetched = batches
+
+
+def _refuse_mangled_url(path: Any) -> None:
+    """``Path`` turns a URL into a local path, and so does ``ModelCheckpoint`` with ``file://``."""
+    if found := re.search(r"(?:^|/)([a-z][a-z0-9]+:)/(?!/)", str(path)):
+        raise SettingsError(
+            f"the checkpoint path {str(path)!r} is a URL that has become a local folder named {found[1]!r}: pass a URL as "
+            "a string, and a local folder without file://"
+        )
 
 
 def _last_checkpoints(savers: list[Any]) -> list[str]:
