@@ -206,12 +206,15 @@ def _training(view: JobView | None, head: Head) -> dict[str, int]:
     quorum = view.quorum
     members = () if quorum is None else quorum.members
     holders = {one.process for one in members if one.contributor or (quorum and quorum.id == head.quorum_id)}
+    # A joiner's position is that of its request, so it may look in sync.
+    joiners = {one.process for one in members} - holders
     return {
         peer.process.replica_id: peer.position.progress.step
         for peer in view.peers
         if peer.connected
         and peer.state != "lost"
         and peer.position is not None
+        and peer.process not in joiners
         and (peer.process in holders or (peer.position.in_sync and peer.position.progress.step >= head.step))
     }
 

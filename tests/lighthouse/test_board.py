@@ -95,6 +95,16 @@ def test_a_restarted_writer_that_has_loaded_an_older_checkpoint_is_not_awaited()
     assert groups.save("b").verdict is Verdict.WRITE
 
 
+def test_a_restarted_writer_that_has_joined_a_later_quorum_is_not_awaited():
+    groups = Groups()
+    groups.training("a", incarnation="2")
+    joined = Quorum(HEAD.quorum_id + 2, (Member(Process("a", "2"), "", False),), HEAD)
+    groups.view = JobView(1, joined, "", "", groups.view.peers, ())
+    groups.save("b")
+    groups.now_ms += GONE_MS
+    assert groups.save("b").verdict is Verdict.WRITE
+
+
 def test_a_group_that_leaves_early_does_not_wait_for_a_writer_that_trains_on():
     groups = Groups()
     groups.training("a", step=HEAD.step + 1)
