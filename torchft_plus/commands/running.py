@@ -17,12 +17,13 @@ from lighthouse.tools import Command
 from torchft_plus.config import ConfigError, RunFile, check_lighthouse
 from torchft_plus.config.chaos import selected
 from torchft_plus.config.paths import Expander
-from torchft_plus.launch.chaos_plan import KINDS, ChaosPlan, PlanOptions, Trial
+from torchft_plus.launch.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPlan, PlanOptions, Trial
 from torchft_plus.launch.check import check
 from torchft_plus.launch.host.main import serve
 from torchft_plus.launch.run import load_for_launch, run, supervise
 from torchft_plus.launch.run_paths import for_host, for_launcher
 from torchft_plus.launch.view import standard_console
+from torchft_plus.launch.watchdog import hang_limits
 from torchft_plus.process import fault_orders
 
 _RUN = """\
@@ -160,10 +161,12 @@ def _chaos_parser() -> Parser:
 
 def _kinds(text: str, run_file: RunFile) -> list[str]:
     def obstacle(name: str) -> str:
-        if name == "kill_lighthouse" and run_file.fault_tolerance.lighthouse:
+        if name in OF_LIGHTHOUSE and run_file.fault_tolerance.lighthouse:
             return "a Lighthouse that the launcher starts"
+        if KINDS[name].hangs and name not in OF_LIGHTHOUSE and not hang_limits(run_file).evicted_ms:
+            return "launch.evicted_timeout_s above 0"
         least = max(
-            KINDS[name].least_groups, run_file.fault_tolerance.min_replica_size + (name != "kill_lighthouse")
+            KINDS[name].least_groups, run_file.fault_tolerance.min_replica_size + (name not in OF_LIGHTHOUSE)
         )
         return f"{least} groups" if run_file.launch.replicas < least else ""
 
@@ -185,8 +188,15 @@ def _chaos(options: argparse.Namespace) -> int:
             f"--targets is {options.targets!r}, which matches none of {', '.join(run_file.replica_ids[:4])}, ..."
         )
     for_s = options.for_s or 1 + 1.5 * run_file.fault_tolerance.timeouts.heartbeat_timeout_ms / 1000
+    watchdog_s = (2 * run_file.fault_tolerance.timeout_ms + hang_limits(run_file).evicted_ms) / 1000
     chosen = PlanOptions(
-        _kinds(options.kinds, run_file), targets, options.every_s, for_s, options.rounds, options.seed
+        _kinds(options.kinds, run_file),
+        targets,
+        options.every_s,
+        for_s,
+        options.rounds,
+        options.seed,
+        watchdog_s,
     )
     plan, console = (
         ChaosPlan(chosen, run_file.replica_ids, run_file.launch.ranks_per_replica),

@@ -27,6 +27,8 @@ class Kind:
     evidence: str = ""
     """The kind of event that proves that the fault took effect, if there is one."""
     least_groups: int = 2
+    hangs: bool = False
+    """Whether the fault lasts until the launcher's watchdog ends it."""
 
 
 KINDS = {
@@ -36,6 +38,10 @@ KINDS = {
     "kill_lighthouse": Kind("kill", False, "listening", least_groups=1),
     "terminate": Kind("terminate", True),
     "stop": Kind("stop", False, "catching_up"),
+    "hang": Kind("hang", True, "stacks", hangs=True),
+    "hang_gil": Kind("hang_gil", True, "stacks", hangs=True),
+    "freeze": Kind("stop", True, "stacks", hangs=True),
+    "freeze_lighthouse": Kind("stop", False, "listening", least_groups=1, hangs=True),
     "hold_gil": Kind("hold_gil", None, "quorum"),
     "out_of_memory": Kind("out_of_memory", True),
     "cut": Kind("cut", None, "quorum"),
@@ -50,6 +56,8 @@ KINDS = {
     "nan": Kind("nan", False, "nonfinite"),
     "flip": Kind("flip", False, "divergence", least_groups=3),
 }
+OF_LIGHTHOUSE = ("kill_lighthouse", "freeze_lighthouse")
+_OF_ONE_RANK = ("kill_rank", "kill_host", "hang", "hang_gil", "freeze", "nan", "flip")
 
 
 @dataclass(slots=True)
@@ -78,6 +86,8 @@ class PlanOptions:
     for_s: float
     rounds: int
     seed: int
+    watchdog_s: float = 0.0
+    """The longest time that a hang may take to be noticed and ended."""
 
 
 class ChaosPlan:
@@ -104,7 +114,8 @@ class ChaosPlan:
         self._step = max(self._step, event.integer("step") if event.kind == "commit" else 0)
         if (trial := self._open) is None:
             return
-        trial.seen.add("refetched" if event.number("refetched_bytes") else event.kind)
+        if event.kind != "stacks" or f"{event.subject}.{event.integer('rank')}" == trial.target:
+            trial.seen.add("refetched" if event.number("refetched_bytes") else event.kind)
         is_other = event.subject in self._groups and event.subject != trial.target.partition(".")[0]
         if event.kind == "spawn" and event.subject in self._groups:
             trial.back.discard(event.subject)
@@ -143,12 +154,10 @@ class ChaosPlan:
 
     def _apply(self, name: str, now_s: float) -> list[Injection]:
         kind, for_s = KINDS[name], self._options.for_s
-        group = "lighthouse" if name == "kill_lighthouse" else self._draw.choice(self._options.targets)
-        rank = (
-            self._draw.randrange(self._ranks) if name in ("kill_rank", "kill_host", "nan", "flip") else None
-        )
+        group = "lighthouse" if name in OF_LIGHTHOUSE else self._draw.choice(self._options.targets)
+        rank = self._draw.randrange(self._ranks) if name in _OF_ONE_RANK else None
         fault = Injection(kind.action, group, rank, self._step, for_s)
-        lasts = kind.action in (
+        lasts = name in (
             "stop",
             "hold_gil",
             "cut",
@@ -179,7 +188,7 @@ class ChaosPlan:
         if is_calm and trial.back >= self._groups:
             trial.seconds, self._open = now_s - trial.at_s, None
             trial.wrong += ["a group was restarted"] * (kind.restarts is False and "restart" in trial.seen)
-        elif now_s >= trial.passes_at_s + RECOVERY_S:
+        elif now_s >= trial.passes_at_s + RECOVERY_S + kind.hangs * self._options.watchdog_s:
             missing = ", ".join(sorted(self._groups - trial.back)) + " did not recover"
             trial.wrong.append(
                 missing if self._took_effect(trial) else f"there was no {kind.evidence or 'restart'}"
