@@ -56,6 +56,7 @@ _LISTINGS = (
     Listing("state", 40, "--sizes-mb 16 64 --repeats 2 --joins 1 --faults 1 --fault-mb 64 --stopped-s 1"),
     Listing("fetch", 10, "--repeats 1 --layers 2 --tensors 100", torchft=False),
     Listing("windows", 20, "--kills 1", full="--kills 5"),
+    Listing("saving", 10, "--rounds 1 --step-ms 100 --state-mb 1", torchft=False),
     Listing("lighthouse", 45, "--groups 16 128 --rest 1 --rounds 5 --losses 5", full="--losses 50"),
     Listing("votes", 30, "--groups 2 12", by_default=False, torchft=False),
     Listing("absence", 20, "--rounds 1 --position 200", torchft=False),
