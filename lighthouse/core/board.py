@@ -205,7 +205,9 @@ def _training(view: JobView | None, head: Head) -> dict[str, int]:
         return {}
     quorum = view.quorum
     members = () if quorum is None else quorum.members
-    holders = {one.process for one in members if one.contributor or (quorum and quorum.id == head.quorum_id)}
+    committed_head = quorum is not None and quorum.id == head.quorum_id
+    continues_head = quorum is not None and quorum.base.step >= head.step
+    holders = {one.process for one in members if committed_head or (one.contributor and continues_head)}
     # A joiner's position is that of its request, so it may look in sync.
     joiners = {one.process for one in members} - holders
     return {

@@ -105,6 +105,16 @@ def test_a_restarted_writer_that_has_joined_a_later_quorum_is_not_awaited():
     assert groups.save("b").verdict is Verdict.WRITE
 
 
+def test_a_restarted_writer_that_trains_again_from_a_checkpoint_is_not_awaited():
+    groups = Groups()
+    groups.training("a", step=5, incarnation="2")
+    again = Quorum(HEAD.quorum_id + 1, (Member(Process("a", "2"), "", True),), Head(4, 1), reload=True)
+    groups.view = replace(groups.view, quorum=again)
+    groups.save("b")
+    groups.now_ms += GONE_MS
+    assert groups.save("b").verdict is Verdict.WRITE
+
+
 def test_a_group_that_leaves_early_does_not_wait_for_a_writer_that_trains_on():
     groups = Groups()
     groups.training("a", step=HEAD.step + 1)

@@ -6,6 +6,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import xxhash
@@ -22,6 +23,7 @@ _POLL_S = (0.005, 0.25)
 """The shortest and the longest pause between two questions."""
 _WRITER_PATIENCE_S = 3.0
 """How long the writer waits for a Lighthouse that does not answer. Its output must not depend on one."""
+_BUSY_AFTER_MS = 1_000
 _KEPT_SAVES = 64
 
 
@@ -32,12 +34,19 @@ class Meetings:
         settings, timeouts: this rank's.
         role: the election, which the board's answers update.
         emit: logs an event.
+        busy: marks this rank as busy, so that a long wait does not look like a hang.
     """
 
     def __init__(
-        self, settings: Settings, timeouts: SharedTimeouts, role: Role, emit: Callable[..., None]
+        self,
+        settings: Settings,
+        timeouts: SharedTimeouts,
+        role: Role,
+        emit: Callable[..., None],
+        busy: Callable[[str], AbstractContextManager[object]],
     ) -> None:
         self._settings, self._timeouts, self._role, self._emit = settings, timeouts, role, emit
+        self._busy = busy
         self._link = BoardLink(settings) if settings.group_rank == 0 else None
         self._head: Head | None = None
         """The head to which ``_calls``, ``_marks`` and ``_barriers`` belong."""
@@ -128,7 +137,9 @@ class Meetings:
         if link is None or not role.holds_state:
             return None
         began_s, told = time.monotonic(), False
-        try:
+        is_busy = what != WRITER_BARRIER  # The other waits are in a save, or outside training.
+        with ExitStack() as stack:
+            stack.callback(lambda: link.update(**self._state()))
             while True:
                 patience_s = timeouts.timeout_ms / 1000 if role.head is None else timeouts.shutdown_ms / 1000
                 if role.is_writer_group:
@@ -147,12 +158,13 @@ class Meetings:
                         f"no longer waits for {names} in {label}: raise busy_timeout_ms to wait longer"
                     )
                     return None
+                if not is_busy and waited_ms >= _BUSY_AFTER_MS:
+                    is_busy = True
+                    stack.enter_context(self._busy("waiting for the writer"))
                 if not told and waited_ms >= timeouts.shutdown_ms:
                     told = True
                     logger.warning("%s is waiting for %s in %s", self._settings.replica_id, names, label)
                 time.sleep(min(max(_POLL_S[0], waited_ms / 5000), _POLL_S[1]))
-        finally:
-            link.update(**self._state())
 
     def _adopt(self, answer: Answer) -> None:
         role = self._role

@@ -63,7 +63,7 @@ class JobServices:
         self.held_values = HeldValues()
         self.notes = Notes()
         self.group = GroupExchange(runtime)
-        self._meetings = Meetings(runtime.settings, runtime.timeouts, self.role, self.emit)
+        self._meetings = Meetings(runtime.settings, runtime.timeouts, self.role, self.emit, self.busy)
         self.checkpoints = Checkpoints(self, self.role, self._meetings)
         self.script_writes_output = True
         """False if all output goes through ``saving``, so that nothing depends on how the writer's process ends."""
