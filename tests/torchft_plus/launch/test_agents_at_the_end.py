@@ -69,6 +69,7 @@ def test_a_launcher_that_adopts_the_run_waits_for_the_writer(
     assert status == expected and len(run.events("spawn")) == 2 and not run.events("stopping"), output
 
 
+@pytest.mark.long
 def test_the_hosts_tell_a_group_that_writes_from_one_that_hangs(start: Start, tmp_path: Path) -> None:
     step = """
 if (GROUP, LIFE, step) == (1, 1, 2):
