@@ -75,7 +75,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "audit": {"step": int, "groups": int, "distrusted": list},
     "skip": {"step": int, "reason": str},
     "samples_skipped": {"step": int, "data": str, "start": int, "end": int},
-    "batches_skipped": {"step": int, "groups": int},
+    "batches_skipped": {"step": int, "groups": int, "samples": int},
     "samples_lost": {"data": str, "start": int, "end": int, "text": str},
     "refused": {"step": int, "reason": str, "waited_s": _NUMBER | None},
     "catching_up": {"base_step": int},

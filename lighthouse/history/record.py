@@ -77,6 +77,8 @@ class RunRecord:
         self.fatal_messages: dict[int, str] = {}
         """The last error message that a trainer logged for each exit status."""
         self.unseen_events = 0
+        self.skipped_samples = 0
+        """The samples in the batches of absent groups, as far as their loaders know the size of a batch."""
         self._skipped_step = 0
         self._began: float | None = None
         self._open_loss: tuple[int, int] | None = None
@@ -144,6 +146,7 @@ class RunRecord:
                 )
             case "batches_skipped" if event.integer("step") > self._skipped_step:  # Every group logs them.
                 self._skipped_step = event.integer("step")
+                self.skipped_samples += event.integer("samples")
                 self._count(event, "the batch of an absent group was skipped", event.integer("groups"))
             case "took_over":
                 self._count(

@@ -188,8 +188,9 @@ def _with_cause(stall: Stall, stragglers: Stragglers) -> Stall:
 def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     kinds = {incident.kind for incident in summary.incidents}
     found = [text for kind, text in _RESERVATIONS.items() if kind in kinds] + record.saves.reservations()
+    samples = f" with {record.skipped_samples} samples" if record.skipped_samples else ""
     found += [
-        f"{one.count} batches of absent groups were skipped"
+        f'{one.count} batches of absent groups{samples} were skipped (batch = "constant" or "wait" trains on them)'
         for one in summary.incidents
         if one.kind == "batches_skipped"
     ]

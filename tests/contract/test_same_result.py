@@ -2,12 +2,16 @@
 
 import json
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+import same_result_gan
 import torch
 from forks import Forked
 from ports import free_port
+from releases import checkout
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
 long = pytest.mark.long
@@ -77,7 +81,10 @@ class Run:
             f'launch.command = {json.dumps(command)}\nlaunch.folder = "{folder}/run"\n'
         )
         self.status = run_python([HERE / "contract_launcher.py", "run", folder / "run.toml"], folder)
-        self.console = (folder / "console.txt").read_text()
+        lines = (folder / "console.txt").read_text().splitlines()
+        self.console = "\n".join(
+            line for line in lines if not line.startswith(("nanobind", " - ", "See https"))
+        )
         self.logs = "".join(file.read_text() for file in sorted(folder.glob("run/logs/replica_*.log")))
         self.steps = read_lines(folder / "steps.jsonl")
         self.results = [torch.load(file) for file in folder.glob("result-*.pt")]
@@ -157,6 +164,10 @@ def test_elastic_fails_the_comparison_and_says_so(tmp_path, stock):
     run = Run(tmp_path, flat=1, faults=TWO_KILLS[:1], norm=1, float64=1, ema=1)
     assert run.difference(stock(3, run.options)["state"]) > 1e-3
     assert 'batch="constant" or batch="wait"' in run.logs, run
+    # Each of the 9 steps of an epoch has 16 samples of each group, but the last has 6.
+    absent = {row["step"]: 3 - row["groups"] for row in run.steps}
+    samples = sum(count * (16 if step % 9 else 6) for step, count in absent.items())
+    assert f"with {samples} samples were skipped" in run.console.splitlines()[-1], run
 
 
 def test_wait_commits_no_short_step_after_a_failed_fetch(tmp_path, stock):
@@ -240,3 +251,35 @@ def test_a_run_resumes_with_another_number_of_groups_or_is_refused(tmp_path, sto
     assert refused.status == 2 and "saved with virtual_groups=3" in refused.logs and not refused.steps, (
         refused
     )
+
+
+@long
+def test_a_checkpoint_of_the_last_release_continues_at_the_same_sample(tmp_path, stock):
+    (old := tmp_path / "old").mkdir()
+    options = json.dumps({"folder": str(old), "groups": 3, "flat": 1, "epochs": 1, "save_at": 5})
+    command = json.dumps(["python", str(HERE / "same_result_port.py"), options])
+    (old / "run.toml").write_text(f'launch.replicas = 3\nlaunch.command = {command}\nlaunch.folder = "run"\n')
+    variables = os.environ | {"PYTHONPATH": str(checkout("a05e62d"))}
+    launcher = [sys.executable, "-m", "torchft_plus", "run", "run.toml"]
+    subprocess.run(launcher, cwd=old, env=variables, check=True, timeout=300)
+    for name, data in (("loader", {}), ("function", {"data": "map"})):
+        resumed = Run(tmp_path / name, prepare=CONSTANT, resume=str(old / "checkpoints"), **data)
+        resumed.options.pop("data", None)
+        resumed.assert_equals(stock)
+        assert resumed.steps[0]["step"] == 6
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"loop": "loader"}, id="loader"),
+        pytest.param({"loop": "loader", "no_replay": 1}, id="no_replay", marks=long),
+        pytest.param({"loop": "manager.steps"}, id="manager.steps", marks=long),
+    ],
+)
+def test_a_group_that_arrives_between_the_two_updates_of_a_gan_joins_at_the_next_batch(tmp_path, options):
+    run = Run(tmp_path, groups=2, script="same_result_gan.py", faults=["kill"], **options)
+    assert run.difference(same_result_gan.plain_torch()) < 1e-5 and len(run.results) == 2, run
+    bases = [event["base_step"] for event in run.events("catching_up")]
+    assert bases[0] % 2 == 1 and bases[-1] % 2 == 0, bases
+    assert [event["contributors"] for event in run.events("commit") if event["step"] == 72] == [2, 2]

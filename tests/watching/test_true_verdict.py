@@ -42,9 +42,15 @@ def test_a_calm_run_has_no_reservation():
 
 
 def test_skipped_batches_are_counted_once_and_are_a_reservation():
-    skips = [event(group, 31, "batches_skipped", step=step, groups=2) for step in (4, 5, 6) for group in "ab"]
+    skips = [
+        event(group, 31, "batches_skipped", step=step, groups=2, samples=16)
+        for step in (4, 5, 6)
+        for group in "ab"
+    ]
     summary = summary_of(start(), steps(1, 30), skips, finish())
-    assert summary.reservations == ["6 batches of absent groups were skipped"]
+    assert summary.reservations == [
+        '6 batches of absent groups with 48 samples were skipped (batch = "constant" or "wait" trains on them)'
+    ]
 
 
 @pytest.mark.parametrize(("last", "late_s", "stalls"), [(30, 181, [2]), (3, 181, [2]), (30, 3, [])])

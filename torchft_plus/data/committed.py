@@ -11,28 +11,15 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map
 
 from lighthouse.common.events import EventLog
+from torchft_plus.data.source import Cursors, Source
 from torchft_plus.manager.training.readers import Reader, ReaderState
-from torchft_plus.manager.training.step_data import DataOfSteps
+from torchft_plus.manager.training.step_data import DataOfSteps, LoopPhase
 
 logger = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class Read:
-    """A batch read from a source."""
-
-    batch: Any
-    end: int
-    """Position in the share after this batch."""
-    ends_epoch: bool
-
-
-class Source(Protocol):
-    """Reads the batches of this group's share of the data."""
-
-    def read(self, position: int) -> Iterator[Read]:
-        """Yield the batches from ``position`` on."""
-        ...
+class OwnShares(Source, Protocol):
+    """A source with a share for each group. Its readers continue from epoch to epoch, until the share ends."""
 
     def is_over(self, group: int, position: int) -> bool:
         """Return whether the share of ``group`` has no samples after ``position``."""
@@ -92,7 +79,7 @@ class CommittedData:
         names: names of the positions of all groups, in group order.
         family: prefix of all position names of this data, however it is split.
         group: index of this group.
-        source: reads this group's share.
+        source: reads the shares.
         accumulate: for gradient accumulation, yield lists of up to this many batches. The last list of an epoch may be
             shorter. With None, yield single batches.
     """
@@ -103,7 +90,7 @@ class CommittedData:
         names: list[str],
         family: str,
         group: int,
-        source: Source,
+        source: OwnShares,
         accumulate: int | None,
     ) -> None:
         if accumulate is not None and accumulate < 1:
@@ -114,9 +101,8 @@ class CommittedData:
         self._group = group
         self._source = source
         self._accumulate = accumulate
-        self._reader: Iterator[Read] | None = None
-        self._at = (group, 0)
-        """The share and the position of the reader."""
+        self._cursors = Cursors(source, spans_epochs=True)
+        self._phase = LoopPhase()
         self._draw: _Draw | None = None
         """The draw of the running step."""
         self._last: _Draw | None = None
@@ -165,13 +151,14 @@ class CommittedData:
             self._draw = self._fill(place[0], positions)
         else:
             self._draw = self._retry(place) or self._read(*place)
+        self._phase.steps = 0
         # Copy the containers, so that a loop that pops or replaces an entry does not change the saved draw.
         given = tree_map(lambda leaf: leaf, self._draw.batches)
         return given[0] if self._accumulate is None else given
 
     def close(self) -> None:
         """Stop reading, and shut down the worker processes."""
-        self._reader = None
+        self._cursors.keep()
 
     # --- for the Manager (DataOfSteps) ---------------------------------------------------------------------------------
 
@@ -223,9 +210,6 @@ class CommittedData:
         """Return the share that this group reads next, and its committed position."""
         return self._group, positions.get(self._names[self._group], 0)
 
-    def _open(self, share: int, position: int) -> Iterator[Read]:
-        return self._source.read(position)
-
     def _retry(self, place: tuple[int, int]) -> _Draw | None:
         """Return the draw that was read ahead or used in the previous step, if it is intact and starts at ``place``."""
         last, self._last, self._ahead = self._ahead or self._last, None, None
@@ -234,20 +218,13 @@ class CommittedData:
         return last if last.is_intact() else None
 
     def _read(self, share: int, position: int) -> _Draw:
-        if self._reader is None or self._at != (share, position):
-            self._reader, self._at = None, (share, position)  # shuts down the previous reader's workers
-            self._reader = self._open(share, position)
-        batches: list[Any] = []
-        for read in self._reader:
-            batches.append(read.batch)
-            self._at = (share, read.end)
-            if read.ends_epoch or len(batches) == (self._accumulate or 1):
-                break
-        if not batches:
+        self._cursors.keep([share])
+        if not (reads := self._cursors.take(share, position, self._accumulate or 1)):
             raise RuntimeError(
                 f"the data of {self._names[share]!r} ended at position {position}: the dataset has become shorter"
             )
-        return _Draw(share, position, self._at[1], batches, _versions(batches))
+        batches = [read.batch for read in reads]
+        return _Draw(share, position, reads[-1].end, batches, _versions(batches))
 
     def _fill(self, share: int, positions: Mapping[str, int]) -> _Draw:
         """Return a filler draw for a group that has finished its share. Raise StopIteration once all groups have."""
@@ -258,6 +235,7 @@ class CommittedData:
         ]
         if not left:
             self.close()
+            self._phase.steps = None
             raise StopIteration
         if not self._logged_waiting:
             self._logged_waiting = True

@@ -6,13 +6,12 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Protocol
 
-import torch
-from torch.utils.data import DataLoader
-
-from torchft_plus.data.committed import CommittedData, FollowedManager, Read
+from torchft_plus.data.by_index import IndexLoader
+from torchft_plus.data.committed import CommittedData, FollowedManager
 from torchft_plus.data.place import declare_fixed_split, rank_in_group
 from torchft_plus.data.share_deal import Claim, ShareState, share_of
 from torchft_plus.data.shares import Share
+from torchft_plus.data.source import Read
 from torchft_plus.manager.job.place import group_in_run
 from torchft_plus.manager.training.step_data import NOT_DATA
 from torchft_plus.process.scaling import starting_groups
@@ -150,9 +149,6 @@ class CommittedDataLoader(CommittedData):
         share = share_of(self._group, shares, claims, self._current_step())
         return share, places[share]
 
-    def _open(self, share: int, position: int) -> Iterator[Read]:
-        return self._samples.read(position, share)
-
 
 class _Samples:
     """The ``Source`` of a map-style dataset."""
@@ -173,20 +169,18 @@ class _Samples:
         self._epochs = epochs
         self._options = options
 
-    def read(self, position: int, group: int | None = None) -> Iterator[Read]:
-        """See ``Source``. Samples before ``position`` are not read. ``group`` selects another group's share."""
-        share, epochs = self._share if group is None else replace(self._share, group=group), self._epochs
-        # torch's loader draws a seed for its workers. Keep that draw off the default generator, which the model uses.
-        generator = torch.Generator().manual_seed(share.seed + position)
-        options: dict[str, Any] = {"generator": generator, **self._options}
-        options["batch_sampler"] = _Batches(share, position, self._batch_size, epochs, self._rank)
-        loader: Any = DataLoader(self._dataset, **options)
-        parts = share.parts(position, self._batch_size, epochs)
+    def read(self, share: int, position: int) -> Iterator[Read]:
+        """See ``Source``. Samples before ``position`` are not read."""
+        own, rest = replace(self._share, group=share), (position, self._batch_size, self._epochs)
+        loader = IndexLoader(self._dataset, self._options).load(
+            own.batches(*rest, self._rank), own.seed + position
+        )
+        parts = own.parts(*rest)
         for batch, part in zip(loader, parts, strict=True):
             yield Read(batch, part.end, part.ends_epoch)
 
     def is_over(self, group: int, position: int) -> bool:
-        """See ``Source``."""
+        """See ``OwnShares``."""
         return self._epochs is not None and position >= self._epochs * self._share.size(group)
 
     def state_of(self, group: int, position: int) -> ShareState:
@@ -194,14 +188,3 @@ class _Samples:
         epoch, offset = divmod(position, self._share.size(group))
         is_over = self.is_over(group, position)
         return ShareState(is_over, epoch, offset > 0 and not is_over)
-
-
-class _Batches:
-    """The ``batch_sampler`` for torch's loader. It stays in this process even if the loader has workers."""
-
-    def __init__(self, share: Share, position: int, batch_size: int, epochs: int | None, rank: int) -> None:
-        self._arguments = (position, batch_size, epochs, rank)
-        self._share = share
-
-    def __iter__(self) -> Iterator[list[int]]:
-        return self._share.batches(*self._arguments)

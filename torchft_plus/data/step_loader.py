@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Split, SplitSource, split_of
-from torchft_plus.data.epochs import DataLoopError, EpochLoop
+from torchft_plus.data.epochs import DataLoopError, Draw, EpochLoop
 from torchft_plus.data.function_source import FunctionSource, LoaderFunction
 from torchft_plus.data.layout import Layout
 from torchft_plus.data.place import declare_fixed_split, rank_in_group
@@ -137,6 +137,8 @@ class StepLoader(EpochLoop):
         if self._chosen.is_stream:
             manager.add_reader(follower)
         self._absent = 0
+        self._has_drawn = False
+        """The last step began with a draw, and was not a further step for the same batch."""
 
     # --- for the training loop ---
 
@@ -251,6 +253,7 @@ class StepLoader(EpochLoop):
     def step_ended(self) -> None:
         """See ``DataOfSteps``."""
         self._seeded.close()
+        self._has_drawn = self._draw is not None
         super().step_ended()
 
     # --- the layout ---
@@ -398,11 +401,12 @@ class StepLoader(EpochLoop):
                     reducer.sends_buffers is not None
                 ):  # The turn of virtual rank 0 may be the one that is missing.
                     reducer.restore_buffers()
-        if self.batch == "elastic" and self._ended is not None and outcome.contributed and not self._rank:
-            self._report_absent(max(0, self._groups - outcome.contributors), outcome.head.step)
+        if self._has_drawn and self._ended is not None and outcome.contributed and not self._rank:
+            present = outcome.contributors if self.batch == "elastic" else outcome.micro_batches
+            self._report_absent(max(0, self._groups - present), outcome.head.step, self._ended)
 
-    def _report_absent(self, absent: int, step: int) -> None:
-        if absent != self._absent:
+    def _report_absent(self, absent: int, step: int, draw: Draw) -> None:
+        if absent != self._absent and self.batch == "elastic":
             text = f"from step {step} on, " + (
                 f"the batches of {absent} of {self._groups} groups are skipped because those groups do not contribute. "
                 'To train on them, pass batch="constant" or batch="wait" to prepare()'
@@ -411,7 +415,8 @@ class StepLoader(EpochLoop):
             )
             logger.log(logging.WARNING if absent else logging.INFO, "%s", text)
         if absent:
-            self._manager.events.emit("batches_skipped", step=step, groups=absent)
+            samples = absent * self._ranks * self._source.samples_in(draw.start, draw.count)
+            self._manager.events.emit("batches_skipped", step=step, groups=absent, samples=samples)
         self._absent = absent
 
 

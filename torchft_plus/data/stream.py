@@ -7,9 +7,10 @@ from typing import Any
 
 from torchft_plus.config import DEFAULT_READER_STATE_EVERY
 from torchft_plus.data.checked_reader import CheckedReader
-from torchft_plus.data.committed import CommittedData, FollowedManager, Read
+from torchft_plus.data.committed import CommittedData, FollowedManager
 from torchft_plus.data.loader import NamedManager
 from torchft_plus.data.place import declare_fixed_split
+from torchft_plus.data.source import Read
 from torchft_plus.manager.job.place import group_in_run
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.process.scaling import declare_own_share
@@ -119,7 +120,7 @@ class _Stream:
         self._manager = manager
         self._reader = reader
 
-    def read(self, position: int) -> Iterator[Read]:
+    def read(self, share: int, position: int) -> Iterator[Read]:
         """See ``Source``. Reads one batch ahead, to detect the last batch."""
         reader = self._reader
         reader.adopt(self._manager.reader_states)
@@ -133,5 +134,5 @@ class _Stream:
             this = following
 
     def is_over(self, group: int, position: int) -> bool:
-        """See ``Source``."""
+        """See ``OwnShares``."""
         return position < 0

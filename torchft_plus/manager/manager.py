@@ -455,7 +455,7 @@ class Manager:
         Raises:
             UnsupportedLoopError: an iteration did not finish its step, or the script uses DiLoCo or LocalSGD.
         """
-        return iterate_steps(self, stop, start, reseed)
+        return iterate_steps(self, stop, start, reseed, self._data.iteration)
 
     def average_scalars(self, scalars: Mapping[str, float | torch.Tensor]) -> None:
         """Average numbers over all ranks of the contributing groups, together with the running or else the next step.

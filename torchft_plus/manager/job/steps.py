@@ -12,6 +12,7 @@ import xxhash
 
 from lighthouse.common.messages import Head
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan, UnsupportedLoopError
+from torchft_plus.manager.training.step_data import LoopPhase
 
 
 class Stepping(Protocol):
@@ -34,8 +35,10 @@ class Stepping(Protocol):
     ) -> None: ...
 
 
-def iterate_steps(manager: Stepping, stop: int | None, start: int, reseed: bool) -> Iterator[int]:
-    """See ``Manager.steps``."""
+def iterate_steps(
+    manager: Stepping, stop: int | None, start: int, reseed: bool, phase: LoopPhase
+) -> Iterator[int]:
+    """See ``Manager.steps``. ``phase`` counts the steps of an iteration."""
     if manager.windowed:
         raise UnsupportedLoopError(
             "manager.steps() cannot count the inner steps of DiLoCo or LocalSGD: loop on manager.current_step(), which "
@@ -56,7 +59,11 @@ def iterate_steps(manager: Stepping, stop: int | None, start: int, reseed: bool)
             return
         if seed is not None:
             seed(step)
-        yield step
+        phase.steps = 0
+        try:
+            yield step
+        finally:
+            phase.steps = None
         if manager.last_outcome is before:
             raise UnsupportedLoopError(
                 f"iteration {step} of manager.steps() did not finish its step. Every iteration needs a backward outside "

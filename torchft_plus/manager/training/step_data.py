@@ -54,8 +54,9 @@ class StepData:
         self.positions: dict[str, int] = {}
         """The positions of all groups that have ever contributed, as of the last committed step."""
         self._all: list[DataOfSteps] = []
-        self.phases: list[LoopPhase] = []
-        """One for each loop over data or steps."""
+        self.iteration = LoopPhase()
+        """The phase of a loop over ``Manager.steps``."""
+        self._phases = [self.iteration]
         self._own: dict[str, int] = {}
         """Positions after the running step."""
 
@@ -63,7 +64,7 @@ class StepData:
         """Add a data source."""
         self._all.append(data)
         if isinstance(phase := getattr(data, "_phase", None), LoopPhase):
-            self.phases.append(phase)
+            self._phases.append(phase)
 
     def __bool__(self) -> bool:
         return bool(self._all)
@@ -89,9 +90,9 @@ class StepData:
         self._own = dict(positions)
         for data in self._all:
             self._own.update(data.positions())
-        phase = min((one.steps for one in self.phases if one.steps is not None), default=0)
+        phase = min((one.steps for one in self._phases if one.steps is not None), default=0)
         outcome = loop.finish(scalars, self._own, reader_states, phase if phase < MAX_LOOP_PHASE else 0)
-        for one in self.phases:
+        for one in self._phases:
             if one.steps is not None and not outcome.top_up:
                 one.steps += 1
         for data in () if outcome.top_up else self._all:
