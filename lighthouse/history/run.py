@@ -30,6 +30,8 @@ class RunHistory:
         """The newest ``scale`` event."""
         self.fixed_split = ""
         """Why the data cannot follow another number of groups, if a loader has said so."""
+        self.needed_groups = 0
+        """The number of groups that a loader waits for in every step, or 0."""
         self.min_replica_size = 0
         """The largest that a trainer has reported. A script may set its own."""
         self._was_alone = False
@@ -63,6 +65,7 @@ class RunHistory:
             self.min_replica_size = max(self.min_replica_size, event.integer("min_replica_size"))
         elif event.kind == "fixed_split":
             self.fixed_split = event.text("reason")
+            self.needed_groups = max(self.needed_groups, event.integer("needed_groups"))
         elif event.kind == "plan" and self.description is None:
             self._plan = event
             self.record.set_steps_per_commit(max(1, event.integer("steps_per_commit")))

@@ -179,6 +179,13 @@ def test_wait_commits_no_short_step_after_a_failed_fetch(tmp_path, stock):
     assert {row["groups"] for row in run.steps} == {3}
 
 
+@long
+def test_wait_ends_the_run_when_a_group_is_given_up(tmp_path):
+    keys = 'launch.max_restarts = 0\nfault_tolerance.batch = "wait"'
+    run = Run(tmp_path, keys=keys, faults=TWO_KILLS[:1], flat=1)
+    assert run.status != 0 and "it needs 3 groups, and has 2" in run.console, run
+
+
 def test_a_death_in_a_top_up_and_in_the_last_step_of_an_epoch(tmp_path, stock):
     faults = [("kill", 0, 3, 1), ("kill", 1, 3, 3), ("kill", 2, 26, 1)]
     run = Run(tmp_path, prepare=CONSTANT, faults=faults, data="running")

@@ -30,8 +30,10 @@ def rank_in_group(rank: int | None, ranks: int | None) -> tuple[int, int]:
     return rank, ranks
 
 
-def declare_fixed_split(events: EventLog, loader: str, groups: int, advice: str) -> None:
+def declare_fixed_split(events: EventLog, loader: str, groups: int, advice: str, waits: bool = False) -> None:
     """Make the launcher refuse to scale the run, because ``loader`` needs all of its ``groups`` groups.
+
+    With ``waits``, no step is taken without all of them, so the launcher ends the run if it gives one up.
 
     Raises:
         RegistrationError: the run starts with fewer groups, so that part of the data would never be read.
@@ -40,7 +42,7 @@ def declare_fixed_split(events: EventLog, loader: str, groups: int, advice: str)
     if (starting := starting_groups()) is not None and starting < groups:
         raise RegistrationError(
             f"{problem}, but the run starts with {starting}: remove launch.max_replicas, or read the data with"
-            " CommittedDataLoader or ConstantBatch"
+            ' prepare(..., batch="constant") or CommittedDataLoader'
         )
     if os.environ.get("TORCHFT_PLUS_LAUNCHED"):
-        events.emit("fixed_split", reason=f"{problem}: {advice}")
+        events.emit("fixed_split", reason=f"{problem}: {advice}", needed_groups=groups if waits else 0)

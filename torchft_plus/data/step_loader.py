@@ -113,7 +113,11 @@ class StepLoader(EpochLoop):
             self._group, self._groups = group_in_run(group, groups, manager.replica_id())
             advice = 'use batch="constant" and loader.steps()'
             declare_fixed_split(
-                manager.events, f'EpochDataLoader with batch="{self.batch}"', self._groups, advice
+                manager.events,
+                f'EpochDataLoader with batch="{self.batch}"',
+                self._groups,
+                advice,
+                self.batch == "wait",
             )
         self._manager, self._name = manager, name
         self._chosen = self._make_source(data)
@@ -201,9 +205,10 @@ class StepLoader(EpochLoop):
             UnsupportedLoopError: the loop over a step was left early.
             DataLoopError: the loop of a job that resumes from a checkpoint starts at an earlier epoch.
         """
-        if stop is None:
+        if stop is None or self._yields_nothing:
             yield from self._steps(None)
-        while stop is not None and self._manager.current_step() < stop:
+            return
+        while self._manager.current_step() < stop:
             self._held.begun[self._inside] = -1  # This loop has no code between two epochs.
             self._locate()
             self.set_epoch(self.epoch)

@@ -208,6 +208,7 @@ class Supervisor:
         )
         self._hosts = HostWatch(run, self._incarnations, self._log, self._on_host)
         self._follows_plan = chaos is not None
+        history.needed_groups = max(history.needed_groups, saved.get("needed_groups", 0))
         history.fixed_split = history.fixed_split or saved.get("fixed_split", "")
         history.record.shares.merge(OwnShares(**saved.get("shares", {})))
         history.min_replica_size = max(history.min_replica_size, saved.get("min_replica_size", 0))
@@ -335,6 +336,7 @@ class Supervisor:
             "began": self._began_s + self._offset_ms / 1000,
             "policy": self._policy.save(self._offset_ms),
             "incarnations": self._incarnations.save(),
+            "needed_groups": self._history.needed_groups,
             "fixed_split": self._history.fixed_split,
             "shares": asdict(self._history.record.shares),
             "min_replica_size": self._history.min_replica_size,
@@ -452,6 +454,7 @@ class Supervisor:
         is_routine = event is None or (
             isinstance(event, Progressed) and self._policy.groups[event.replica_id].trains
         )
+        self._policy.needed_groups = self._history.needed_groups
         effects = self._policy.tick(now_ms) if event is None else self._policy.handle(event, now_ms)
         self._is_saved &= is_routine and not effects
         for effect in effects:

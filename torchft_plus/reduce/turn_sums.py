@@ -12,6 +12,11 @@ from torchft_plus.reduce.fingerprints import version
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.reducer import GradientReducer
 
+_CLEARED = (
+    "the gradients were cleared inside `for batch in step`, which drops the step's earlier batches: remove "
+    "model.zero_grad() there, since each step begins without gradients"
+)
+
 
 class TurnSums:
     """Keeps the weighted sum of a step's batches in ``.grad``, and starts every turn from the step's buffers.
@@ -79,8 +84,8 @@ class TurnSums:
         self._watch.forget_failed()
         self.in_batch, self.has_backward, self._after = True, False, []
         if not self._has_batches:
-            # One zero gradient shows in the very first batch whether the script drops those of earlier batches.
-            for one in [one for one in self._parameters if one.requires_grad and local_part(one) is one][:1]:
+            # Zero gradients show in the very first batch whether the script drops those of earlier batches.
+            for one in [one for one in self._parameters if one.requires_grad and local_part(one) is one]:
                 one.grad = torch.zeros_like(one, dtype=getattr(one, "grad_dtype", None))
         self._before = [one.grad for one in self._parameters]
 
@@ -101,13 +106,9 @@ class TurnSums:
             if was is None:
                 continue
             now = parameter.grad
-            if now is None or (
-                now is not was and not now.requires_grad
-            ):  # create_graph=True adds out of place.
-                raise self._misuse(
-                    "the gradients were cleared inside `for batch in step`, which drops the step's earlier batches: "
-                    "remove model.zero_grad() there, since each step begins without gradients"
-                )
+            # create_graph=True adds out of place, and torch's DDP may move a gradient into a bucket.
+            if now is None or not (now is was or now.requires_grad or now._is_view()):
+                raise self._misuse(_CLEARED)
             if is_first and now is was and not version(was)[1]:
                 parameter.grad = None
 
@@ -147,6 +148,9 @@ class TurnSums:
                 "a backward ran outside `for batch in step`, so its gradients would not be averaged: move it into that "
                 "loop. A loop with two updates for a batch, such as a GAN's, needs `for batch in loader`"
             )
+        zeros = None if self._has_batches or self.has_backward else parameter.grad
+        if zeros is not None and any(zeros is one for one in self._before) and version(zeros)[1] > 1:
+            raise self._misuse(_CLEARED)  # This backward accounts for one write, and zero_() for the other.
         self.has_backward = True
         self._watch.ends(self._watch.enter())
         return True

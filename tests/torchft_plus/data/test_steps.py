@@ -71,6 +71,14 @@ def test_weights_of_whole_turns_give_the_mean_over_all_tokens(manager):
     torch.testing.assert_close(model.module.weight.grad, reference.weight.grad)
 
 
+def test_a_parameter_that_no_batch_uses_gets_no_gradient(manager):
+    both = nn.ModuleList([nn.Linear(1, 1), nn.Linear(1, 1)])
+    _, loader = prepare(manager, both, DataLoader(Numbers(3)), batch="constant")
+    for batch in next(loader.steps()):
+        backward(both[1], batch)
+    assert both[0].weight.grad is None and both[1].weight.grad is not None
+
+
 def test_an_epoch_ends_with_the_shortest_stream_and_stop_counts_across_epochs(manager):
     model, optimizer, loader = training(manager, lambda rank, ranks: DataLoader(Range(rank, 7, ranks)))
     epoch = [[[0], [1], [2]], [[3], [4], [5]]]
@@ -125,6 +133,7 @@ MISUSES = {
     "step": "optimizer.step.. was called before",
     "break": "left before its end",
     "model.zero_grad": "gradients were cleared",
+    "zero in place": "gradients were cleared",
     "late backward": "a backward ran outside",
     "late weigh": "before the backward",
     "set_weight": "step.weigh",
@@ -137,6 +146,7 @@ def test_misuses_of_the_inner_loop_are_refused_in_the_first_step(manager, misuse
     model, optimizer, loader = training(manager, DataLoader(Numbers(4)), virtual_groups=1)
     before = {
         "model.zero_grad": model.zero_grad,
+        "zero in place": lambda: model.zero_grad(set_to_none=False),
         "set_weight": lambda: manager.set_weight(3),
         "allreduce": lambda: manager.allreduce(torch.ones(1)),
     }

@@ -118,6 +118,8 @@ class RestartPolicy:
         self._ending = False
         """Whether the run is ending, so that no group is started any more."""
         self._ended = False
+        self.needed_groups = 0
+        """The number of groups without which the script's loader takes no step, or 0 if it has named none."""
         self.is_scaled = False
         """Whether groups have been added or removed since the run began."""
         self._status = 0
@@ -661,7 +663,7 @@ class RestartPolicy:
         )
         if not self._ending and self._status:
             self._stop(f"The run ends: {group.replica_id} {why}.")
-        elif not self._ending and left < (least := self._limits.min_replicas):
+        elif not self._ending and left < (least := max(self._limits.min_replicas, self.needed_groups)):
             self._stop(
                 f"The run ends: it needs {count_of(least, 'group')}, and has {left} of {len(wanted)} left."
             )
