@@ -190,7 +190,7 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     found = [text for kind, text in _RESERVATIONS.items() if kind in kinds] + record.saves.reservations()
     samples = f" with {record.skipped_samples} samples" if record.skipped_samples else ""
     found += [
-        f'{one.count} batches of absent groups{samples} were skipped (batch = "constant" or "wait" trains on them)'
+        f'{one.count} batches of absent groups{samples} were skipped (batch = "wait" or "constant" trains on them)'
         for one in summary.incidents
         if one.kind == "batches_skipped"
     ]

@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 import same_result_gan
 import torch
+from contract_rig import ENVIRONMENT
 from forks import Forked
 from ports import free_port
 from releases import checkout
 
+__test__ = ENVIRONMENT == "own"  # The folder runs in both environments.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
 long = pytest.mark.long
 
@@ -255,9 +257,11 @@ def test_a_run_resumes_with_another_number_of_groups_or_is_refused(tmp_path, sto
     assert resumed.steps[0]["step"] == 14
     # A schedule that was built from the length belongs to two groups.
     refused = Run(tmp_path / "refused", groups=2, asks_length=1, **options)
-    assert refused.status == 2 and "saved with virtual_groups=3" in refused.logs and not refused.steps, (
-        refused
-    )
+    assert (
+        refused.status == 2
+        and "saved with 3 ranks in all (virtual_groups=3)" in refused.logs
+        and not refused.steps
+    ), refused
 
 
 @long

@@ -49,7 +49,7 @@ def test_skipped_batches_are_counted_once_and_are_a_reservation():
     ]
     summary = summary_of(start(), steps(1, 30), skips, finish())
     assert summary.reservations == [
-        '6 batches of absent groups with 48 samples were skipped (batch = "constant" or "wait" trains on them)'
+        '6 batches of absent groups with 48 samples were skipped (batch = "wait" or "constant" trains on them)'
     ]
 
 

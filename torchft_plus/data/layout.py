@@ -29,7 +29,7 @@ class Layout(NamedTuple):
     def describe(self, ranks: int) -> str:
         """Return the layout in the words of ``prepare``, for groups of ``ranks`` ranks."""
         groups, rest = divmod(self.virtual_ranks, ranks)
-        size = f"{self.virtual_ranks} ranks in all" if rest else f"virtual_groups={groups}"
+        size = f"{self.virtual_ranks} ranks in all" + ("" if rest else f" (virtual_groups={groups})")
         batches = f" and {self.batches} batches in an epoch" if self.batches else ""
         return f"{size}, accumulate={self.accumulate}{batches}"
 

@@ -295,14 +295,18 @@ class StepLoader(EpochLoop):
             self._chosen = self._make_source(data)
             self._cursors = Cursors(self._chosen)
 
+    def _layout_change(self) -> str:
+        """Return how the layout differs from that of the loaded checkpoint, or an empty string."""
+        stored, own = Layout.stored(self._manager.positions, self._name), self._layout()
+        if stored is None or stored == own:
+            return ""
+        return f"the checkpoint was saved with {stored.describe(self._ranks)}, but this run has {own.describe(self._ranks)}"
+
     def _first_start(self) -> None:
         """Fix the layout, and tell the Manager how the shards are assigned."""
         self._adopt_checkpoint()
         self._is_settled = True
-        stored, own = Layout.stored(self._manager.positions, self._name), self._layout()
-        if stored not in (None, own):
-            assert stored is not None
-            change = f"the checkpoint was saved with {stored.describe(self._ranks)}, but this run has {own.describe(self._ranks)}"
+        if change := self._layout_change():
             if self.batch != "elastic":
                 raise DataLoopError(
                     f'{change}, so its steps and schedule would differ. Resume with batch="constant" and the '

@@ -479,7 +479,7 @@ class Accelerator(_Accelerator):
                 "load_state() was called after the first step: call it before training starts, or load only the weights"
             )
         if (folder := self._job.storage.resume(find, load, parent)) is not None:
-            manager.load_progress(loaded["progress"])
+            self._job.load_progress(loaded["progress"])
             self._guard.counted = manager.current_step()
         has_own_random_state = (
             folder and Path(folder, f"random_states_{self.state.process_index}.pkl").exists()

@@ -111,7 +111,30 @@ class Job:
                 "torchft_plus does not support an IterableDataset, a batch_sampler or a sampler that splits by rank "
                 "in the training DataLoader: use a map-style dataset with a batch_size"
             ) from error
+        if self.loader.batch == "constant":
+            raise SettingsError(
+                'fault_tolerance.batch = "constant" is not supported under Trainer, Accelerate and Lightning: set it to '
+                '"wait", which also trains on every batch'
+            )
+        self._refuse_other_layout()
         return self.loader
+
+    def load_progress(self, progress: Any) -> None:
+        """Load the ``Manager.progress`` of a checkpoint.
+
+        Raises:
+            SettingsError: the checkpoint's steps consist of other batches than this run's.
+        """
+        self.manager.load_progress(progress)
+        self._refuse_other_layout()
+
+    def _refuse_other_layout(self) -> None:
+        """A framework derives its epoch, its last step and its schedule from the step count and the loader's length."""
+        if self.loader is not None and (change := self.loader._layout_change()):  # pyright: ignore[reportPrivateUsage]
+            raise SettingsError(
+                f"{change}, so the steps and the schedule would differ: resume with the same number of groups and ranks, "
+                "batch size, accumulation and data, or load only the weights and start a new run"
+            )
 
     def share_decisions(self, get: Callable[[], object], set: Callable[[Any], object]) -> None:
         """Keep JSON values that follow from evaluations equal in all groups, also in one that missed an evaluation."""

@@ -372,7 +372,7 @@ class _FaultTolerant(_Base):
                     'ckpt_path is "last", but no ModelCheckpoint has save_last, so training starts from step 0'
                 )
         else:
-            self.manager.load_progress(connector._loaded_checkpoint[_PROGRESS_KEY])
+            self._job.load_progress(connector._loaded_checkpoint[_PROGRESS_KEY])
 
     # --- loggers ---
 

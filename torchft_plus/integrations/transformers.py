@@ -148,7 +148,7 @@ class FaultTolerantMixin(_Base):
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
         prepared = self._prepare_job(*args, **kwargs)
         if self._resume_from and not self._job.storage.from_peers:
-            self.manager.load_progress(self._progress)
+            self._job.load_progress(self._progress)
         self._counted_step = self.state.global_step
         return prepared
 

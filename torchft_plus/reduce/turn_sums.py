@@ -73,7 +73,8 @@ class TurnSums:
         """Make the next backward count with the weight ``unit``. Equal weights cost no pass over the gradients."""
         if unit != self.unit:
             for reducer in self._reducers:
-                reducer.scale_gradients(self.unit / unit)
+                if self._has_batches:  # Before that there are only zeros, whose versions must not change.
+                    reducer.scale_gradients(self.unit / unit)
                 reducer.unit = unit
             self.unit = unit
 

@@ -124,7 +124,9 @@ def test_a_checkpoint_with_other_steps_is_refused(manager, change):
     *_, loader = training(manager, DataLoader(Numbers(12)), **change)
     layout = {"#data: virtual ranks": 2, "#data: accumulate": 1, "#data: batches": 6}
     manager.load_progress(manager.progress() | {"positions": layout})
-    with pytest.raises(DataLoopError, match="saved with virtual_groups=2, accumulate=1 and 6 batches"):
+    with pytest.raises(
+        DataLoopError, match=r"saved with 2 ranks in all \(virtual_groups=2\), accumulate=1 and 6"
+    ):
         next(loader.steps())
 
 
