@@ -28,6 +28,21 @@ def train(probe):
             super().on_train_batch_end(*args, **kwargs)
             probe.step_ended()
 
+    class Counter(lightning.Callback):
+        steps = None
+
+        def on_train_batch_end(self, trainer, *args):
+            self.trainer, self.steps = trainer, torch.ones(()) if self.steps is None else self.steps + 1
+
+        def on_train_end(self, *args):
+            probe.note("counted", steps=int(self.steps))
+
+        def state_dict(self):
+            return {"steps": self.steps}
+
+        def load_state_dict(self, state):
+            self.steps = state["steps"]
+
     saver = Checkpoints(
         f"{probe.save_to}/checkpoints",
         "{step}",
@@ -40,6 +55,7 @@ def train(probe):
     by_own_metric = ModelCheckpoint(
         f"{probe.save_to}/best", "{own}", "own", every_n_train_steps=recipe.SAVE_EVERY
     )
+    optional = {"own_metric": by_own_metric, "counter": Counter()}
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=probe.ranks,
@@ -48,7 +64,7 @@ def train(probe):
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        callbacks=[saver, *[by_own_metric] * bool(probe.options.get("own_metric"))],
+        callbacks=[*(one for name, one in optional.items() if probe.options.get(name)), saver],
     )
     loader = recipe.make_loader(probe.groups * probe.ranks)
     loader = torch.utils.data.DataLoader(

@@ -17,6 +17,18 @@ def train(probe):
         def on_save(self, *args, **kwargs):
             probe.step_ended()
 
+    class Counter(transformers.TrainerCallback, transformers.trainer_callback.ExportableState):
+        steps = 0
+
+        def on_step_end(self, *args, **kwargs):
+            self.steps += 1
+
+        def on_train_end(self, *args, **kwargs):
+            probe.note("counted", steps=self.steps)
+
+        def state(self):
+            return {"args": {}, "attributes": {"steps": self.steps}}
+
     arguments = transformers.TrainingArguments(
         probe.save_to,
         use_cpu=True,
@@ -35,7 +47,7 @@ def train(probe):
         arguments,
         train_dataset=[{"x": x, "labels": labels} for x, labels in data],
         optimizers=(recipe.make_optimizer(model), None),
-        callbacks=[Steps()],
+        callbacks=[Steps(), *[Counter()] * bool(probe.options.get("counter"))],
     )
     probe.training_begins(trainer.manager)
     probe.hand_over("before", trainer.is_world_process_zero, trainer.accelerator.wait_for_everyone)

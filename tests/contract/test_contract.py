@@ -150,6 +150,14 @@ def test_a_restarted_group_does_not_need_the_newest_checkpoint(job):
     job.assert_right_output()
 
 
+@pytest.mark.front_ends("trainer", "lightning")
+def test_the_state_of_a_callback_reaches_a_restarted_group(job):
+    run = job.launch(Fault("kill", "step", SAVE_EVERY + 1, group=1), counter=True)
+    assert run.status == 0 and run.killed_groups_returned(), run
+    assert [row["steps"] for row in run.rows("counted")] == [STEPS] * 2 * job.ranks, run
+    job.assert_right_output()
+
+
 def test_a_lost_job_falls_back_from_a_damaged_checkpoint(job, lost_run):
     damage(job.checkpoints()[3 * SAVE_EVERY])
     run = job.launch()

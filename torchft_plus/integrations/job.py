@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -21,6 +22,7 @@ from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.script.schedulers import schedulers_of
+from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
@@ -139,6 +141,30 @@ class Job:
     def share_decisions(self, get: Callable[[], object], set: Callable[[Any], object]) -> None:
         """Keep JSON values that follow from evaluations equal in all groups, also in one that missed an evaluation."""
         self._get_decisions, self._set_decisions = get, set
+
+    def send_state(
+        self, owner: object, save: Callable[[Any], object], load: Callable[[Any, Any], object]
+    ) -> None:
+        """Send what the framework checkpoints of ``owner``, such as a callback, to a restarted group.
+
+        Args:
+            owner: an object that the framework keeps alive.
+            save, load: take ``owner``, and the second also its state.
+        """
+        state, name = self.manager.state, self.manager.script_state.unused_name(type(owner).__name__)
+        # If the functions referred to the owner, a scheduler that it leads to would count as registered.
+        weak = weakref.ref(owner)
+        try:
+            state.register_state_dict(
+                f"{name} state", lambda: save(weak()), lambda values: load(weak(), values), shared=False
+            )
+        except StateError as error:
+            self.storage.warn(
+                f"a restarted group keeps the state that {name} had in the last checkpoint: {error}"
+            )
+            return
+        # This makes a restarted group fetch the state before it takes part. A replay would leave it some steps behind.
+        state.register_state_dict(name, dict, lambda _: None)
 
     # --- the loop ---
 

@@ -17,7 +17,7 @@ import torch
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 from lightning.fabric.utilities.rank_zero import rank_zero_only
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, Timer
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.loggers.utilities import _log_hyperparams  # pyright: ignore[reportPrivateUsage]
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
@@ -182,6 +182,7 @@ class _FaultTolerant(_Base):
             signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would not leave gracefully.
         job.share_decisions(self._get_decisions, self._set_decisions)
         job.save_on_stop = self._save_last
+        self._send_checkpointed_state()
         self._min_steps = trainer.min_steps or 0
         # The loader knows the position, so Lightning need not work it out from a checkpoint's counters.
         fit_loop = trainer.fit_loop
@@ -193,6 +194,22 @@ class _FaultTolerant(_Base):
         loader.locate()
         self._set_writing(self.is_global_zero)
         self._defer_stop()
+
+    def _send_checkpointed_state(self) -> None:
+        """Send the state of callbacks and the data module to a restarted group, as a checkpoint would restore it."""
+        trainer, deciders = self._trainer, self._deciders()
+        owners = [one for one in trainer.callbacks if one not in deciders and not isinstance(one, Timer)]
+        for owner in (*owners, trainer.datamodule):
+            if owner is not None and is_overridden("state_dict", owner):
+                self._job.send_state(
+                    owner, lambda one: one.state_dict(), lambda one, state: one.load_state_dict(state)
+                )
+        hooked = [one for one in (*owners, self.lightning_module) if is_overridden("on_load_checkpoint", one)]
+        if hooked and self.manager.data_rank() == 0:
+            self._job.storage.warn(
+                f"what on_load_checkpoint of {', '.join(type(one).__name__ for one in hooked)} restores does not reach a "
+                "restarted group: if it changes in training, keep it in a callback's state_dict, or register it"
+            )
 
     # --- the step ---
 

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import transformers
 import transformers.trainer
-from transformers.trainer_callback import CallbackHandler, EarlyStoppingCallback
+from transformers.trainer_callback import CallbackHandler, EarlyStoppingCallback, ExportableState
 
 from torchft_plus.integrations import checkpoint_folder
 from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
@@ -157,6 +157,9 @@ class FaultTolerantMixin(_Base):
         prepare = self.accelerator.prepare_optimizer
         self.accelerator.prepare_optimizer = lambda one, **named: prepare(job.wrap_optimizer(one), **named)
         job.share_decisions(self._get_decisions, self._set_decisions)
+        for callback in self.callback_handler.callbacks:
+            if isinstance(callback, ExportableState) and callback not in self._early_stoppers():
+                job.send_state(callback, lambda one: one.state().get("attributes", {}), _set_attributes)
         job.save_on_stop = lambda: self._save_checkpoint(self.model, None)
         # If these functions referred to the trainer, its scheduler would count as registered.
         state = self.state
@@ -540,6 +543,11 @@ def _reports(callback: object) -> bool:
         kind.__module__.startswith(("transformers.integrations", "transformers.utils.notebook"))
         for kind in type(callback).__mro__
     )
+
+
+def _set_attributes(callback: object, attributes: dict[str, Any]) -> None:
+    for name, value in attributes.items():
+        setattr(callback, name, value)
 
 
 def _plain(value: Any) -> Any:
