@@ -1,9 +1,10 @@
 """Kills the writer, and separately the whole job, at every file operation of a periodic save and of the final saves.
 
-``SWEEP_STRIDE=N`` takes only every Nth operation.
+``SWEEP_SAMPLE=N`` takes only N random operations in each test. A failure names its operation.
 """
 
 import os
+import random
 
 import pytest
 from contract_probe import Fault
@@ -54,7 +55,8 @@ def test_a_death_at_any_file_operation_leaves_the_right_output(layout, once, tmp
     ]
     assert len(operations) >= 3
     failures = []
-    for rank, index, row in operations[:: int(os.environ.get("SWEEP_STRIDE", 1))]:
+    count = min(len(operations), int(os.environ.get("SWEEP_SAMPLE", len(operations))))
+    for rank, index, row in random.SystemRandom().sample(operations, count):
         place = f"rank {rank}, operation {index} of {len(operations)}: {row['name']} {row['path'].partition('/output/')[2]}"
         try:
             job = Job(*layout, tmp_path / f"{rank}-{index}")
