@@ -48,3 +48,12 @@ def first_group_decides_the_audit(m: pytest.MonkeyPatch) -> None:
         )
 
     m.setattr(voting, "judge", judge)
+
+
+@mutation("M13: a batch that waits is not voted on without a joiner's shard", "shards")
+def vote_is_not_held(m: pytest.MonkeyPatch) -> None:
+    def impatient(policy, work, distrusted, by_speed):
+        found = cover(policy, work, distrusted, by_speed)
+        return replace(found, awaited=(), excluded=frozenset()) if found.awaited else found
+
+    m.setattr(voting, "cover", impatient)

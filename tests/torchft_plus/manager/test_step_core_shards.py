@@ -152,3 +152,24 @@ def test_nobody_is_outvoted_who_agrees_with_one_that_all_agree_with() -> None:
     found = [{"digest": rank, "norm": 1, "sketch": [value]} for rank, value in enumerate((0.6, 0, -0.6))]
     work = [pb.ShardWork(replica_rank=rank, fingerprints=[one]) for rank, one in enumerate(found)]
     assert judge(work, 1.0) == (3, [])
+
+
+def test_a_batch_that_waits_holds_the_vote_for_a_joiner_whose_fetch_has_failed() -> None:
+    effects = group("aB", shards=2, wait=True).reduce({"weight": 0, "fetch_failed": True}, shards=[0])
+    assert "abort" in effects and "vote" not in effects
+
+
+def test_in_a_batch_that_waits_all_abstain_if_one_does() -> None:
+    retry = group(shards=2, wait=True).reduce(has(1, 1, abstains=True), shards=[0]).of["retry"]
+    assert retry.abstains and not retry.top_up
+
+
+@pytest.mark.parametrize(
+    ("own", "settled", "expected"), [(0, 0, "vote"), (0, 1, "retry"), (1, 1, "retry"), (1, 0, "abort")]
+)
+def test_an_arriving_group_counts_only_where_all_have_drawn_a_batch(
+    own: int, settled: int, expected: str
+) -> None:
+    effects = Driver().reduce({"loop_phase": settled}, loop_phase=own)
+    assert [kind for kind in ("vote", "retry", "abort") if kind in effects] == [expected]
+    assert expected != "retry" or effects.of["retry"].rejected

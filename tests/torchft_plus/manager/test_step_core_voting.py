@@ -29,6 +29,7 @@ def test_a_step_of_two_ranks_and_a_peer() -> None:
             scalars={"loss": 3},
             positions={"a0": 5, "a1": 6},
             digest_slices=3,
+            arriving=True,
         )
     }
     assert a.block(1, scalars={"loss": 4}, positions={"b": 7}) == a.done(0) == []
