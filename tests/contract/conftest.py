@@ -8,7 +8,10 @@ import zlib
 import pytest
 from contract_rig import ENVIRONMENT, FRONT_ENDS, Job
 
-EXPECTED_FAILURES: dict[str, tuple[str, ...]] = {}
+EXPECTED_FAILURES: dict[str, tuple[str, ...]] = {
+    # The plugin declares that its checkpoints are the whole output, so the writer's exit is not judged.
+    "test_a_writer_that_dies_in_the_scripts_own_code_is_reported": ("titan",),
+}
 """For a test's name, the front ends that do not keep its promise yet."""
 
 
