@@ -112,7 +112,7 @@ class Disturbance:
 
     def _act(self, action, argument=""):
         if action == "scale":
-            assert not cli.main(["scale", argument, "--lighthouse", os.environ["TORCHFT_LIGHTHOUSE"]])
+            assert not cli.main(["scale", argument, "--address", os.environ["TORCHFT_LIGHTHOUSE"]])
         elif action == "sleep":
             time.sleep(float(argument))
         else:

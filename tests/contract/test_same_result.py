@@ -206,7 +206,7 @@ def test_an_evicted_group_returns(tmp_path, stock):
 @long
 def test_a_spare_takes_over_and_audits_pass(tmp_path, stock):
     prepare = CONSTANT | {"virtual_groups": 2, "audit_every": 5, "balance": False}
-    run = Run(tmp_path, prepare=prepare, faults=[("kill", 0, 6, 1)], expected=2, norm=1, float64=1)
+    run = Run(tmp_path, prepare=prepare, faults=[("kill", 0, 6, 1)], expected=2, float64=1)
     run.assert_equals(stock, world_size=2)
     spare = [row["contributed"] for row in run.steps if row["group"] == 2]
     assert not spare[0] and spare[-1], run
