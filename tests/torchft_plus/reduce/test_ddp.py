@@ -17,6 +17,7 @@ from torchft_plus.config.options import Options
 from torchft_plus.manager.manager import Manager
 from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.reduction import Reduction
+from torchft_plus.script.holdings import Declarations
 from torchft_plus.script.training_loop import WrappedModel
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 
@@ -28,7 +29,8 @@ class PlainManager:
         self.reductions: list[Reduction] = []
         self.models: list[WrappedModel] = []
         self.backward = BackwardWatch(self.backward_ended)
-        self.training_loop = self.script_state = self.ranks = self
+        self.training_loop = self.script_state = self
+        self.declared = Declarations()
         self._runtime = SimpleNamespace(settings=Options())
 
     wire_options = Manager.wire_options
@@ -37,8 +39,6 @@ class PlainManager:
     def adopt_model(
         self, module: nn.Module, local_buffers: list[str], advanced_by_optimizer: bool
     ) -> None: ...
-
-    def never_average(self, buffers: object) -> None: ...
 
     def attach(self, reduction: Reduction) -> None:
         self.reductions.append(reduction)
