@@ -8,12 +8,6 @@ import zlib
 import pytest
 from contract_rig import ENVIRONMENT, FRONT_ENDS, Job
 
-EXPECTED_FAILURES: dict[str, tuple[str, ...]] = {
-    # The plugin declares that its checkpoints are the whole output, so the writer's exit is not judged.
-    "test_a_writer_that_dies_in_the_scripts_own_code_is_reported": ("titan",),
-}
-"""For a test's name, the front ends that do not keep its promise yet."""
-
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "front_ends(*names, ranks=(1, 2)): the promise applies only to these")
@@ -35,8 +29,6 @@ def pytest_generate_tests(metafunc):
             ]
             if len(sizes) > 1 and (zlib.crc32(run.encode()) + index + ranks) % 2:
                 marks.append(pytest.mark.long)
-            if front_end in EXPECTED_FAILURES.get(name, ()):
-                marks.append(pytest.mark.xfail(strict=True))
             layouts.append(pytest.param((front_end, ranks), id=f"{front_end}-{ranks}", marks=marks))
     metafunc.parametrize("layout", layouts or [pytest.param(None, id="elsewhere")])
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from lighthouse.common import exit_status
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.process import last_words
-from torchft_plus.titan import versions
+from torchft_plus.titan import program, versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.check import check_checkpoint_folder, check_layout
 from torchft_plus.titan.config import TitanConfig, read
@@ -67,4 +67,5 @@ def _read(arguments: Sequence[str]) -> tuple[TitanConfig, tuple[int, int]]:
 
 
 if __name__ == "__main__":
+    program.is_users_script = False
     sys.exit(main())

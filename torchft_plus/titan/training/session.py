@@ -26,6 +26,7 @@ from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Ended, Left
 from torchft_plus.process import standby
 from torchft_plus.process.scaling import declare_own_share
+from torchft_plus.titan import program
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.seam import connect, peers_hold_state
@@ -162,7 +163,7 @@ class Session:
             return
         with setting_up():
             manager = self.context.joined = self._connect()
-            job_of(manager).script_writes_output = False
+            job_of(manager).script_writes_output = program.is_users_script
             self._mode.join()
             self.port.register_state(manager)
             # With a token budget the number of steps is not known in advance.
