@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import contract_hangs
 import safetensors.torch
 import torch
 from contract_recipe import STEPS
@@ -72,6 +73,14 @@ class Actions:
 
     def sleep(self):
         time.sleep(self._fault.seconds)
+
+    def hang(self):
+        self._probe.note("killed")  # The launcher's watchdog will do that.
+        time.sleep(3_600)
+
+    def hang_in_collective(self):
+        self._probe.note("killed")
+        torch.distributed.all_reduce(torch.ones(1), group=self._probe.unused_group)
 
     def damage_newest_and_kill(self):
         probe = self._probe
@@ -130,6 +139,8 @@ class Probe:
     def training_begins(self, manager):
         """Call once the Manager exists, and before a checkpoint is written."""
         self.manager = manager
+        if self.options.get("hangs"):
+            contract_hangs.watch(self)
         page = (Path(__file__).parents[2] / "docs/api.md").read_text()
         table = page.partition("| Member | Purpose |")[2].partition("\n\n")[0]
         names = re.findall(r"`(\w+)[`(]", "".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE)))
