@@ -65,3 +65,10 @@ def test_steps_that_a_joiner_skips_or_records_do_not_count() -> None:
     run.step = 500
     assert run.steps(350, 350, 350) == 60_000
     assert run.steps(350) == 10_000
+
+
+def test_a_limit_is_learned_from_steps_that_are_much_shorter_than_a_sample():
+    limit, timeouts = StepLimit(), Timeouts()
+    limit.sample(0, 0)
+    limit.sample(16, 1_000)
+    assert limit.limit_ms(timeouts) == 10_000

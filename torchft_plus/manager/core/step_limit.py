@@ -38,7 +38,8 @@ class StepLimit:
         if step is None or self._last is None or step < self._last[0]:
             self._last = None if step is None else (step, now_ms)
         elif steps := step - self._last[0]:
-            if self._steps:  # The first interval includes the start-up.
+            # The first interval includes the start-up. With many steps in it, it still bounds their time from above.
+            if self._steps or steps > WARM_UP_STEPS:
                 self._step_ms.append((now_ms - self._last[1]) // steps)
             self._steps, self._last = self._steps + steps, (step, now_ms)
 
