@@ -94,4 +94,5 @@ class EpochDataLoader(StepLoader):
         """
         split, place = split_of(loader)
         taken = {field.name: getattr(split, field.name) for field in fields(split) if field.name != "options"}
-        return cls(manager, **(taken | {**split.options} | place | options))
+        arguments: dict[str, Any] = {**taken, **split.options, **place, **options}
+        return cls(manager, **arguments)

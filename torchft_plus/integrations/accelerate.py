@@ -509,6 +509,7 @@ class TrainingLoader:
     ) -> None:
         self._job, self._guard, self._loader = job, guard, loader
         self._device, self._non_blocking = device, non_blocking
+        assert loader.batch_size is not None  # An EpochDataLoader always has one.
         self.total_batch_size = loader.batch_size * job.manager.data_world_size()
         self.total_dataset_length = len(loader.dataset)
         self.in_use = False

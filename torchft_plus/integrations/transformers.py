@@ -463,9 +463,17 @@ class FaultTolerantMixin(_Base):
         return self._job.storage.load_more(checkpoint, load_and_check)
 
     def _init_training_state(
-        self, max_steps: int, steps_per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
+        self,
+        max_steps: int,
+        num_update_steps_per_epoch: int,
+        num_train_epochs: int,
+        resume_from_checkpoint: str | None,
+        trial: Any,
     ) -> Any:
-        initialize, results = partial(super()._init_training_state, max_steps, steps_per_epoch, epochs), []
+        initialize = partial(
+            super()._init_training_state, max_steps, num_update_steps_per_epoch, num_train_epochs
+        )
+        checkpoint, results = resume_from_checkpoint, []
         if self._load_part(checkpoint, lambda: results.append(initialize(checkpoint, trial))):
             return results[0]
         return initialize(None, trial)

@@ -78,7 +78,8 @@ def _prepare(manager: Manager, thing: Any, accumulate: int, options: dict[str, A
         name = manager.script_state.unused_name("data")
         if isinstance(thing, DataLoader) and not options:
             return EpochDataLoader.from_loader(manager, thing, accumulate=accumulate, name=name)
-        return StepLoader(manager, thing, accumulate=accumulate, **({"name": name} | options))
+        named: dict[str, Any] = {"name": name, **options}
+        return StepLoader(manager, thing, accumulate=accumulate, **named)
     if hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict"):
         name = manager.script_state.unused_name(type(thing).__name__)
         manager.state.register_values(name, thing.state_dict, thing.load_state_dict)
