@@ -1,12 +1,35 @@
 """Runs each promise for each front end of this environment, with one and with two ranks in a group.
 
-CI runs one of the two layouts, which alternate over the promises and the front ends. The other is marked ``long``.
+CI runs one of the two layouts, which alternate over the promises and the front ends. The other is marked ``long``,
+and so are the runs that take longest.
 """
 
 import zlib
 
 import pytest
 from contract_rig import ENVIRONMENT, FRONT_ENDS, Job
+
+TITAN_IN_CI = (
+    "test_a_slow_final_save_is_waited_for",
+    "test_the_manager_has_the_documented_members",
+    "test_a_failed_last_save_gives_status_8",
+    "test_another_group_takes_over_if_the_writer_dies_in_the_final_save",
+    "test_a_writer_that_dies_in_the_scripts_own_code_is_reported",
+)
+"""A TorchTitan run takes several times as long as the others, so its other promises are ``long``."""
+WAIT_IN_A_BARRIER = (
+    "test_a_lost_job_with_only_damaged_checkpoints_does_not_start_over",
+    "test_a_damaged_named_checkpoint_is_refused",
+)
+"""Under Lightning, the second group may wait ``timeout_ms`` for a writer that has already refused to start."""
+
+
+def _takes_long(name, front_end):
+    return (
+        name not in TITAN_IN_CI
+        if front_end == "titan"
+        else front_end == "lightning" and name in WAIT_IN_A_BARRIER
+    )
 
 
 def pytest_configure(config):
@@ -27,7 +50,9 @@ def pytest_generate_tests(metafunc):
                 pytest.mark.timeout(900),
                 pytest.mark.xdist_group(f"contract_{front_end}"),
             ]
-            if len(sizes) > 1 and (zlib.crc32(run.encode()) + index + ranks) % 2:
+            if _takes_long(name, front_end) or (
+                len(sizes) > 1 and (zlib.crc32(run.encode()) + index + ranks) % 2
+            ):
                 marks.append(pytest.mark.long)
             layouts.append(pytest.param((front_end, ranks), id=f"{front_end}-{ranks}", marks=marks))
     metafunc.parametrize("layout", layouts or [pytest.param(None, id="elsewhere")])
