@@ -97,7 +97,7 @@ def launch(
     more: str = "",
     plan: Mapping[str, str] | None = None,
     program: str = "python",
-    trainer: Path = TRAINER,
+    trainer: Path | None = None,
     fault_tolerance: str = "",
     known_steps: bool = True,
     lighthouse: bool = False,
@@ -111,7 +111,7 @@ def launch(
     lines = [f"folder = {json.dumps(str(folder))}", "preload = []"]
     if "replicas" not in table:
         lines.append("replicas = 2")
-    lines.append(f"command = {json.dumps([program, str(trainer)])}")
+    lines.append(f"command = {json.dumps([program, str(trainer or TRAINER)])}")
     lines.append(f"env = {{ PYTHONPATH = {json.dumps(str(ROOT))} }}")
     lines.append(table)
     text = f"""

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from launching import eventually, launch
+from launching import NO_LIGHTHOUSE, eventually, launch
 
 from lighthouse.common.event_schema import violations
 from lighthouse.common.events import EventLog
@@ -293,7 +293,7 @@ def test_workers_are_restarted_alone_and_ended_with_the_run(tmp_path: Path, is_b
     )
     _, variables, *rest = output("rollout_0").splitlines()
     assert rest == ["bye"] or not is_broken, "it was thawed for its SIGTERM"
-    assert TOKEN not in variables and json.loads(variables)["TORCHFT_LIGHTHOUSE"] == "127.0.0.1:9"
+    assert TOKEN not in variables and json.loads(variables)["TORCHFT_LIGHTHOUSE"] == NO_LIGHTHOUSE
     for event in run.events("worker") + run.events("run"):
         fields = {
             key: value for key, value in event.items() if key not in ("time", "kind", "process", "log_format")
