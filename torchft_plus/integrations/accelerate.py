@@ -355,16 +355,22 @@ class Accelerator(_Accelerator):
 
     # --- saving and loading ---
 
-    def save(self, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
+    def save(self, *args: Any, **kwargs: Any) -> None:
         """Save an object if this is the writer group."""
+        self._save_object(*args, **kwargs)
+
+    def _save_object(self, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         write = functools.partial(super().save, obj, f, *args, **kwargs)
         if isinstance(f, str | os.PathLike) and not self._job.storage.active:
             self._save_output(local_path(f, "the path of accelerator.save()"), write, local=True)
         elif self._job.storage.active or self._job.manager.is_writer_group():
             write()
 
-    def save_model(self, model: Any, save_directory: Any, *args: Any, **kwargs: Any) -> None:
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
         """Save a model without its wrapper, if this is the writer group."""
+        self._save_model(*args, **kwargs)
+
+    def _save_model(self, model: Any, save_directory: Any, *args: Any, **kwargs: Any) -> None:
         write = functools.partial(super().save_model, model, save_directory, *args, **kwargs)
         self._save_output(local_path(save_directory, "save_directory"), write, local=not self.is_fsdp2)
 

@@ -301,8 +301,11 @@ class _FaultTolerant(_Base):
             job.finished or job.stopping or (loader is not None and job.manager.started and loader.is_over())
         )
 
-    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Save if this is the writer group. After the last step the others wait, and one takes over if it fails."""
+        self._save_to(checkpoint, *args, **kwargs)
+
+    def _save_to(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         storage, write_files = self._job.storage, super().save_checkpoint
         _refuse_mangled_url(filepath)
         path = self._path_to_stage(filepath)
@@ -433,6 +436,10 @@ class FaultTolerantStrategy(_FaultTolerant, _DDPStrategy):
     def _setup_model(self, model: Any) -> Any:
         return self._job.wrap_model(model, **self._ddp_kwargs)
 
+    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
+        """Load the optimizers' state from a checkpoint, as Lightning does."""
+        super().load_optimizer_state_dict(checkpoint)
+
 
 class FaultTolerantModelParallelStrategy(_FaultTolerant, _ModelParallelStrategy):
     """A fault-tolerant replacement for Lightning's ``ModelParallelStrategy``, for FSDP2 within each group.
@@ -462,6 +469,10 @@ class FaultTolerantModelParallelStrategy(_FaultTolerant, _ModelParallelStrategy)
         for saver in self._savers:
             local_path(saver.dirpath or "", "the dirpath of ModelCheckpoint")
         super().setup_optimizers(trainer)
+
+    def load_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
+        """Read a checkpoint, as Lightning does."""
+        return super().load_checkpoint(*args, **kwargs)
 
     def optimizer_state(self, optimizer: Any) -> Any:
         # torch would step an optimizer that has no state yet, as in a group that is catching up.
