@@ -48,7 +48,7 @@ def parse_patch(text: str, source: str) -> Object:
                 f"{section}.spec.containers in {source} adds sidecars, and must be a list in which each has an image:"
                 f" to change the main container, use {section}.container."
             )
-    return patch
+    return cast("Object", patch)
 
 
 def apply_patches(pod: Object, patches: Sequence[Object], component: str) -> Object:
