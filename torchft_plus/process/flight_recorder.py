@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import pickle
 import sys
 import threading
 from collections.abc import Callable
@@ -15,6 +14,9 @@ from typing import Any
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
 
 logger = logging.getLogger(__name__)
+
+_ENTRY_KEY = b"profiling_name"
+"""A key of every entry. A dump is a pickle, so it is searched for this key and never loaded (P9)."""
 
 
 def dump(replica_id: str, rank: int) -> str:
@@ -44,7 +46,7 @@ def _traces() -> dict[str, bytes]:
     for backend, read in readers:
         # Which of these exist depends on torch's version and build.
         with contextlib.suppress(AttributeError, RuntimeError, TypeError, ValueError):
-            if backend not in traces and pickle.loads(data := read()).get("entries"):
+            if backend not in traces and _ENTRY_KEY in (data := read()):
                 traces[backend] = data
     return traces
 
