@@ -1,7 +1,7 @@
 """Where the groups of a job meet outside their steps: barriers, and the succession of the writer. Pure.
 
 Groups have no quorum before the first step and after the last one. There each group reports its whole ``Attendance``,
-and is told whether to wait, to continue or to write. The board stores nothing on disk: after a restart of the
+and the reply says whether it should wait, continue or write. The board stores nothing on disk: after a restart of the
 Lighthouse, the reports restore it.
 """
 

@@ -42,7 +42,7 @@ MISSING = ["checkpoints were not written (step 4)"]
         "the writer dies before the save",
         "the writer does not ask for it",
         "the writer ends without asking for it",
-        "the writer is told to leave",
+        "the writer leaves on SIGTERM",
     ],
 )
 def test_a_save_is_missing_unless_a_group_wrote_it_or_the_writer_did_not_want_it(events, reservations):

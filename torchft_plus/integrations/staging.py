@@ -1,8 +1,8 @@
 """Writes a file or folder under a hidden name, and moves it to its place when it is complete.
 
 A new folder is renamed as a whole. An existing one may hold other files, so it is updated: the complete files are first
-renamed, as one folder, to ``.torchft_plus.new`` inside it, and then moved one by one. Whoever finds that folder completes
-the update. So a death at any point leaves all the old files or all the new ones.
+renamed, as one folder, to ``.torchft_plus.new`` inside it, and then moved one by one. A process that finds that folder
+completes the update. A crash at any point therefore leaves all the old files or all the new ones.
 """
 
 from __future__ import annotations

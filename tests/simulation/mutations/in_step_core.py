@@ -247,7 +247,7 @@ def the_first_one_is_right(m: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "M12: a yes that was held back goes before the fence",
+    "M12: a delayed yes vote is sent before the fence",
     schedule=schedules.the_end_of_a_chain_commits_and_dies_before_its_yes_arrives,
 )
 def fence_overtakes_the_yes(m: pytest.MonkeyPatch) -> None:

@@ -52,7 +52,7 @@ class RunningSave(Save):
     """A ``Save`` with the members that only our own front ends use."""
 
     resumable = True
-    """Whether training can resume from what is written. The Lighthouse is told of such checkpoints."""
+    """Whether training can resume from what is written. Such checkpoints are reported to the Lighthouse."""
     background: Future[Any] | None = None
     """Set this if the write continues after the block. On rank 0 its result must cover all ranks."""
 

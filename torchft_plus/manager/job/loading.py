@@ -44,7 +44,7 @@ def newest_usable(
             named, pass only that one.
         load: loads a checkpoint, and overwrites all that a failed call may have loaded. Any exception means damage,
             except ``CheckpointMismatch``, ``FormatError``, ``SettingsError`` and ``ConfigError``.
-        warn: is told of each skipped checkpoint.
+        warn: called with a message for each skipped checkpoint.
         exchange: returns the value of each rank. Not needed if ``load`` fails on all ranks alike.
         describe: names a checkpoint in messages.
 
