@@ -13,9 +13,7 @@ from torchft_plus.data.epochs import DataLoopError as DataLoopError
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.manager.manager import Manager
 
-_STEP_OPTIONS = {"batch", "default_batch", "virtual_groups", "whole_turns"} | {
-    field.name for field in fields(ShardOptions)
-}
+_STEP_OPTIONS = {"batch", "virtual_groups"} | {field.name for field in fields(ShardOptions)}
 
 
 class EpochDataLoader(StepLoader):

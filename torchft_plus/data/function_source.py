@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sized
 from dataclasses import dataclass
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SequentialSampler
 
 from torchft_plus.config import DEFAULT_READER_STATE_EVERY
 from torchft_plus.data.by_index import IndexLoader, options_of
@@ -59,7 +59,7 @@ class FunctionSource(EpochSource):
         self, manager: FollowedManager, function: LoaderFunction, ranks: int, name: str, seed: int
     ) -> None:
         self._manager, self._function, self._seed, self._loader_name = manager, function, seed, name
-        self.name, self.ranks = f"{name}: batches of each virtual rank", ranks
+        self.ranks = ranks
         self._ended = f"{NOT_DATA}{name}: epochs ended"
         """Any virtual rank can end an epoch, so that has a name of its own, which the others do not overwrite."""
         self._shares: dict[int, _Share] = {}
@@ -69,6 +69,10 @@ class FunctionSource(EpochSource):
                 f"the function (rank, world_size) returned a {type(first).__name__}: it must return a loader that "
                 "can be iterated in every epoch, such as a DataLoader"
             )
+        # Groups whose seeds differ would repeat and omit samples. With other names they refuse each other's position.
+        self.name = (
+            f"{name}: batches of each virtual rank, {'in order' if _is_in_order(first) else f'seed {seed}'}"
+        )
         self.dataset, self.batch_size = getattr(first, "dataset", None), getattr(first, "batch_size", None)
         self.is_stream = not _has_indices(first)
         self._needs_history = self.is_stream and not epoch_takers(first)
@@ -192,6 +196,12 @@ class FunctionSource(EpochSource):
         positions = self._manager.positions
         last_epoch, last = divmod(positions.get(self.name, 0), self.period)
         return positions.get(self._length_name(epoch), last if last_epoch == epoch else 0)
+
+
+def _is_in_order(loader: Any) -> bool:
+    """Return whether ``loader`` is known not to shuffle."""
+    sampler: Any = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
+    return type(sampler) is SequentialSampler or (type(sampler) is DistributedSampler and not sampler.shuffle)
 
 
 def _has_indices(loader: Any) -> bool:

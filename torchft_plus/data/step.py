@@ -71,22 +71,24 @@ class Step:
     Attributes:
         number: the number of steps that the run has committed before this one.
         epoch: the epoch, from 0.
-        first_batch: how many batches of each virtual rank the epoch had before this step.
-        turn: the batches of the running turn.
-        index: the place of the running batch in ``turn``.
-        virtual_rank: the rank of the stock job whose turn is running.
-        counts: False in a turn whose gradients are dropped. A group without work gets one, so that the loop's
-            variables exist, and an audit begins with one.
         outcome: how the step ended. None until the iteration has ended.
         sums: the results of ``add`` once the iteration has ended. They are NaN if the step was not applied.
     """
 
     def __init__(self, turns: Turns, shards: Sequence[int], epoch: int, first_batch: int) -> None:
         self._turns = turns
-        self.number, self.epoch, self.first_batch = turns.manager.current_step(), epoch, first_batch
-        self.turn: list[Any] = []
-        self.index = self.virtual_rank = 0
-        self.counts = False
+        self.number, self.epoch = turns.manager.current_step(), epoch
+        self._first_batch = first_batch
+        """How many batches of each virtual rank the epoch had before this step."""
+        self._turn: list[Any] = []
+        """The batches of the running turn."""
+        self._index = self._virtual_rank = 0
+        """The place of the running batch in ``_turn``, and the rank of the stock job whose turn that is."""
+        self._counts = False
+        """False in a turn whose gradients are dropped.
+
+        A group without work gets one, so that the loop's variables exist, and an audit begins with one.
+        """
         self.outcome: StepOutcome | None = None
         self.sums: dict[str, float] = {}
         self._added: dict[str, list[float | torch.Tensor]] = {}
@@ -101,31 +103,29 @@ class Step:
     def __next__(self) -> Any:
         return next(self._batches)
 
-    @property
-    def ends_turn(self) -> bool:
-        """Whether the running batch is the last of its turn."""
-        return self.index == len(self.turn) - 1
-
-    def weigh(self, tokens: float | torch.Tensor, *, whole_turn: bool = False) -> None:
+    def weigh(self, tokens: float | torch.Tensor) -> None:
         """Say that this batch's loss is a mean over ``tokens`` tokens. Call it for every batch, before the backward.
 
         The step's gradient is then that of the mean over all tokens of the job. Do not divide the loss by ``accumulate``.
 
         Args:
             tokens: a number from 0 up. Ranks that compute one gradient together, as under FSDP2, must pass the same one.
-            whole_turn: ``tokens`` counts the whole turn, and the losses of its batches add up to that mean.
 
         Raises:
             UnsupportedLoopError: no batch is running, or its backward has run.
         """
-        tokens, sums = float(tokens), self._turns.sums
+        self._weigh(float(tokens), whole_turn=False)
+
+    def _weigh(self, tokens: float, whole_turn: bool) -> None:
+        """With ``whole_turn``, ``tokens`` counts the whole turn, and the losses of its batches add up to that mean."""
+        sums = self._turns.sums
         if not 0 <= tokens <= MAX_WEIGHT:
             raise ValueError(f"tokens is {tokens}: it must be a finite number from 0 to {MAX_WEIGHT}")
         if not sums.in_batch or sums.has_backward:
             raise UnsupportedLoopError("call step.weigh() inside `for batch in step`, before the backward")
-        if self.counts:
+        if self._counts:
             self._is_weighed = True
-            done = tokens * (self.index + 1) / len(self.turn)
+            done = tokens * (self._index + 1) / len(self._turn)
             self._set_weight(tokens, self._before_turn + done if whole_turn else self._before_batch + tokens)
 
     def add(self, **values: float | torch.Tensor) -> None:
@@ -138,7 +138,7 @@ class Step:
             raise UnsupportedLoopError("call step.add() inside `for batch in step`")
         for name, value in values.items():
             added = self._added.setdefault(name, [])
-            if self.counts:  # A tensor is read only when the step ends, so that the host does not wait here.
+            if self._counts:  # A tensor is read only when the step ends, so that the host does not wait here.
                 added.append(value.detach().clone() if isinstance(value, torch.Tensor) else float(value))
 
     def _run(self, planned: Sequence[int]) -> Iterator[Any]:
@@ -151,14 +151,14 @@ class Step:
                 turns.open(shard)
             with turns.calls.computing():
                 for shard in shards:
-                    if not self.counts and self.turn:
+                    if not self._counts and self._turn:
                         turns.sums.clear()
                     yield from self._play(shard, turns.read(shard), is_last=shard == shards[-1])
                 if shards and turns.calls.balances and torch.cuda.is_initialized():
                     torch.cuda.current_stream().synchronize()
-            if not self.turn:
+            if not self._turn:
                 yield from self._play(None, turns.filler(), is_last=False)
-            if shards and not self.counts:  # They had no batch left, which must be committed.
+            if shards and not self._counts:  # They had no batch left, which must be committed.
                 turns.sums.clear()
                 self._is_last = False
                 self._set_weight(0.0, 0.0)
@@ -171,20 +171,24 @@ class Step:
         turns, sums = self._turns, self._turns.sums
         if not batches:
             return
-        self.turn, self.counts, self.virtual_rank = batches, shard is not None, turns.virtual_rank(shard or 0)
+        self._turn, self._counts, self._virtual_rank = (
+            batches,
+            shard is not None,
+            turns.virtual_rank(shard or 0),
+        )
         self._before_turn = self._weight
         sums.turn_begins()
         with generators_kept():
-            for self.index, batch in enumerate(batches):
-                seed_all(seed_of(turns.seed, self.virtual_rank, self.epoch, self.first_batch + self.index))
+            for self._index, batch in enumerate(batches):
+                seed_all(seed_of(turns.seed, self._virtual_rank, self.epoch, self._first_batch + self._index))
                 self._before_batch, self._is_weighed = self._weight, False
-                self._is_last = is_last and self.ends_turn
-                if not self.counts:
+                self._is_last = is_last and self._index == len(batches) - 1
+                if not self._counts:
                     turns.calls.micro_batch_begins(0.0, last=False)
                 elif turns.weighed:
                     self._set_weight(sums.unit, self._weight)
                 else:
-                    self._set_weight(1.0, self._before_turn + (self.index + 1) / len(batches))
+                    self._set_weight(1.0, self._before_turn + (self._index + 1) / len(batches))
                 sums.batch_begins()
                 yield batch
                 self._check_batch()
@@ -207,7 +211,7 @@ class Step:
                 "manager.allreduce() cannot be used with loader.steps(), because the groups compute different numbers "
                 "of batches: sum numbers with step.add()"
             )
-        if not (self.counts and turns.sums.has_backward):
+        if not (self._counts and turns.sums.has_backward):
             return
         if turns.calls.weight not in (0.0, self._weight or LEAST_WEIGHT):
             raise UnsupportedLoopError(

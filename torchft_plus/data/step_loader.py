@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -56,17 +56,13 @@ class StepLoader(EpochLoop):
             ``(rank, world_size) -> loader`` that builds any loader for a virtual rank.
         batch: what happens to the batches of a group that is down. "constant": the other groups compute them, and the
             loop must use ``steps``. "wait": the other groups wait. "elastic": they are skipped. Default:
-            ``fault_tolerance.batch`` of the run file, else ``default_batch``.
-        default_batch: the mode if neither the script nor the run file names one.
+            ``fault_tolerance.batch`` of the run file, else "elastic".
         virtual_groups: for "constant". Default: the run file's key, else the number in the checkpoint, else
             ``launch.max_replicas``, else ``launch.replicas``.
         accumulate: batches of each virtual rank in a step. The last step of an epoch takes the remainder.
         seed: dropout and augmentation are seeded by this and the batch, except in a flat loop under "elastic". Default: the
             seed of the ``DistributedSampler``, or 0.
         name: distinguishes this loader's position if the script has several loaders.
-        whole_turns: a turn that does not count has as many batches as a real one, and not just one.
-        earlier: the ``DataLoader`` to read in place of the function if the run has an ``EpochDataLoader``'s position.
-            Default: the function's result.
         group, groups, rank, ranks: as in ``CommittedDataLoader``.
         options: for "constant", those of ``ConstantBatch``: ``active_groups``, ``balance``, ``audit_every``, ...
 
@@ -81,13 +77,10 @@ class StepLoader(EpochLoop):
         data: DataLoader[Any] | LoaderFunction | Split,
         *,
         batch: BatchMode | None = None,
-        default_batch: BatchMode = "elastic",
         virtual_groups: int | None = None,
         accumulate: int = 1,
         seed: int | None = None,
         name: str = "data",
-        whole_turns: bool = False,
-        earlier: DataLoader[Any] | None = None,
         group: int | None = None,
         groups: int | None = None,
         rank: int | None = None,
@@ -98,11 +91,11 @@ class StepLoader(EpochLoop):
             data, place = split_of(data)
             rank, ranks = place.get("rank") if rank is None else rank, ranks or place.get("ranks")
         self._options = resolve_batch(
-            options | {"batch": batch, "virtual_groups": virtual_groups}, os.environ, default_batch
+            options | {"batch": batch, "virtual_groups": virtual_groups}, os.environ, "elastic"
         )
-        self.batch: BatchMode = self._options.batch or default_batch
+        self.batch: BatchMode = self._options.batch or "elastic"
         """The mode in force."""
-        self._data, self._earlier, self._whole_turns = data, earlier, whole_turns
+        self._data = data
         self._seed = seed if seed is not None else data.seed if isinstance(data, Split) else 0
         self._rank, self._ranks = rank_in_group(rank, ranks)
         self._group: int | None = None
@@ -280,7 +273,7 @@ class StepLoader(EpochLoop):
         return FunctionSource(self._manager, data, ranks, self._name, self._seed)
 
     def _adopt_checkpoint(self) -> None:
-        positions, data, groups = self._manager.positions, self._data, self._groups
+        positions, data, groups = self._stored_positions(), self._data, self._groups
         stored = Layout.stored(positions, self._name)
         if (
             stored
@@ -289,11 +282,18 @@ class StepLoader(EpochLoop):
         ):
             groups = max(1, stored.virtual_ranks // self._ranks)
         if not isinstance(data, Split) and any(f"{self._name}: {ALL_GROUPS}," in one for one in positions):
-            data = split_of(self._earlier or data(0, 1))[0]
+            data = self._as_split(data)
         if data is not self._data or groups != self._groups:
             self._data, self._groups = data, groups
             self._chosen = self._make_source(data)
             self._cursors = Cursors(self._chosen)
+
+    def _stored_positions(self) -> Mapping[str, int]:
+        return self._manager.positions
+
+    def _as_split(self, function: LoaderFunction) -> Split:
+        """Return what to read in place of ``function`` if the run has the position of an ``EpochDataLoader``."""
+        return split_of(function(0, 1))[0]
 
     def _layout_change(self) -> str:
         """Return how the layout differs from that of the loaded checkpoint, or an empty string."""
@@ -337,7 +337,7 @@ class StepLoader(EpochLoop):
             pinned = () if self._group is None or not manager.is_participating() else (self._group,)
             shards = self._calls.shards if self._group is None else pinned
             self._keep([self._share(shard) for shard in shards])
-            step = Step(turns, shards, self.epoch, self._source.batches_before(draw.start))
+            step = self._new_step(turns, shards, self._source.batches_before(draw.start))
             yield step
             if step.outcome is None:
                 raise UnsupportedLoopError(
@@ -346,6 +346,9 @@ class StepLoader(EpochLoop):
                 )
             if stop is not None and manager.current_step() >= stop:
                 return
+
+    def _new_step(self, turns: Turns, shards: Sequence[int], first_batch: int) -> Step:
+        return Step(turns, shards, self.epoch, first_batch)
 
     def _begin_turns(self) -> Turns:
         first_buffers = self.batch != "elastic" and not self._options.max_micro_batches
@@ -391,10 +394,7 @@ class StepLoader(EpochLoop):
             self._keep([])
         if not self._filler:
             raise self._no_batch(0, 0)
-        count, batches = self.accumulate if self._whole_turns else 1, self._source.batches
-        if batches is not None:
-            count = max(1, min(count, batches - self.batches_done))
-        return [copy.deepcopy(self._filler[0].batch) for _ in range(count)]
+        return [copy.deepcopy(self._filler[0].batch)]
 
     def _no_batch(self, shard: int, position: int) -> DataLoopError:
         return DataLoopError(

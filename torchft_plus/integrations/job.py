@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import weakref
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import nn
@@ -14,10 +16,16 @@ from torch.distributed.tensor import DTensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
+from torchft_plus.config.batch import BatchMode, resolve_batch
+from torchft_plus.config.options import variable_of
 from torchft_plus.data.epoch_loader import EpochDataLoader
+from torchft_plus.data.epoch_source import Split, split_of
+from torchft_plus.data.function_source import LoaderFunction
+from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.sharding import ShardedModel
 from torchft_plus.integrations.storage import Storage
 from torchft_plus.integrations.support import refuse
+from torchft_plus.integrations.turns import FrameworkLoader, FrameworkStep, LoaderHooks
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
@@ -30,6 +38,7 @@ from torchft_plus.torchft_api.optim import Optimizer
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
 _STOP, _DECISIONS = "stop", "decisions"
 _trained: dict[tuple[str, str], object] = {}
 """For each Lighthouse and job id, the token of the ``Job`` that has trained there with a Manager of its own making."""
@@ -38,8 +47,8 @@ _trained: dict[tuple[str, str], object] = {}
 class Job:
     """Run a framework's training loop on a Manager.
 
-    The framework draws from ``batches``, and calls ``before_backward`` and ``after_backward`` around the last backward of
-    each step.
+    With a constant batch, the framework draws from ``steps``. Otherwise it draws from ``batches``, and calls
+    ``before_backward`` and ``after_backward`` around the last backward of each step.
 
     Groups can exchange data only within a step. So what a group decides between two steps (to stop, which checkpoint is
     the best) is sent with the second one, and binds all groups once that step is committed.
@@ -54,7 +63,9 @@ class Job:
         self.services.attend()
         self._owns_manager, self._token = manager is None, object()
         self.models: list[DistributedDataParallel] = []
-        self.loader: EpochDataLoader | None = None
+        self.loader: StepLoader | None = None
+        self._expected: Mapping[str, int] = {}
+        """The positions of the checkpoint that the framework is loading."""
         self.stopping = False
         """The groups have agreed to stop after the last committed step."""
         self.finished = False
@@ -99,27 +110,95 @@ class Job:
         self._optimizers.append(optimizer)
         return Optimizer(self.manager, optimizer)
 
-    def wrap_loader(self, loader: object, **options: Any) -> EpochDataLoader:
-        """Convert the training loader. ``options`` are those of ``EpochDataLoader.from_loader``."""
-        if not isinstance(loader, DataLoader):
-            raise SettingsError(
-                f"the training data is a {type(loader).__name__}, which torchft_plus cannot split among the groups: "
-                "use a torch DataLoader of a map-style dataset"
-            )
+    def wrap_loader(
+        self,
+        loader: object,
+        build: LoaderFunction | None = None,
+        *,
+        accumulate: int = 1,
+        seed: int | None = None,
+        random_seed: int | None = None,
+        batch: BatchMode | None = None,
+        default_batch: BatchMode = "elastic",
+        obstacle: str = "",
+    ) -> StepLoader:
+        """Convert the training loader.
+
+        Args:
+            loader: the script's loader. It is split as ``EpochDataLoader`` does under "elastic", without ``build``, and
+                in a run that has such a loader's position.
+            build: returns the loader that the framework gives one rank of a DDP job.
+            accumulate: batches of each virtual rank in a step.
+            seed: replaces the seed with which ``loader`` is shuffled.
+            random_seed: seeds dropout and the loaders of ``build``. Default: ``seed``, or 0.
+            batch: the mode, if the script names one.
+            default_batch: the mode if neither the script nor the run file names one.
+            obstacle: what makes "constant" impossible in this script, if anything.
+
+        Raises:
+            SettingsError: the data cannot be read in the chosen mode, or a checkpoint has other steps.
+        """
+        manager = self.manager
+
+        def split() -> Split:
+            if not isinstance(loader, DataLoader):
+                raise TypeError(f"it is a {type(loader).__name__}, and not a DataLoader")
+            found = split_of(loader)[0]
+            return found if seed is None else replace(found, seed=seed)
+
+        mode = self._mode(batch, default_batch, obstacle, streams=build is not None and not _works(split))
         try:
-            self.loader = EpochDataLoader.from_loader(self.manager, loader, **options)
+            if mode == "elastic":
+                split()
+                options: dict[str, Any] = {} if seed is None else {"seed": seed}
+                self.loader = EpochDataLoader.from_loader(
+                    manager, cast("DataLoader[Any]", loader), accumulate=accumulate, batch=mode, **options
+                )
+            else:
+                self.loader = FrameworkLoader(
+                    manager,
+                    build or split(),
+                    LoaderHooks(split, lambda: self._expected, self.before_backward, self.after_backward),
+                    batch=mode,
+                    accumulate=accumulate,
+                    seed=seed if random_seed is None else random_seed,
+                )
         except TypeError as error:
+            if build is not None and mode != "elastic":
+                raise
             raise SettingsError(
-                "torchft_plus does not support an IterableDataset, a batch_sampler or a sampler that splits by rank "
-                "in the training DataLoader: use a map-style dataset with a batch_size"
+                f'with batch="{mode}", torchft_plus does not support an IterableDataset, a batch_sampler or a sampler '
+                f"that splits by rank in the training data, which is a {type(loader).__name__}: use a torch DataLoader "
+                "of a map-style dataset with a batch_size" + (', or batch="constant"' if build else "")
             ) from error
-        if self.loader.batch == "constant":
-            raise SettingsError(
-                'fault_tolerance.batch = "constant" is not supported under Trainer, Accelerate and Lightning: set it to '
-                '"wait", which also trains on every batch'
-            )
         self._refuse_other_layout()
         return self.loader
+
+    def _mode(self, batch: BatchMode | None, default: BatchMode, obstacle: str, streams: bool) -> BatchMode:
+        """Return the mode in force. With ``streams``, the data cannot be read under "elastic"."""
+        mode = resolve_batch({"batch": batch}, os.environ, default).batch or default
+        if self.manager._loop.core.batch.shards:  # pyright: ignore[reportPrivateUsage]
+            obstacle = obstacle or "a Manager with FIXED_WITH_SPARES"
+        if mode != "constant" or not obstacle:
+            return mode
+        if batch or os.environ.get(variable_of("batch")):
+            raise SettingsError(
+                f'batch="constant" is not possible with {obstacle}: change that, or use batch="wait", which also '
+                "trains on every batch"
+            )
+        mode = "wait" if streams else "elastic"
+        effect = "the others wait for it" if streams else "its batches are skipped"
+        text = (
+            f'batch="constant" is not possible with {obstacle}, so this run uses batch="{mode}": while a group is down, '
+            f"{effect}. Set fault_tolerance.batch to choose the mode yourself"
+        )
+        logger.warning("%s", text)
+        self.services.warn(text)
+        return mode
+
+    def expect_progress(self, progress: Any) -> None:
+        """Give the loader the layout of a checkpoint that is loaded only after the framework has read the loader's length."""
+        self._expected = progress["positions"]
 
     def load_progress(self, progress: Any) -> None:
         """Load the ``Manager.progress`` of a checkpoint.
@@ -134,8 +213,9 @@ class Job:
         """A framework derives its epoch, its last step and its schedule from the step count and the loader's length."""
         if self.loader is not None and (change := self.loader._layout_change()):  # pyright: ignore[reportPrivateUsage]
             raise SettingsError(
-                f"{change}, so the steps and the schedule would differ: resume with the same number of groups and ranks, "
-                "batch size, accumulation and data, or load only the weights and start a new run"
+                f"{change}, so the steps and the schedule would differ: resume with the same batch size, accumulation and "
+                'data, and with as many ranks or else batch="constant" and its virtual_groups. Or load only the weights, and '
+                "start a new run"
             )
 
     def share_decisions(self, get: Callable[[], object], set: Callable[[Any], object]) -> None:
@@ -189,17 +269,24 @@ class Job:
     def batches(self) -> Iterator[Any]:
         """Yield the rest of the epoch's batches."""
         assert self.loader is not None
-        batches = iter(self.loader)
+        return self._drawn(iter(self.loader))
+
+    def steps(self) -> Iterator[FrameworkStep]:
+        """Yield the rest of the epoch's steps. Each makes the calls of ``before_backward`` and ``after_backward``."""
+        assert isinstance(self.loader, FrameworkLoader)
+        return self._drawn(cast("Iterator[FrameworkStep]", self.loader.steps()))
+
+    def _drawn(self, source: Iterator[T]) -> Iterator[T]:
         while True:
             self._prepare_step()
             try:
-                batch = next(batches)
+                drawn = next(source)
             except StopIteration:
                 return
             except GracefulExit as leaving:
                 self._leave(leaving)
                 raise
-            yield batch
+            yield drawn
 
     def request_stop(self) -> None:
         """Ask all groups to stop after the next step. Ignored in a group that has just been catching up."""
@@ -288,3 +375,11 @@ class Job:
     def _leave(self, leaving: GracefulExit) -> None:
         if leaving.save and self.up_to_date:
             self.save_on_stop()
+
+
+def _works(split: Callable[[], Split]) -> bool:
+    try:
+        split()
+    except TypeError:
+        return False
+    return True

@@ -10,6 +10,8 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from torchft_plus import DataLoopError, EpochDataLoader, UnsupportedLoopError, prepare
+from torchft_plus.integrations.job import Job
+from torchft_plus.manager.settings import SettingsError
 
 
 @pytest.fixture(autouse=True)
@@ -60,15 +62,41 @@ def test_the_gradient_is_the_mean_over_virtual_ranks_wherever_zero_grad_is(manag
     assert (step.number, step.sums) == (0, {"batches": 6})
 
 
-def test_weights_of_whole_turns_give_the_mean_over_all_tokens(manager):
-    model, _, loader = training(manager, lambda rank, _: DataLoader(Numbers(2 + rank), 2), accumulate=2)
+def framework_steps(manager, build):
+    """Return a model, a Job with accumulation over two batches, and that job's steps."""
+    job = Job(manager)
+    model = job.wrap_model(nn.Linear(1, 1))
+    job.wrap_optimizer(torch.optim.SGD(model.parameters(), 0.01))
+    job.wrap_loader(build(0, 1), build, accumulate=2, default_batch="constant")
+    return model, job, job.steps()
+
+
+def test_a_framework_computes_one_turn_and_its_last_backward_the_others(manager):
+    model, job, steps = framework_steps(manager, lambda rank, _: DataLoader(Numbers(2 + rank), 2))
     reference = copy.deepcopy(model.module)
     backward(reference, torch.tensor([0, 1, 0, 1, 2, 0, 1, 2, 3]))
-    for batch in (step := next(loader.steps())):
+    step, seen = next(steps), []
+
+    def compute(batch):
         tokens = sum(map(len, step.turn))
-        step.weigh(tokens, whole_turn=True)
+        seen.append((step.virtual_rank, step.index, step.is_first_turn))
+        step.weigh_turn(tokens)
         (model(batch.float()[:, None] / 10).square().sum() / tokens).backward()
+
+    compute(next(step))
+    job.request_stop()
+    assert step.advance(compute) and job.stopping
+    assert seen == [(0, 0, True), (1, 0, False), (1, 1, False), (2, 0, False), (2, 1, False)]
     torch.testing.assert_close(model.module.weight.grad, reference.weight.grad)
+
+
+@pytest.mark.parametrize(("dataset", "mode"), [(Numbers(12), "elastic"), (Range(12), "wait")])
+def test_an_obstacle_changes_the_default_mode_but_not_a_chosen_one(manager, dataset, mode, caplog):
+    job, loader = Job(manager), DataLoader(dataset)
+    with pytest.raises(SettingsError, match="not possible with this script"):
+        job.wrap_loader(loader, lambda *_: loader, batch="constant", obstacle="this script")
+    wrapped = job.wrap_loader(loader, lambda *_: loader, default_batch="constant", obstacle="this script")
+    assert wrapped.batch == mode and f'this run uses batch="{mode}"' in caplog.text
 
 
 def test_a_parameter_that_no_batch_uses_gets_no_gradient(manager):

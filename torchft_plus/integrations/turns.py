@@ -1,0 +1,123 @@
+"""Steps for a loop that belongs to a framework.
+
+The framework sees one *turn* of each step, that is one virtual rank's batches, as under DDP. The further turns and the
+top-ups run within that turn's last backward, so callbacks, clipping and schedulers run as often as in the stock job.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from torchft_plus.data.epoch_source import Split
+from torchft_plus.data.function_source import LoaderFunction
+from torchft_plus.data.step import Step, Turns
+from torchft_plus.data.step_loader import StepLoader
+from torchft_plus.manager.manager import Manager
+
+
+class LoaderHooks(NamedTuple):
+    """What a ``FrameworkLoader`` needs from its job."""
+
+    split: Callable[[], Split]
+    """Returns the data of a run that has the position of an ``EpochDataLoader``."""
+    expected: Callable[[], Mapping[str, int]]
+    """Returns the positions of a checkpoint that the Manager has not loaded yet."""
+    before_vote: Callable[[], None]
+    """Runs once in a step, after its first turn."""
+    after_vote: Callable[[], None]
+
+
+class FrameworkStep(Step):
+    """A ``Step`` that shows its turns. ``next`` begins its first batch."""
+
+    def __init__(
+        self, turns: Turns, shards: Sequence[int], epoch: int, first_batch: int, hooks: LoaderHooks
+    ) -> None:
+        super().__init__(turns, shards, epoch, first_batch)
+        self.is_first_turn = True
+        self._batches = self._with_hooks(self._batches, hooks)
+
+    @property
+    def first_batch(self) -> int:
+        """How many batches of each virtual rank the epoch had before this step."""
+        return self._first_batch
+
+    @property
+    def turn(self) -> list[Any]:
+        """The batches of the running turn."""
+        return self._turn
+
+    @property
+    def index(self) -> int:
+        """The place of the running batch in ``turn``."""
+        return self._index
+
+    @property
+    def ends_turn(self) -> bool:
+        """Whether the running batch is the last of its turn."""
+        return self._index == len(self._turn) - 1
+
+    @property
+    def virtual_rank(self) -> int:
+        """The rank of the stock job whose turn is running."""
+        return self._virtual_rank
+
+    @property
+    def counts(self) -> bool:
+        """False in a turn whose gradients are dropped: that of a group without work, or an audit's."""
+        return self._counts
+
+    def weigh_turn(self, tokens: float | torch.Tensor) -> None:
+        """Say that the losses of this turn add up to a mean over ``tokens`` tokens. Call it before every backward."""
+        self._weigh(float(tokens), whole_turn=True)
+
+    def advance(self, compute: Callable[[Any], object]) -> bool:
+        """Call after each backward of the first turn. Return whether the step has ended.
+
+        Args:
+            compute: runs the forward and the backward of a batch. After the first turn it gets all further batches.
+        """
+        if not self.ends_turn:
+            next(self)
+            return False
+        for batch in self:
+            compute(batch)
+        return True
+
+    def _with_hooks(self, batches: Iterator[Any], hooks: LoaderHooks) -> Iterator[Any]:
+        for batch in batches:
+            yield batch
+            if self.is_first_turn and self.ends_turn:
+                self.is_first_turn = False
+                hooks.before_vote()
+        hooks.after_vote()
+
+
+class FrameworkLoader(StepLoader):
+    """A ``StepLoader`` of ``FrameworkStep`` objects. ``options`` are those of ``StepLoader``."""
+
+    def __init__(
+        self, manager: Manager, data: LoaderFunction | Split, hooks: LoaderHooks, **options: Any
+    ) -> None:
+        self._hooks = hooks
+        super().__init__(manager, data, **options)
+
+    def _stored_positions(self) -> Mapping[str, int]:
+        return self._manager.positions or self._hooks.expected()
+
+    def _as_split(self, function: LoaderFunction) -> Split:
+        return self._hooks.split()
+
+    def _new_step(self, turns: Turns, shards: Sequence[int], first_batch: int) -> FrameworkStep:
+        return FrameworkStep(turns, shards, self.epoch, first_batch, self._hooks)
+
+    def _fill(self) -> list[Any]:
+        """Return as many batches as a turn that counts has, because the framework counts them."""
+        [batch], count, batches = super()._fill(), self.accumulate, self._source.batches
+        if batches is not None:
+            count = min(count, batches - self.batches_done)
+        return [batch, *(copy.deepcopy(batch) for _ in range(count - 1))]
