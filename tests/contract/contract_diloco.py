@@ -15,7 +15,11 @@ def train(probe):
     plain.resume(probe, manager)
     with diloco:
         while manager.current_step() < recipe.STEPS:
-            recipe.inner_steps(model, inner, manager.current_step())
+            before = manager.last_outcome
+            for batch in recipe.window(manager.current_step()):
+                recipe.step(model, inner, batch)
+                if manager.last_outcome is not before:  # A returning group's first window may end early.
+                    break
             plain.after_step(probe, manager)
     plain.finish(probe, manager)
 

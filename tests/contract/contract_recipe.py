@@ -42,10 +42,10 @@ def make_loader(ranks=1):
     return DataLoader(TensorDataset(x, x.sin().sum(1, keepdim=True)), BATCH)
 
 
-def inner_steps(model, optimizer, sync):
+def window(sync):
+    """Return the batches of the inner steps before a sync."""
     batches = list(make_loader())
-    for index in range(sync * INNER_STEPS, (sync + 1) * INNER_STEPS):
-        step(model, optimizer, batches[index % len(batches)])
+    return [batches[(sync * INNER_STEPS + index) % len(batches)] for index in range(INNER_STEPS)]
 
 
 def step(model, optimizer, batch):
@@ -69,7 +69,8 @@ def plain_torch_diloco():
     for sync in range(STEPS):
         shared = [one.clone() for one in model.parameters()]
         with torch.enable_grad():
-            inner_steps(model, inner, sync)
+            for batch in window(sync):
+                step(model, inner, batch)
         for parameter, before in zip(model.parameters(), shared, strict=True):
             parameter.grad = before - parameter
             parameter.copy_(before)
