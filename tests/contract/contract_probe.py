@@ -23,9 +23,10 @@ from pathlib import Path
 import contract_hangs
 import safetensors.torch
 import torch
-from contract_recipe import STEPS
+from contract_recipe import SAVE_EVERY, STEPS
 
 _CHANGES = {"os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.symlink", "os.link", "shutil.rmtree"}
+_FIRST_CHECKPOINT = re.compile(rf"(step-|checkpoint[-_]){SAVE_EVERY}\b")
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,8 @@ class Fault:
     Attributes:
         do: the name of a method of ``Actions``.
         at: a name that is passed to ``Probe.point``. "step" follows each step and its save, "write" precedes the writing of
-            each file in the output folder, and "operation" is each change to that folder.
+            each file in the output folder, "operation" is each change to that folder, and "prune" each that removes
+            a part of the first checkpoint.
         step: the number of committed steps, or None for any.
         index: how often the process has reached that point before, in that step. None for any.
         group: the index of the group, or None for any.
@@ -226,6 +228,8 @@ class Probe:
     def _operation(self, name, path):
         self.note("operation", step=self.manager.current_step(), name=name, path=os.fspath(path))
         self.point("operation")
+        if self.manager.current_step() > SAVE_EVERY and _FIRST_CHECKPOINT.search(os.fspath(path)):
+            self.point("prune")
 
     def _is_output(self, path):
         if self._in_point or self.manager is None or not isinstance(path, str | os.PathLike):

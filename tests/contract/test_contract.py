@@ -103,6 +103,13 @@ def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_r
     job.assert_right_output()
 
 
+@pytest.mark.front_ends("plain", "trainer", "accelerate", ranks=(1,))
+def test_a_checkpoint_counts_as_written_if_its_writer_dies_while_removing_an_older_one(job):
+    run = job.launch(Fault("kill", "prune"))
+    assert run.status == 0 and run.killed_groups_returned() and NOT_WRITTEN not in run.verdict, run
+    job.assert_right_output()
+
+
 # --- the end ---
 
 

@@ -23,10 +23,9 @@ def undisturbed(job):
 
 def kill_writer(job, fault):
     run = job.launch(fault)
-    assert run.status == 0 or (fault.step == STEPS and run.status == 8), run
-    if run.status == 0:
-        job.assert_right_output()
-    return f"status {run.status}"
+    assert run.status == 0, run
+    job.assert_right_output()
+    return run.verdict[-80:]
 
 
 def kill_job(job, fault):

@@ -413,6 +413,7 @@ class Accelerator(_Accelerator):
             if save.is_writer:
                 checkpoint_folder.write_progress(staging.path, save.progress)
                 staging.commit(staging.path)
+                save.committed()
                 for old in checkpoint_folder.surplus(target, _PREFIX, limit):
                     staging.delete(old)
 

@@ -400,6 +400,7 @@ class FaultTolerantMixin(_Base):
                 )  # Trainer has looked for the best in the wrong place.
                 checkpoint_folder.write_progress(folder, save.progress)
                 staging.commit(folder)
+                save.committed()
                 limit = self.args.save_total_limit
                 for old in checkpoint_folder.surplus(target, _PREFIX, limit, Path(best) if best else None):
                     staging.delete(old)

@@ -55,6 +55,8 @@ class RunningSave(Save):
     """Whether training can resume from what is written. Such checkpoints are reported to the Lighthouse."""
     background: Future[Any] | None = None
     """Set this if the write continues after the block. On rank 0 its result must cover all ranks."""
+    committed: Callable[[], object] = staticmethod(lambda: None)
+    """Call once all ranks have written, if older checkpoints are removed next. A death meanwhile then loses no save."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +107,7 @@ class _Call:
     """Identifies the save at the board."""
     failure: str = ""
     error: BaseException | None = None
+    logged_as_saved: bool = False
     reported: threading.Event = field(default_factory=threading.Event)
 
 
@@ -226,7 +229,8 @@ class Checkpoints:
     def _writing(self, call: _Call) -> Generator[RunningSave]:
         host, request = self._host, call.request
         save = RunningSave(True, host.settings.group_rank, host.progress)
-        call.failure, call.error = "", None
+        save.committed = lambda: self._log_as_saved(call)
+        call.failure, call.error, call.logged_as_saved = "", None, False
         self._emit("saving", call)
         self._mark(call, "reached")
         if request.misuse and not request.local:
@@ -269,10 +273,15 @@ class Checkpoints:
                     call.request.discard()
         else:
             self.any_written = True
-            self._emit("saved", call)
+            self._log_as_saved(call)
             if resumable and call.head.step:
                 self._host.disk_saved(call.head)
         call.reported.set()
+
+    def _log_as_saved(self, call: _Call) -> None:
+        if not call.logged_as_saved:
+            call.logged_as_saved = True
+            self._emit("saved", call)
 
     def _await(self, call: _Call) -> Verdict:
         """Wait for the board's verdict on a last save."""

@@ -40,22 +40,12 @@ def may_be_wrong_place(error: OSError) -> bool:
     return error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
 
-def save(
-    folder: RankFolder,
-    contents: Contents,
-    exchange: Exchange,
-    keep: int | None,
-    spared: Collection[str],
-    damaged: Collection[str],
-) -> None:
+def save(folder: RankFolder, contents: Contents, exchange: Exchange) -> None:
     """Write a checkpoint. It replaces one of the same head, because a per-epoch scheduler may have stepped since.
 
     Args:
         folder, contents: this rank's.
         exchange: returns the values of all ranks.
-        keep: how many complete checkpoints remain, or None for all.
-        spared: files that are never removed.
-        damaged: files that do not count as complete.
 
     Raises:
         OSError: on all ranks, if one could not write. Older checkpoints are then untouched.
@@ -68,8 +58,25 @@ def save(
         for path in staged:
             folder.storage.discard(path)
         raise
-    if keep is None:
-        return
+
+
+def prune(
+    folder: RankFolder,
+    head: Head,
+    exchange: Exchange,
+    keep: int,
+    spared: Collection[str],
+    damaged: Collection[str],
+) -> None:
+    """Remove old checkpoints. A failure is only logged.
+
+    Args:
+        folder, exchange: see ``save``.
+        head: that of the checkpoint that was just written.
+        keep: how many complete checkpoints remain.
+        spared: files that are never removed.
+        damaged: files that do not count as complete.
+    """
     listing: dict[Head, list[str]] = {}
 
     def usable() -> list[tuple[int, int]]:

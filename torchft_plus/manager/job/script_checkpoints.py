@@ -155,7 +155,7 @@ class ScriptCheckpoints(StepObserver):
         with contextlib.nullcontext() if self.windows is None else self.windows.as_of_last_sync():
             if not order.background:
                 try:
-                    self._store(order, live_contents(state, head), self._job.exchange)
+                    self._store(order, save, live_contents(state, head), self._job.exchange)
                 except OSError as error:
                     order.failure = error
                     raise
@@ -165,7 +165,7 @@ class ScriptCheckpoints(StepObserver):
             except (MemoryError, RuntimeError) as error:  # torch's allocator raises RuntimeError.
                 logger.warning("training waits for this save, because the state cannot be copied: %s", error)
                 contents, is_copy = live_contents(state, head), False
-            save.background = self._upload = self._start_upload(order, contents, is_copy)
+            save.background = self._upload = self._start_upload(order, save, contents, is_copy)
 
     def _await_upload(self) -> None:
         """Wait for the last write in the background, so that there is at most one copy of the state."""
@@ -178,10 +178,16 @@ class ScriptCheckpoints(StepObserver):
                 raise OSError("an earlier save in the background has not ended within busy_timeout_ms")
             self._upload = None
 
-    def _store(self, order: _Order, contents: Contents, exchange: Exchange) -> None:
-        folder_save.save(order.folder, contents, exchange, order.keep, self._spared, self._damaged)
+    def _store(self, order: _Order, save: RunningSave, contents: Contents, exchange: Exchange) -> None:
+        folder_save.save(order.folder, contents, exchange)
+        if order.keep is not None:
+            save.committed()
+            head = contents.manifest.head
+            folder_save.prune(order.folder, head, exchange, order.keep, self._spared, self._damaged)
 
-    def _start_upload(self, order: _Order, contents: Contents, is_copy: bool) -> Future[None]:
+    def _start_upload(
+        self, order: _Order, save: RunningSave, contents: Contents, is_copy: bool
+    ) -> Future[None]:
         """Write a copy on a new thread, and live tensors on this one. The ranks may differ in which they have."""
         self._uploads += 1
         exchange, future = GroupExchange(self._runtime, f"save {self._uploads}"), Future[None]()
@@ -192,7 +198,7 @@ class ScriptCheckpoints(StepObserver):
             try:
                 if is_copy:
                     become_helper("state")
-                self._store(order, held.pop(), exchange)
+                self._store(order, save, held.pop(), exchange)
             except Exception as error:  # noqa: BLE001 - the future reports it
                 failure = _without_frames(error)
             # Rank 0 may serve the store, so it must not exit before the others have read the results.
