@@ -22,6 +22,8 @@ class Activity(Enum):
     RESTARTING = "restarting"
     SILENT = "silent"
     """The group sends no heartbeats, but has not been evicted. Appears only in a Lighthouse's report."""
+    STUCK = "stuck"
+    """The group's own ranks make no progress, but it has not been evicted. Appears only in a report."""
     LOST = "lost"
     LEFT = "left"
 

@@ -51,7 +51,7 @@ def report_of(
         rates["goodput"] = _ratio(charts.account.get(USEFUL, 0.0), sum(charts.account.values()))
     last_failures = {failure.replica_id: failure for failure in summary.failures}
     replicas = {
-        name: replace(one, state=Activity.SILENT) if name in silent and one.state in CONNECTED else one
+        name: replace(one, state=_state(one, name in silent))
         for name, one in history.progress.included.items()
     }
     slow = charts.slow()
@@ -97,6 +97,12 @@ def report_of(
         "reservations": summary.reservations if is_over else [],
         "summary": summary_lines(summary, is_over),
     }
+
+
+def _state(replica: ReplicaProgress, is_silent: bool) -> Activity:
+    if replica.state in CONNECTED and (is_silent or replica.pulse.is_stuck):
+        return Activity.SILENT if is_silent else Activity.STUCK
+    return replica.state
 
 
 def _rates(charts: Charts, now_s: float) -> dict[str, float | None]:

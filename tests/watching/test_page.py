@@ -340,6 +340,15 @@ def test_a_group_that_comes_back_during_the_question_is_not_declared_gone(
         assert wrong == []
 
 
+def test_a_stuck_group_does_not_count_as_training() -> None:
+    history = with_a_death()
+    history.add(event("a", 90, "overdue", step=60, ranks=[]))
+    history.add(event("b", 90, "overdue", step=60, ranks=[1]))
+    assert [one["state"] for one in report_of(history)["groups"]] == ["training", "stuck", *["training"] * 2]
+    history.add(event("b", 95, "resumed", step=60))
+    assert {one["state"] for one in report_of(history)["groups"]} == {"training"}
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("width", "scheme"), [(360, "light"), (1280, "dark")])
 def test_a_saved_report_needs_no_network_and_no_label_is_cut_off(

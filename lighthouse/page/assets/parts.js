@@ -4,7 +4,7 @@
 const byId = (id) => document.getElementById(id);
 const TONES = {
   "training": "good", "catching up": "joining", "joining": "joining", "starting": "busy", "busy": "busy",
-  "restarting": "bad", "lost": "bad", "silent": "bad", "frozen": "bad", "left": "away",
+  "restarting": "bad", "lost": "bad", "silent": "bad", "stuck": "bad", "frozen": "bad", "left": "away",
 };
 
 function element(name, attributes = {}, ...children) {
