@@ -137,6 +137,7 @@ class Admission:
             waiting.ping_ms = None  # The ping was lost with the old session.
             if waiting.process == process:
                 del roster.pending[name]
+        is_unknown = name not in roster.peers
         peer = roster.peers.setdefault(name, Peer(process, hello.address, now_ms, now_ms))
         if peer.connected:
             roster.close(peer, "the process opened a newer session")
@@ -145,6 +146,8 @@ class Admission:
         peer.protocol, peer.timeout_ms, peer.probe_ms = hello.protocol, hello.timeout_ms, 0
         peer.had_quorum |= bool(hello.quorum or hello.position.fenced_id)
         self._detector.on_position(peer, hello.position)
+        if is_unknown:
+            self._detector.on_first_hello(peer)
         fields = {"replica_id": name, "incarnation": process.incarnation}
         roster.effects.append(Emit(f"{process} connected (session {new.session})", "connected", fields))
         return peer

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from lighthouse.common.messages import AWAY, BUSY, WAITING_PHASES, Position, Progress
+from lighthouse.common.messages import AWAY, BUSY, FINISHED, WAITING_PHASES, Position, Progress
 from lighthouse.core.clock import NEVER_MS
 from lighthouse.core.interface import Emit
 from lighthouse.core.peer import Liveness, Peer
@@ -58,6 +58,12 @@ class FailureDetector:
         """Record the position in a hello or quorum request. Its progress may be older than the last heartbeat's."""
         newest = max(position.progress, peer.position.progress, key=lambda progress: progress.counter)
         self._move(peer, replace(position, progress=newest))
+
+    def on_first_hello(self, peer: Peer) -> None:
+        """Keep a process out until it moves, if an earlier Lighthouse has left it out and it is still computing (F71)."""
+        roster, adopted = self._roster, peer.adopted
+        if adopted and roster.q_last and adopted.id < roster.q_last.id and not roster.is_member(peer):
+            peer.overdue = peer.phase not in ("", *WAITING_PHASES, BUSY, AWAY, FINISHED)
 
     def on_heartbeat(self, peer: Peer, progress: Progress) -> bool:
         """Record a heartbeat. Return True if it changes whether the peer may be in a quorum."""

@@ -79,6 +79,15 @@ def another_rank_moves_after_the_eviction(m: pytest.MonkeyPatch) -> None:
     assert not run.events("resumed", 1) and len(run.stalls_ms(0, 500)) == 1
 
 
+def the_lighthouse_restarts_after_an_eviction(m: pytest.MonkeyPatch) -> None:
+    """The hung group connects to the new Lighthouse, and must not stall the other one again (F71)."""
+    run = Scripted(timeouts=SHORT, ranks=2, compute_ms=(50, 50))
+    run.hang(1, 1, "loader", after_step=5)
+    run.once(1, "lighthouse lost", lambda: run.at(300, lambda: run.launcher.lighthouse.die("crashed")))
+    run.play(6_000)
+    assert len(run.events("lighthouse connected", 1)) == 2 and len(run.stalls_ms(0, 700)) == 1
+
+
 def a_rank_blocks_before_it_has_posted(m: pytest.MonkeyPatch) -> None:
     run = Scripted(timeouts=SHORT, compute_ms=(50, 50))
     run.hang(1, 0, "device", after_step=5)

@@ -142,3 +142,26 @@ def test_a_hung_group_that_is_drained_leaves_once_it_is_evicted() -> None:
     run.once(1, "commit", lambda: run.at(300, lambda: run.launcher.lighthouse.drain("replica_1")), step=5)
     run.play(3_000)
     assert run.events("left", 1)[0].at_ms > run.events("lighthouse lost", 1)[0].at_ms
+
+
+def test_a_hang_before_the_first_sample_of_a_fast_loop_is_reported_at_the_learned_limit() -> None:
+    run = Scripted(batch=CONSTANT, compute_ms=(1, 1))
+    run.hang(1, 0, "loader", after_step=16)
+    run.play(13_000)
+    assert run.events("commit", 1)[-1].at_ms < 1_000 and len(run.events("lighthouse lost")) == 1
+    assert [one.fields["limit_s"] for one in run.events("overdue", 1)] == [10]
+
+
+def test_a_rank_that_hangs_while_another_waits_for_a_result_is_reported_after_that_wait() -> None:
+    run = Scripted(1, ranks=2, **STEPS)
+    run.hang(0, 1, "forward", after_step=8)
+
+    def set_waiting(waits: bool) -> None:
+        core = run.cluster.quorums.groups[0].core
+        core._attendance.ranks.set_waiting(0, waits)
+        core._voting.attempt.note_script(0, 0 if waits else None, run.world.now_ms)
+
+    run.once(0, "commit", lambda: run.at(1_000, lambda: set_waiting(True)), step=8)
+    run.once(0, "overdue", lambda: set_waiting(False))
+    run.play(30_000)
+    assert [one.fields["ranks"] for one in run.events("overdue")] == [[], [1]]

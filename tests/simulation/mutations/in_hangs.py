@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import schedules
 
+from lighthouse.core.failure_detector import FailureDetector
 from mutations.registry import mutation
 from torchft_plus.manager.agent import thread_watch
 from torchft_plus.manager.agent.agent import RankAgent
@@ -32,6 +33,13 @@ def any_rank_readmits_its_group(m: pytest.MonkeyPatch) -> None:
 )
 def blocked_rank_counts_as_waiting(m: pytest.MonkeyPatch) -> None:
     m.setattr(thread_watch, "NOT_WAITING", {})
+
+
+@mutation(
+    "L6: an eviction outlasts the Lighthouse", schedule=schedules.the_lighthouse_restarts_after_an_eviction
+)
+def restart_readmits_a_hung_group(m: pytest.MonkeyPatch) -> None:
+    m.setattr(FailureDetector, "on_first_hello", lambda self, peer: None)
 
 
 @mutation("M20: a stall is reported, so that the watchdog can end it", schedule=schedules.all_groups_hang)

@@ -25,13 +25,18 @@ class StallWatch:
         self._still = Stopwatch()
         self._paused_ms = 0
         """How long the group's own ranks had made no progress at the last sample."""
-        self._overdue: tuple[Marks, int] | None = None
-        """From ``overdue`` until ``resumed``: the ranks' marks, and when the stall began."""
+        self._overdue: tuple[Marks, int, bool] | None = None
+        """From ``overdue`` until ``resumed``: the ranks' marks, when the stall began, and whether it was only a wait."""
 
     @property
     def is_stuck(self) -> bool:
         """True if the group is overdue because of its own ranks."""
         return self._overdue is not None and bool(self._attendance.ranks.working())
+
+    def step_posted(self, now_ms: int) -> None:
+        """Start counting steps without waiting for a sample, since a fast loop takes many between two samples."""
+        if self._replica.in_sync:
+            self._limit.begin(self._replica.head.step, now_ms)
 
     def look(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
         """Take a sample. Call once per heartbeat interval."""
@@ -49,12 +54,13 @@ class StallWatch:
         limit_ms = self._limit.limit_ms(timeouts)
         self._attendance.limit_ms = limit_ms if replica.in_sync and self._evicts_early() else 0
         if self._overdue is not None:
-            marks, since_ms = self._overdue
-            if excused or ranks.all_moved(marks):
+            marks, since_ms, waited = self._overdue
+            # A wait ends with any progress. A stuck rank that it has hidden is then reported in its turn.
+            if excused or (ranks.marks() != marks if waited else ranks.all_moved(marks)):
                 self._overdue = None
                 self._out.emit("resumed", step=replica.head.step, seconds=(now_ms - since_ms) / 1000)
         elif still_ms >= limit_ms:
-            self._overdue = (ranks.marks(), now_ms - still_ms)
+            self._overdue = (ranks.marks(), now_ms - still_ms, not ranks.working())
             self._report(progress, limit_ms)
 
     def _report(self, progress: Progress, limit_ms: int) -> None:

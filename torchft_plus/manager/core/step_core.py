@@ -324,6 +324,7 @@ class StepCore:
         """Handle a rank's report that it has posted everything for this attempt."""
         if self._voting.is_current(report.attempt):
             self._voting.attempt.posted[rank] = report
+            self._stalls.step_posted(now_ms)
         return self._advance(now_ms)
 
     def rank_waiting(self, rank: int, report: pb.RankWaiting, now_ms: int) -> list[Effect]:

@@ -33,6 +33,10 @@ class StepLimit:
         self._step_ms: deque[int] = deque(maxlen=RECENT_SAMPLES)
         self._start_up_pause_ms = self._pause_ms = 0
 
+    def begin(self, step: int, now_ms: int) -> None:
+        """Count the steps after ``step``, unless steps are being counted already."""
+        self._last = self._last or (step, now_ms)
+
     def sample(self, step: int | None, now_ms: int) -> None:
         """Record the last committed step, or None if the group is not in sync."""
         if step is None or self._last is None or step < self._last[0]:
