@@ -40,7 +40,7 @@ class LighthouseProbe:
         self._heard: tuple[float, frozenset[str]] = (float("-inf"), frozenset())
         """When the members were last asked for, and the incarnations whose heartbeats were arriving."""
         self._failed_s: tuple[float, float] | None = None
-        """When the first and the last of the calls began that have failed in a row."""
+        """When the first and the last of the calls began that have gone unanswered in a row."""
         self._closing = threading.Event()
         threading.Thread(target=self._run, name="lighthouse-probe", daemon=True).start()
 
@@ -51,7 +51,7 @@ class LighthouseProbe:
 
     @property
     def is_frozen(self) -> bool:
-        """Whether all calls have failed for ``patience_s``."""
+        """Whether no call has been answered for ``patience_s``."""
         failed_s = self._failed_s
         return (
             failed_s is not None and failed_s[1] - max(failed_s[0], self.excused_until_s) >= self.patience_s
@@ -72,8 +72,10 @@ class LighthouseProbe:
             reply = fetch_status(
                 address, job_id, timeout_s=self.patience_s / 2, security=self._security, wait=False
             )
-        except (LighthouseUnreachable, LighthouseRefused, ValueError):
-            self._failed_s = (began_s if self._failed_s is None else self._failed_s[0], began_s)
+        except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
+            first_s = began_s if self._failed_s is None else self._failed_s[0]
+            # A Lighthouse that refuses the call, for example because a certificate has expired, is not frozen.
+            self._failed_s = (first_s, began_s) if isinstance(error, LighthouseUnreachable) else None
             self._heard = (float("-inf"), frozenset())
             return
         self._failed_s, self.excused_until_s = None, 0.0

@@ -561,9 +561,9 @@ class Supervisor:
             self._stacks.before_kill([hung.replica_id], f"{hung.replica_id} is killed", now_s)
             self._decide(hung, now_s)
 
-    def _on_standstill(self, warning: str, groups: list[str], now_s: float) -> None:
+    def _on_standstill(self, warning: str, groups: list[str], reason: str, now_s: float) -> None:
         self._observer.say(f"WARNING: {warning}")
-        self._stacks.before_kill(groups, "no group makes progress", now_s)
+        self._stacks.before_kill(groups, reason, now_s)
 
     def _on_exit(self, incarnation: Incarnation, exit_: pb.RankExit, alone: bool, now_s: float) -> None:
         status, host = exit_.status, incarnation.hosts[exit_.rank // self._run.launch.ranks_per_host]

@@ -5,7 +5,7 @@ It gathers what the events, the Lighthouse and the hosts know about each running
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from lighthouse.history.progress import ReplicaProgress
@@ -19,6 +19,7 @@ from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.groups import ACTIVE, SupervisedGroup
 from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Overrun, Vitals
 from torchft_plus.launch.policy.interface import Hung
+from torchft_plus.launch.policy.scaling import names_of
 from torchft_plus.pb import host_pb2 as pb
 
 LOOK_S, LONGEST_LOOK_S = 0.1, 1.0
@@ -27,6 +28,8 @@ MEASURE_S = 1.0
 MOVED_BYTES = 16 << 10
 """Less than this between two measurements is not progress. Heartbeats and logs of a hung rank stay far below it."""
 _LONGEST_QUIET_S = 10.0
+START_TIMEOUTS = 5
+"""A group without a Manager is reported after this many ``timeout_ms`` without progress."""
 
 
 def hang_limits(run: RunFile) -> HangLimits:
@@ -52,6 +55,10 @@ class _Watched:
     """The hosts' last answer, or None until the first of a series has arrived."""
     moves: int = 0
     """The number of measurements that showed progress."""
+    is_starting: bool = False
+    """Whether it had no Manager at the last look."""
+    was_reported: bool = False
+    """Whether the warning about its start has been given."""
 
 
 class Watchdog:
@@ -65,7 +72,8 @@ class Watchdog:
         fleet: their hosts.
         probe: asks the Lighthouse whose heartbeats it gets.
         finish: knows the groups that are past their last step.
-        warn: called once in each standstill of the whole run, with a message, the groups that hold the state and the time.
+        warn: called once for each standstill of the whole run or of a start, with a message, the groups to explain, the
+            reason for their stacks and the time.
     """
 
     def __init__(
@@ -77,7 +85,7 @@ class Watchdog:
         fleet: Fleet,
         probe: LighthouseProbe,
         finish: FinishWatch,
-        warn: Callable[[str, list[str], float], None],
+        warn: Callable[[str, list[str], str, float], None],
     ) -> None:
         self._history, self._policy, self._incarnations, self._fleet = history, policy, incarnations, fleet
         self._probe, self._finish, self._warn = probe, finish, warn
@@ -85,6 +93,9 @@ class Watchdog:
         self._clocks = HangClocks(self._limits)
         self._quiet_s = min(run.fault_tolerance.timeout_ms / 2000, _LONGEST_QUIET_S)
         """After this time without a sign, the Lighthouse is asked about a group."""
+        self._start_ms = START_TIMEOUTS * run.fault_tolerance.timeout_ms
+        self._start_signs = 0
+        """Counts the progress of all groups without a Manager. One may prepare data for which the others wait."""
         self._watched: dict[str, _Watched] = {}
         self._looked_s = 0.0
         self._has_warned = False
@@ -108,6 +119,7 @@ class Watchdog:
         is_over = self._policy.is_ending or any(map(self._finish.is_at_end, running.values()))
         overruns = self._clocks.look(vitals, is_over, int(1000 * now_s))
         self._watch_standstill(now_s)
+        self._watch_starts(running, now_s)
         return [self._condemn(running[one.incarnation], one) for one in overruns]
 
     def _vitals(
@@ -118,12 +130,17 @@ class Watchdog:
             watched.signs, watched.signed_s = pulse.signs, now_s
             watched.measured_s, watched.moved_bytes = 0.0, None
         is_at_end = self._finish.is_at_end(one)
+        moves, was_starting = watched.moves, watched.is_starting
         if now_s - watched.signed_s >= MEASURE_S and (is_at_end or self._clocks.runs(one.id)):
             self._measure(one, watched, now_s)
         vitals = Vitals(pulse.signs + watched.moves, holds_state=group.trains, failures=group.failures)
-        if replica.logged_incarnation != one.id:
-            # The program has created a Manager before. The first time, it may have data to prepare.
-            return replace(vitals, is_suspect=group.has_trained)
+        watched.is_starting = replica.logged_incarnation != one.id
+        if was_starting and not group.has_trained:
+            self._start_signs += watched.moves - moves + (not watched.is_starting)
+        if watched.is_starting and group.has_trained:
+            return replace(vitals, is_suspect=True)
+        if watched.is_starting:  # The first time, the program may have data to prepare.
+            return replace(vitals, signs=self._start_signs, is_working=self._has_no_manager(one.replica_id))
         pulse.is_unheard = not replica.exited and self._probe.has_missed(
             one.id, watched.signed_s + self._quiet_s
         )
@@ -139,6 +156,12 @@ class Watchdog:
             is_out=is_out,
             is_working=(pulse.is_busy or pulse.is_in_phase) and not is_stopped and (is_out or not is_at_end),
         )
+
+    def _has_no_manager(self, replica_id: str) -> bool:
+        """Return whether a group's lack of events proves that. A script may give its Managers other names."""
+        progress = self._history.progress
+        is_named = any(one.logged_incarnation for one in progress.replicas.values())
+        return replica_id not in progress.members and (is_named or not progress.quorum_id)
 
     def _measure(self, one: Incarnation, watched: _Watched, now_s: float) -> None:
         """Compare the hosts' last answers with those before, and ask again."""
@@ -164,16 +187,35 @@ class Watchdog:
                 f"No group that holds the state is making progress after step {self._history.record.step}. {plan}"
                 " Wrap a long pause in manager.busy().",
                 [name for name, group in self._policy.groups.items() if group.trains],
+                "no group makes progress",
                 now_s,
             )
         self._has_warned = is_due
 
+    def _watch_starts(self, running: Mapping[str, Incarnation], now_s: float) -> None:
+        late: list[str] = []
+        for name, one in self._watched.items():
+            if one.is_starting and not one.was_reported and self._clocks.still_ms(name) >= self._start_ms:
+                one.was_reported = True
+                late.append(running[name].replica_id)
+        if late:
+            plan = " If that lasts, the watchdog restarts the program (launch.hang_timeout_s)."
+            self._warn(
+                f"No Manager in {names_of([self._policy.groups[name] for name in late])}, and no data was read or"
+                f" written for {self._start_ms / 1000:g} s.{plan * bool(self._limits.hang_ms)}",
+                late,
+                "the start makes no progress",
+                now_s,
+            )
+
     def _condemn(self, one: Incarnation, overrun: Overrun) -> Hung:
-        seconds = f"{overrun.limit_ms / 1000:g} s"
+        seconds, busy = f"{overrun.limit_ms / 1000:g} s", " plus busy_timeout_ms" * overrun.was_working
+        is_starting = self._watched[one.id].is_starting
+        what = "has created no Manager, and has" if is_starting else "has"
         reason = (
-            f"it has been out of the quorum without progress for {seconds} (launch.evicted_timeout_s)"
+            f"it has been out of the quorum without progress for {seconds} (launch.evicted_timeout_s{busy})"
             if overrun.is_evicted
-            else f"it has made no progress for {seconds} (launch.hang_timeout_s)"
+            else f"it {what} made no progress for {seconds} (launch.hang_timeout_s{busy})"
         )
-        ranks = self._history.progress.replicas[one.replica_id].pulse.stuck_ranks
+        ranks = () if is_starting else self._history.progress.replicas[one.replica_id].pulse.stuck_ranks
         return Hung(one.replica_id, reason, min(ranks, default=0), one.injected)

@@ -1,6 +1,6 @@
 """A trainer without torch that commits five steps, logs what a Manager would, and then runs the test's code.
 
-``AFTER`` is Python code for the time after the last step, and ``STEP`` for the time after each one. Both see the names of
+``BEFORE`` is Python code for the time before the Manager, ``STEP`` follows each step, and ``AFTER`` the last. All see the names of
 this module. ``SEEN`` is the launcher's folder of events, if that is not this rank's.
 """
 
@@ -49,6 +49,7 @@ def die() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+exec(os.environ.get("BEFORE", ""))
 emit("start", pid=os.getpid(), incarnation=os.environ["TORCHFT_PLUS_INCARNATION"], group_rank=RANK)
 LIFE = len(seen(f"replica_{GROUP}.{RANK}", "start"))
 for step in range(1, STEPS + 1):

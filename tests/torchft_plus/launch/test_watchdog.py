@@ -6,14 +6,19 @@ import os
 import signal
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
-from launching import eventually, scripted
+from launching import Launched, eventually, scripted
 from policy_driver import A, B, Policy, gone, start
 
+from lighthouse.calls import LighthouseRefused, LighthouseUnreachable
+from lighthouse.common.security import Security
+from lighthouse.common.timeouts import Timeouts
 from lighthouse.history.event import Event
 from lighthouse.history.pulse import Pulse
 from torchft_plus.config import RunFile
+from torchft_plus.launch import lighthouse_probe
 from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Vitals
 from torchft_plus.launch.policy.interface import Emit, Hung, Kill
 from torchft_plus.launch.watchdog import hang_limits
@@ -138,6 +143,42 @@ def test_if_all_groups_hang_the_launcher_warns_and_restarts_them_at_the_longer_l
     assert status == 0 and [one["cause"] for one in run.events("killing")] == ["hung", "hung"], output
     assert "WARNING: No group that holds the state is making progress after step 2" in output
     assert "0 of 2 groups training" in output and output.count("(launch.hang_timeout_s)") >= 2
+
+
+def before_the_manager(tmp_path: Path, code: str) -> Launched:
+    """Launch two groups that run ``code`` before they log their start. Their limit without progress is 7 s."""
+    limits = "timeout_ms = 1000\nbusy_timeout_ms = 1000"
+    return scripted(tmp_path, "hang_timeout_s = 6", fault_tolerance=limits, BEFORE=code)
+
+
+@pytest.mark.slow
+def test_a_hang_before_the_first_manager_is_reported_and_restarted(tmp_path: Path) -> None:
+    run = before_the_manager(tmp_path, "if GROUP == 1 and not seen('launcher', 'killing'): time.sleep(50)")
+    status, output = run.finish()
+    assert status == 0 and "WARNING: No Manager in replica_1, and no data was read" in output, output
+    assert "the start makes no progress: " in output and run.events("stacks")[0]["replica_id"] == "replica_1"
+    assert "replica_1 is killed: it has created no Manager, and has made no progress for 7 s" in output
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_group_may_wait_while_another_prepares_data(tmp_path: Path) -> None:
+    prepare = f"{WRITE}; {WRITE}; Path('ready').touch()"
+    run = before_the_manager(tmp_path, f"if GROUP == 0: {prepare}\nwait(Path('ready').exists)")
+    status, output = run.finish()
+    assert status == 0 and not run.events("killing") and "WARNING" not in output, output
+
+
+def test_a_lighthouse_that_refuses_the_launcher_is_not_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
+    def is_frozen_after(error: Exception) -> bool:
+        monkeypatch.setattr(lighthouse_probe, "fetch_status", Mock(side_effect=error))
+        probe = lighthouse_probe.LighthouseProbe(lambda: "", "job", Security(), Timeouts())
+        probe.close()
+        for second in range(60):
+            probe._call("unused", False, second)
+        return probe.is_frozen
+
+    assert is_frozen_after(LighthouseUnreachable()) and not is_frozen_after(LighthouseRefused())
 
 
 @pytest.mark.slow

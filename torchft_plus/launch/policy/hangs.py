@@ -39,7 +39,7 @@ class Vitals:
     is_out: bool = False
     """Whether it is in no quorum."""
     is_working: bool = False
-    """Whether it is in a ``busy`` or ``phase`` block, and its processes are not stopped."""
+    """Whether it is starting for the first time, or is in a ``busy`` or ``phase`` block and not stopped."""
     holds_state: bool = False
     failures: int = 0
 
@@ -52,6 +52,8 @@ class Overrun:
     limit_ms: int
     is_evicted: bool
     """Whether that was the short limit."""
+    was_working: bool
+    """Whether ``limit_ms`` includes ``HangLimits.busy_ms``."""
 
 
 @dataclass(slots=True)
@@ -96,9 +98,9 @@ class HangClocks:
                 (clock.out_ms, self._limits.evicted_ms, True),
                 (clock.still_ms, self._limits.hang_ms, False),
             ):
-                limit_ms = doubled(limit_ms, one.failures)
-                if limit_ms and spent_ms >= limit_ms + one.is_working * self._limits.busy_ms:
-                    overruns.append(Overrun(name, limit_ms, is_evicted))
+                limit_ms, extra_ms = doubled(limit_ms, one.failures), one.is_working * self._limits.busy_ms
+                if limit_ms and spent_ms >= limit_ms + extra_ms:
+                    overruns.append(Overrun(name, limit_ms + extra_ms, is_evicted, bool(extra_ms)))
                     break
         still_ms = (
             self._clocks[name].still_ms - one.is_working * self._limits.busy_ms if name in self._clocks else 0
@@ -111,3 +113,7 @@ class HangClocks:
     def runs(self, incarnation: str) -> bool:
         """Return whether an incarnation's time was running at the last look."""
         return incarnation in self._clocks
+
+    def still_ms(self, incarnation: str) -> int:
+        """Return an incarnation's time without progress, or 0 if its time is not running."""
+        return self._clocks[incarnation].still_ms if incarnation in self._clocks else 0
