@@ -42,7 +42,7 @@ def test_a_hang_is_named_and_repaired_and_the_output_is_right(job):
 
 
 @pytest.mark.long
-@pytest.mark.front_ends("plain", ranks=(2,))
+@pytest.mark.front_ends("plain", "diloco", "trainer", "accelerate", "lightning", ranks=(2,))
 def test_a_hang_in_the_other_front_ends(job):
     check_hang(job, "forward", job.ranks - 1)
 

@@ -55,6 +55,10 @@ class HangRun:
         self._process.wait()
         print(self._output.read_text()[-12_000:])
 
+    @property
+    def status(self) -> int | None:
+        return self._process.returncode
+
     def events(self, log: str, kind: str, since_s: float = 0.0) -> list[dict[str, Any]]:
         path = self.folder / "events" / f"{log}.jsonl"
         events = map(json.loads, path.read_text().split("\n")[:-1] if path.exists() else [])
@@ -105,8 +109,12 @@ class HangRun:
     def finish(self) -> dict[str, Any]:
         """Stop the run, compare its result with that of torch alone, and return its summary."""
         self._process.send_signal(signal.SIGINT)
+        return self.wait()
+
+    def wait(self, group: str = GROUPS[0]) -> dict[str, Any]:
+        """Wait for the run's end, compare a group's result with that of torch alone, and return the summary."""
         self._process.wait(_DEADLINE_S)
-        (steps, first), (_, second) = (torch.load(self.folder / f"replica_0.{rank}.pt") for rank in (0, 1))
+        (steps, first), (_, second) = (torch.load(self.folder / f"{group}.{rank}.pt") for rank in (0, 1))
         result = [torch.cat(pair) for pair in zip(first, second, strict=True)] if self._is_sharded else first
         torch.testing.assert_close(result, hanging_trainer.by_torch_alone(steps), rtol=0, atol=1e-10)
         summary = json.loads((self.folder / "summary.json").read_text())

@@ -1,7 +1,8 @@
 """A script with a constant batch that hangs on request, and the same training by torch alone.
 
 The file "hang-PLACE-RANK" in the run folder makes the first such rank that reaches PLACE hang in ``hang_in_PLACE``.
-TRAINER_FSDP=1 shards the model, and TRAINER_DEVICE=cuda needs the fake CUDA.
+TRAINER_FSDP=1 shards the model, and TRAINER_DEVICE=cuda needs the fake CUDA. TRAINER_STEPS ends the loop.
+TRAINER_COMPUTE_S and TRAINER_PAUSE_S are expressions of ``group`` and ``step``: the time in a step, and the time after it.
 """
 
 from __future__ import annotations
@@ -97,12 +98,16 @@ def main() -> None:
             return
         globals()[f"hang_in_{place}"](*arguments)
 
+    def sleep(variable: str, default: str) -> None:
+        names = {"group": int(os.environ["REPLICA_ID"] == "replica_1"), "step": manager.current_step()}
+        time.sleep(eval(os.environ.get(variable, default), names))
+
     def load(shard: int, position: int) -> torch.Tensor:
         reach("loader")
         return rows_of(shard, position).chunk(ranks)[rank].to(device)
 
     def backward(rows: torch.Tensor, count: float) -> torch.Tensor:
-        time.sleep(float(os.environ.get("TRAINER_COMPUTE_S", "0.05")))
+        sleep("TRAINER_COMPUTE_S", "0.05")
         reach("collective", unused)
         (loss := summed_loss(model, rows) / count).backward()
         return loss
@@ -145,13 +150,14 @@ def main() -> None:
     )
     sys.addaudithook(on_open)
     try:
-        while True:
+        while manager.current_step() < float(os.environ.get("TRAINER_STEPS", "inf")):
             plan = manager.start_step()
             optimizer.zero_grad()
             if batch.run(plan).applied:
                 manager.record_or_step([optimizer], in_optimizer)
                 if manager.current_step() % SAVE_EVERY == 0:
                     manager.save_checkpoint(folder / "checkpoints", keep=2)
+                sleep("TRAINER_PAUSE_S", "0")
     finally:
         shards = [
             (one.to_local() if isinstance(one, DTensor) else one).detach().cpu() for one in model.parameters()
