@@ -56,7 +56,7 @@ def main() -> None:
     if os.environ["WORLD_SIZE"] != "1":
         dist.init_process_group("gloo")
     model, optimizer = build(noisy=setting("noisy"))
-    manager = ft.Manager(ft.ProcessGroupGloo(), digest_every=1)
+    manager = ft.Manager(ft.ProcessGroupGloo(), digest_every=1, exact_sums=bool(setting("exact")))
     manager.state.register_module("model", model)
     manager.state.register_optimizer("optimizer", optimizer)
     if how := os.environ.get("TRAINER_WRONG"):
@@ -69,7 +69,8 @@ def main() -> None:
 
     def noting_load(shard: int, position: int) -> torch.Tensor:
         read.append((shard, position))
-        return load(shard, position)
+        is_spoiled = shard == 2 and (every := setting("nan_every")) and position % every == every - 1
+        return torch.full((1, 6), torch.nan, dtype=torch.float64) if is_spoiled else load(shard, position)
 
     def backward(rows: torch.Tensor, tokens: float) -> torch.Tensor:
         time.sleep(setting("micro_batch_ms", 3) / 1000)
@@ -92,7 +93,7 @@ def main() -> None:
         **setting("options", {}),
     )
     try:
-        while True:
+        while manager.current_step() < (setting("steps") or 2**62):
             plan = manager.start_step()
             optimizer.zero_grad()
             read.clear()

@@ -92,6 +92,25 @@ def test_kills_and_returns_change_nothing(
     assert_as_without_failures(cluster, ranks)
 
 
+@LONG
+def test_with_exact_sums_kills_change_no_bit_even_with_dropout_and_a_loss_that_is_not_finite(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster, settings = prepared(make_cluster, 3, noisy=1), {"exact": 1, "nan_every": 5}
+    bring_in(cluster, "abc", **settings)
+    for victim in "ab":
+        cluster.kill(victim)
+        bring_in(cluster, victim, **settings)
+    end(cluster, list("abc"))
+    steps, parameters = torch.load(cluster.folder / "c.0.pt")
+    skipped = [step for step, one in sorted(committed(cluster).items()) if one["skipped"]]
+    assert skipped == list(range(5, max(committed(cluster)) + 1, 5)) and cluster.events("c", "top_up")
+    alone = prepared(make_cluster, 1, noisy=1)
+    alone.start("z", 1, steps=steps, **settings)
+    assert alone.wait("z") == 0
+    assert torch.equal(torch.load(alone.folder / "z.0.pt")[1], parameters)
+
+
 def until_shares(cluster: Cluster, **shares: int) -> None:
     def has(group: str) -> bool:
         return [one.get("units") for one in cluster.events(group, "commit")[-1:]] == [shares[group]]

@@ -28,6 +28,7 @@ def test_the_limits_in_the_settings_reach_the_core(monkeypatch: pytest.MonkeyPat
         "build_timeout_ms": 7_002,
         "max_nonfinite_steps": 73,
         "early_eviction": "never",
+        "exact_sums": True,
     }
     _give_settings(monkeypatch, **limits)
     run = Scripted(timeouts=SHORT)

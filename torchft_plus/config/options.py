@@ -46,6 +46,8 @@ class Options(OldOptions):
     """The format of gradients on the wire. "none" sends them in their own dtype."""
     reduce_after_backward: Literal["auto", "always", "never"] = "auto"
     """Whether to send gradients only after the backward pass. "auto": if the communicator would share GPU queues."""
+    exact_sums: bool = False
+    """Sum the gradients of a constant batch in fixed point, so that the result does not depend on who computes what."""
     max_nonfinite_steps: int = number(DEFAULT_NONFINITE_STEPS, 1)
     """A group exits after this many consecutive steps with infinite or NaN gradients. If all groups do, the run ends."""
 

@@ -14,13 +14,16 @@ from torchft_plus.config.batch import ShardOptions
 from torchft_plus.config.strict_table import load_table
 from torchft_plus.data.fingerprint import probe
 from torchft_plus.data.policy import batch_policy
+from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.data.shard_opener import ShardOpener
-from torchft_plus.data.step import LEAST_WEIGHT, Rounds
+from torchft_plus.data.step import Rounds
 from torchft_plus.manager.manager import Manager
+from torchft_plus.manager.training.exact_step import LEAST_WEIGHT, ExactStep
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.model_buffers import persistent_buffers
 from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.reduce.turn_sums import TurnBuffers
 
 logger = logging.getLogger(__name__)
 
@@ -102,9 +105,13 @@ class ConstantBatch(Generic[B]):
                     parameters, check_finite=True, buffers=buffers, module=model, **manager.wire_options()
                 )
             )
-        for reducer in manager.attached:
-            if isinstance(reducer, GradientReducer):
-                reducer.ranks_are_summed = not per_rank
+        reducers = [one for one in manager.attached if isinstance(one, GradientReducer)]
+        for reducer in reducers:
+            reducer.ranks_are_summed = not per_rank
+        self._buffers = TurnBuffers(reducers, first_buffers=True)
+        """Only used with ``exact_sums``."""
+        self._seed_rank = manager.ranks.rank if per_rank else 0
+        """Ranks that may hold parts of one model must draw the same numbers."""
         ranks = manager._runtime.settings.group_world_size  # pyright: ignore[reportPrivateUsage]
         # Scalars are summed over the ranks of a group, while their weights are averaged.
         self._loss_share = 1 / ranks if per_rank else 1.0
@@ -139,12 +146,21 @@ class ConstantBatch(Generic[B]):
         if self._audited and not plan.catching_up and plan.step % self._policy.audit_every == 0:
             self._audit(plan.step)
         committed, positions = self._manager.positions, dict[str, int]()
+        exact = self._manager._loop.exact  # pyright: ignore[reportPrivateUsage]
+        self._buffers.step_begins()
 
         def finish() -> StepOutcome:
             coming = [shard for shard in self._step.coming if str(shard) not in positions]
             self._step.opened(self._opener.advance(coming, committed))
             own = {"loss": self._loss_sum / (self._tokens or 1), "loss_sum": self._loss_sum}
-            return self._manager.finish_step({**scalars(positions), **own}, positions)
+            ends = positions
+            if exact is not None:
+                self._buffers.vote_begins()
+            if exact is not None and positions:
+                # A step that is skipped must advance all shards, also those of a group that has died in it.
+                names = map(str, range(self._policy.shards))
+                ends = {name: committed.get(name, 0) + self._stride for name in names}
+            return self._manager.finish_step({**scalars(positions), **own}, ends)
 
         self._opener.advance(self._step.coming, committed)
         for shards in (rounds := Rounds(plan.shards, finish)):
@@ -153,7 +169,10 @@ class ConstantBatch(Generic[B]):
                 self._opener.wait()
             if starts:
                 with self._step.computing():
-                    self._accumulate([self._load(shard, start) for shard, start in starts.items()])
+                    if exact is None:
+                        self._accumulate([self._load(shard, start) for shard, start in starts.items()])
+                    else:
+                        self._accumulate_exactly(exact, starts)
             positions |= {str(shard): start + self._stride for shard, start in starts.items()}
         assert rounds.outcome is not None
         return rounds.outcome
@@ -170,6 +189,24 @@ class ConstantBatch(Generic[B]):
             losses.append(self._backward(batch, tokens or 1.0).detach().sum())
         self._tokens = tokens
         self._loss_sum += float(torch.stack(losses).sum()) * tokens * self._loss_share
+
+    def _accumulate_exactly(self, exact: ExactStep, starts: Mapping[int, int]) -> None:
+        """Compute each shard's micro-batch as if it were this group's only one, and add its gradient to the exact sums."""
+        self._opener.join()  # A loader that opens may draw from the generators that are seeded here.
+        for shard, start in starts.items():
+            with generators_kept():
+                seed_all(seed_of(shard, start, self._seed_rank))
+                batch = self._load(shard, start)
+                tokens = float(self._count([batch]))
+                self._buffers.turn_begins()
+                self._step.micro_batch_begins(tokens or LEAST_WEIGHT, last=False)
+                seed_all(seed_of(shard, start, self._seed_rank, "backward"))  # The first load may draw more.
+                loss = self._backward(batch, tokens or 1.0).detach().sum()
+            self._buffers.turn_ended(shard)
+            exact.add_turn(tokens or LEAST_WEIGHT, tokens or LEAST_WEIGHT)
+            loss_sum = float(loss) * tokens * self._loss_share
+            exact.numbers.setdefault("loss_sum", []).append(loss_sum)
+            self._tokens, self._loss_sum = self._tokens + tokens, self._loss_sum + loss_sum
 
     def _audit(self, step: int) -> None:
         self._opener.wait()  # A loader that opens may draw from the random generator that the audit has seeded.

@@ -54,14 +54,18 @@ class ShardOpener:
             self._thread.start()
         return sorted(self._ready)
 
+    def join(self) -> None:
+        """Wait for the helper thread, and leave its results to the next ``advance``."""
+        if self._thread is not None:
+            self._thread.join()
+
     def wait(self) -> None:
         """Wait for the helper thread. As with a read on the training thread, hang detection limits the wait.
 
         Raises:
             Exception: Whatever ``open_shard`` has raised.
         """
-        if self._thread is not None:
-            self._thread.join()
+        self.join()
         self._thread, self.running = None, {}
         if self._failure is not None:
             raise self._failure

@@ -13,12 +13,10 @@ from torchft_plus.data.fingerprint import fingerprint
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.manager import Manager
+from torchft_plus.manager.training.exact_step import LEAST_WEIGHT
 from torchft_plus.manager.training.outcome import StepOutcome, UnsupportedLoopError
 from torchft_plus.manager.training.shard_step import TurnCalls
 from torchft_plus.reduce.turn_sums import TurnSums
-
-LEAST_WEIGHT = 2.0**-40
-"""Weight of batches that have no tokens. With weight 0 their positions would never advance."""
 
 
 class Rounds:
@@ -194,6 +192,10 @@ class Step:
                 self._check_batch()
             if shard is not None:
                 sums.turn_ended(shard)
+                if exact := turns.calls.exact:
+                    exact.add_turn(sums.unit, self._weight or LEAST_WEIGHT)
+                    # Every turn counts from 0, so that no rounding depends on the turns before it.
+                    exact.numbers, self._weight = self._added, 0.0
             elif turns.calls.audit_is_due:
                 turns.calls.audited(fingerprint(sums.gradients(), turns.calls.audit_has_tolerance))
 

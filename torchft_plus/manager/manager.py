@@ -34,6 +34,7 @@ from torchft_plus.manager.job.steps import iterate_steps
 from torchft_plus.manager.memory_table import memory_table
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
+from torchft_plus.manager.training.exact_step import ExactStep
 from torchft_plus.manager.training.generators import GlobalGenerators
 from torchft_plus.manager.training.outcome import Left, ManagerError, RegistrationError, StepOutcome, StepPlan
 from torchft_plus.manager.training.pace import Pace
@@ -116,6 +117,8 @@ class Manager:
             self._runtime.agent,
             self._runtime.healing,
         )
+        if settings.exact_sums:
+            self._loop.exact = ExactStep(self.attached, settings.group_world_size)
         self.events = self._runtime.events
         """This rank's event log."""
         self._data = StepData(self.events)
@@ -157,6 +160,7 @@ class Manager:
             bucket_bytes=max(1, round(size_mb * MEBIBYTE)),
             codec=codec,
             after_backward=settings.reduce_after_backward,
+            exact=settings.exact_sums,
         )
 
     @contextmanager

@@ -11,26 +11,17 @@ int8; torchft's fp8 has the same size and a larger error.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import torch
 
-from torchft_plus.communicators.base import Communicator, Operation
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.operation import PostedOperation
-from torchft_plus.device.threads import become_helper, wait_for_stream
+from torchft_plus.communicators.base import Communicator
+from torchft_plus.device.threads import wait_for_stream
 from torchft_plus.reduce.codec import Codec
-
-logger = logging.getLogger(__name__)
+from torchft_plus.reduce.two_stages import TwoStages
 
 _ALIGNMENT = 8
 _EXACT_BYTES = 4
-
-_worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compressed-reduction")
-"""Runs the computation after each stage, in the order in which the stages end. Shut down at process exit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +56,7 @@ class Parts:
         return slice(start, min(start + self.exact_part, self.exact))
 
 
-class CompressedReduction:
+class CompressedReduction(TwoStages):
     """An ``Operation`` that sums float32 values over the members of a communicator, in place.
 
     Numbers that must not be rounded (counts, flags) follow the values, and are sent as float32. They are called exact.
@@ -89,14 +80,13 @@ class CompressedReduction:
         last: bool,
         keep_error: bool = False,
     ) -> None:
-        self._communicator = communicator
+        super().__init__(communicator, "a compressed reduction", flat)
         self._codec = codec
         elements = flat.numel() - exact
         self._values, self._exact = flat[:elements], flat[elements:]
         self._parts = Parts(elements, exact, communicator.spec.world_size, codec.block)
         self._payload_bytes = _aligned(codec.payload_bytes(self._parts.part))
         self._row_bytes = self._payload_bytes + _aligned(_EXACT_BYTES * self._parts.exact_part)
-        self._operation = PostedOperation(flat)
         self._error: torch.Tensor | None = None
         sent = self._encode_all(keep_error)
         received = torch.empty_like(sent)
@@ -108,21 +98,6 @@ class CompressedReduction:
     def rounding_error(self) -> torch.Tensor | None:
         """The encoding error of the input, plus that of the sum of this member's part. Complete only after success."""
         return self._error
-
-    # --- Operation -----------------------------------------------------------------------------------------------------
-
-    def poll(self) -> bool:
-        """Return whether the operation has ended. Never blocks."""
-        return self._operation.poll()
-
-    @property
-    def error(self) -> CommunicatorError | None:
-        """The failure, or None while the operation runs and after success."""
-        return self._operation.error
-
-    def add_done_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once, on any thread, when the operation ends; immediately if it has already ended."""
-        self._operation.add_done_callback(callback)
 
     # --- the stages ----------------------------------------------------------------------------------------------------
 
@@ -174,31 +149,6 @@ class CompressedReduction:
             exact.copy_(self._exact_in(row, exact.numel()))
         wait_for_stream(self._values.device)
         self._operation.finish()
-
-    def _next(self, ended: Operation, stage: Callable[[], None]) -> None:
-        """Hand ``stage`` to the worker. A collective ends on a thread of its library, which must not compute."""
-        if ended.error is not None:
-            self._operation.finish(ended.error)
-            return
-        try:
-            _worker.submit(self._compute, stage)
-        except RuntimeError as error:  # the process is exiting
-            self._fail(error)
-
-    def _compute(self, stage: Callable[[], None]) -> None:
-        try:
-            become_helper("codec")  # Work on that stream depends on nothing that could hang.
-            with torch.no_grad():
-                stage()
-        except Exception as error:
-            # For example, out of memory. Abort, because the peers are waiting for this member.
-            logger.exception("a compressed reduction failed")
-            self._fail(error)
-
-    def _fail(self, error: Exception) -> None:
-        failure = CommunicatorError(f"a compressed reduction failed: {error}")
-        self._communicator.abort(str(failure))
-        self._operation.finish(failure)
 
     # --- rows: what one member sends to another ------------------------------------------------------------------------
 

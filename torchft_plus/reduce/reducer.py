@@ -19,6 +19,7 @@ from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.bucket_order import BucketOrder
 from torchft_plus.reduce.codec import Codec
+from torchft_plus.reduce.exact import ExactBucket
 from torchft_plus.reduce.finite import are_finite, extremes
 from torchft_plus.reduce.late_changes import LateChanges
 from torchft_plus.reduce.layout import (
@@ -51,6 +52,7 @@ class WireOptions(TypedDict):
     bucket_bytes: int
     codec: Codec | None
     after_backward: Literal["auto", "always", "never"]
+    exact: bool
 
 
 @with_old_names
@@ -88,10 +90,12 @@ class GradientReducer:
             backward. Always on with ``module``. Without either, the caller must call ``hold`` if such code may exist.
         after_backward: with "always", hooks only count, and buckets are posted at the end of the backward. "auto" does so
             on a communicator that shares GPU queues with the trainer, where overlapping collectives could deadlock.
+        exact: reduce the sums that ``add_exactly`` has collected, in place of ``.grad``. Their bits do not depend on
+            which replica has added what. Nothing is posted before ``post``.
 
     Raises:
-        ValueError: there is nothing to reduce, a tensor's dtype cannot be reduced, or ``error_feedback`` is set without
-            a codec.
+        ValueError: there is nothing to reduce, a tensor's dtype cannot be reduced, ``error_feedback`` is set without
+            a codec, or ``exact`` with a codec or with local buffers.
     """
 
     def __init__(
@@ -109,7 +113,17 @@ class GradientReducer:
         before_gradient: Callable[[int, torch.Tensor], bool | None] | None = None,
         late_changes: bool = False,
         after_backward: Literal["auto", "always", "never"] = "auto",
+        exact: bool = False,
     ) -> None:
+        if exact and codec is not None:
+            raise ValueError(
+                "exact_sums cannot be combined with a codec, which rounds each group's sum: remove gradient_codec or codec="
+            )
+        if exact and local_buffers:
+            raise ValueError(
+                f"with exact_sums, buffer {local_buffers[0].name} cannot stay local, because it would depend on which group "
+                'computes a batch: wrap with buffers="reduce"'
+            )
         if error_feedback and codec is None:
             raise ValueError(
                 "error_feedback is set without a codec: pass a codec, or leave error_feedback out"
@@ -128,7 +142,7 @@ class GradientReducer:
             plan(entries[: len(trainable)], bucket_bytes, first_bucket_bytes),
             plan(entries[len(trainable) :], bucket_bytes, bucket_bytes),
         )
-        self._codec = codec
+        self._codec, self._exact = codec, exact
         self._error_feedback = error_feedback
         self.check_finite = check_finite
         self._after_backward = after_backward
@@ -203,8 +217,12 @@ class GradientReducer:
         """See ``AttachedReduction``."""
         values_bytes = self._layout.size_bytes
         encoded_bytes = 0 if self._codec is None else self._codec.payload_bytes(values_bytes // 4)
+        exact = [
+            one.size_bytes for one in self._buckets[: self._layout.always] if isinstance(one, ExactBucket)
+        ]
         return {
-            "device, always: buckets": self.staging_bytes,
+            "device, always: buckets": self._buffers.layout.size_bytes if exact else self.staging_bytes,
+            **({"device: exact sums, half of it only within a step": 2 * sum(exact)} if exact else {}),
             "device, always: copies of the model's buffers from before the step": sum(
                 one.nbytes for one in self._buffers.all()
             ),
@@ -217,6 +235,8 @@ class GradientReducer:
     def digest(self) -> str:
         """Return a digest of the layout and the codec, which must be equal on all replicas."""
         both = f"{self._layout.digest} {self._buffers.layout.digest}"
+        if self._exact:
+            both = f"{both} exact"
         if self._codec is not None:
             dtypes = " ".join(map(str, self._dtypes))
             both = f"{both} {self._codec.name} {self._codec.block} {self._error_feedback} {dtypes}"
@@ -232,6 +252,7 @@ class GradientReducer:
         with self._lock:
             if not self._in_step:
                 self._buffers.save()
+                self._drop_exact_sums()
             self._in_step = True
             self._weight = weight
             self._forget_gradients()
@@ -255,7 +276,7 @@ class GradientReducer:
             self._check_late_changes()
             self._readiness.learn()
             self._streams.produced()
-            if _alone(communicator):
+            if self._sends_nothing(communicator):
                 return Posted((), finite=self._is_finite_locally())
             self._launch(len(self._order.buckets))
             if self._buffer_operations is None:
@@ -291,13 +312,15 @@ class GradientReducer:
     def write_back(self, total_weight: float) -> None:
         """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
         self._in_step, self.share = False, 1.0
-        if self._communicator is None or _alone(self._communicator):
+        if self._communicator is None or self._sends_nothing(self._communicator):
             if self.unit is None:
                 self.share = self._weight / total_weight
             else:
                 self.scale_gradients(self.unit / total_weight)
             return
         scale = average_factor(total_weight, self._communicator.spec.world_size, self._scale_exponent)
+        if self._exact:
+            scale = 1 / total_weight
         self._streams.produced()
         # The training stream may have much queued, which the host need not wait for.
         with self._streams.packing([]):
@@ -317,6 +340,10 @@ class GradientReducer:
                 staged.commit()
         unpack(parts, scale)
         self._buffers.write_back(scale if self.sends_buffers is None else 1.0)
+        if self._exact:
+            self._drop_exact_sums()
+            for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
+                buffer.add_(0.0)  # The zeros of other replicas, if there are any, turn -0.0 into 0.0.
 
     @torch.no_grad()
     def discard(self) -> None:
@@ -328,6 +355,7 @@ class GradientReducer:
         if self._in_step:
             self._buffers.restore()
         self._in_step = False
+        self._drop_exact_sums()
         for _, parameter in self._parameters:
             if parameter.grad is not None:
                 parameter.grad.zero_()
@@ -340,7 +368,7 @@ class GradientReducer:
 
     def is_posted(self) -> bool:
         """True if everything of this step has been posted."""
-        if self._communicator is not None and _alone(self._communicator):
+        if self._communicator is not None and self._sends_nothing(self._communicator):
             return True
         return self._order.is_complete() and self._buffer_operations is not None
 
@@ -364,6 +392,13 @@ class GradientReducer:
         present = [local_part(one.grad) for _, one in self._parameters if one.grad is not None]
         if factor != 1:
             scaled_copy(list(zip(present, present, strict=True)), factor)
+
+    @torch.no_grad()
+    def add_exactly(self, factor: float) -> None:
+        """With ``exact``, add ``factor`` times the local gradients to the step's sums, and zero the gradients."""
+        for staged, listed in zip(self._buckets, self._lists, strict=True):
+            assert isinstance(staged, ExactBucket)
+            staged.take(listed.read(), factor)
 
     def watch_gradients(self, before_gradient: Callable[[int, torch.Tensor], bool | None]) -> None:
         """Replace the constructor's ``before_gradient``. Call outside a backward."""
@@ -501,7 +536,7 @@ class GradientReducer:
     def _may_launch(self) -> bool:
         """Return whether there are peers to post to, and it is this reduction's turn."""
         is_next = self._predecessor is None or self._predecessor.is_posted()
-        return is_next and self._hook_failure is None and self._has_peers()
+        return is_next and self._hook_failure is None and self._has_peers() and not self._exact
 
     def _guarded_launch(self, end: int) -> bool:
         try:
@@ -562,7 +597,7 @@ class GradientReducer:
         if (
             not self._layout.sleeping
             or communicator is None
-            or _alone(communicator)
+            or self._sends_nothing(communicator)
             or not self._order.is_complete()
         ):
             return
@@ -603,10 +638,21 @@ class GradientReducer:
 
     def _staged(self, bucket: Bucket) -> StagedBucket:
         device = self._device_of(bucket.slots[0].index)
+        last = bucket is self._layout.buckets[self._layout.always - 1]
+        if self._exact:
+            return ExactBucket(bucket, device, last)
         if self._codec is None:
             return StagedBucket(bucket, device)
-        last = bucket is self._layout.buckets[self._layout.always - 1]
         return CompressedBucket(bucket, device, self._codec, last, self._error_feedback)
+
+    def _sends_nothing(self, communicator: Communicator) -> bool:
+        """Return whether ``.grad`` is the result already. Exact sums take the same path with and without peers."""
+        return _alone(communicator) and not self._exact
+
+    def _drop_exact_sums(self) -> None:
+        for staged in self._buckets if self._exact else ():
+            assert isinstance(staged, ExactBucket)
+            staged.clear()
 
     def _device_of(self, index: int) -> torch.device:
         return local_part(self._parameters[index][1].detach()).device

@@ -18,21 +18,68 @@ _CLEARED = (
 )
 
 
-class TurnSums:
+class TurnBuffers:
+    """Starts every turn from the step's buffers, and keeps those that this group sends.
+
+    Args:
+        reducers: the reducers of all wrapped models.
+        first_buffers: the buffers become those of virtual rank 0, as in torch's DDP. Otherwise they are averaged.
+    """
+
+    def __init__(self, reducers: Sequence[GradientReducer], first_buffers: bool) -> None:
+        self._reducers, self._first_buffers = reducers, first_buffers
+        self._buffers_changed = False
+        self._kept: tuple[int, list[torch.Tensor]] | None = None
+        """The lowest shard that was computed in this step, and the buffers after its turn."""
+
+    def step_begins(self) -> None:
+        """Forget the last step."""
+        self._kept, self._buffers_changed = None, False
+
+    def turn_begins(self) -> None:
+        """Give the buffers the values that they had when the step began."""
+        if self._buffers_changed:
+            self.restore_buffers()
+        self._buffers_changed = True
+
+    def turn_ended(self, shard: int) -> None:
+        """Keep the buffers if they are the ones that this group sends. Call only for a turn that counts."""
+        if self._kept is None or shard < self._kept[0]:
+            self._kept = shard, [one.clone() for one in self._buffers()]
+
+    @torch.no_grad()
+    def vote_begins(self) -> None:
+        """Put the buffers that this group sends in place."""
+        if self._kept is not None:
+            for tensor, kept in zip(self._buffers(), self._kept[1], strict=True):
+                tensor.copy_(kept)
+        for reducer in self._reducers if self._first_buffers else ():
+            reducer.sends_buffers = self._kept is not None and self._kept[0] == 0
+
+    def restore_buffers(self) -> None:
+        """Undo the step's changes to the buffers."""
+        for reducer in self._reducers:
+            reducer.restore_buffers()
+
+    def _buffers(self) -> list[torch.Tensor]:
+        return [one for reducer in self._reducers for one in reducer.kept_buffers()]
+
+
+class TurnSums(TurnBuffers):
     """Keeps the weighted sum of a step's batches in ``.grad``, and starts every turn from the step's buffers.
 
     It takes over the reducers' gradient hooks, so that no backward ends a step.
 
     Args:
-        reducers: the reducers of all wrapped models.
-        first_buffers: the buffers become those of virtual rank 0, as in torch's DDP. Otherwise they are averaged.
+        reducers, first_buffers: see ``TurnBuffers``.
         misuse: the type of the errors about the script's loop.
     """
 
     def __init__(
         self, reducers: Sequence[GradientReducer], first_buffers: bool, misuse: type[Exception]
     ) -> None:
-        self._reducers, self._first_buffers, self._misuse = reducers, first_buffers, misuse
+        super().__init__(reducers, first_buffers)
+        self._misuse = misuse
         self._parameters: list[Any] = [one for reducer in reducers for _, one in reducer.held_parameters()]
         self._watch = BackwardWatch(self._backward_ended)
         self.unit = 1.0
@@ -43,9 +90,6 @@ class TurnSums:
         self._after: list[object] = []
         """The versions of the gradients after its last backward."""
         self._has_batches = False
-        self._buffers_changed = False
-        self._kept: tuple[int, list[torch.Tensor]] | None = None
-        """The lowest shard that was computed in this step, and the buffers after its turn."""
         self.take_over()
 
     def take_over(self) -> None:
@@ -56,7 +100,7 @@ class TurnSums:
 
     def step_begins(self) -> None:
         """Forget the last step."""
-        self._kept, self._buffers_changed = None, False
+        super().step_begins()
         self.take_over()
         self.clear()
 
@@ -112,36 +156,6 @@ class TurnSums:
                 raise self._misuse(_CLEARED)
             if is_first and now is was and not version(was)[1]:
                 parameter.grad = None
-
-    # --- a turn ---
-
-    def turn_begins(self) -> None:
-        """Give the buffers the values that they had when the step began."""
-        if self._buffers_changed:
-            self.restore_buffers()
-        self._buffers_changed = True
-
-    def turn_ended(self, shard: int) -> None:
-        """Keep the buffers if they are the ones that this group sends. Call only for a turn that counts."""
-        if self._kept is None or shard < self._kept[0]:
-            self._kept = shard, [one.clone() for one in self._buffers()]
-
-    @torch.no_grad()
-    def vote_begins(self) -> None:
-        """Put the buffers that this group sends in place."""
-        if self._kept is not None:
-            for tensor, kept in zip(self._buffers(), self._kept[1], strict=True):
-                tensor.copy_(kept)
-        for reducer in self._reducers if self._first_buffers else ():
-            reducer.sends_buffers = self._kept is not None and self._kept[0] == 0
-
-    def restore_buffers(self) -> None:
-        """Undo the step's changes to the buffers."""
-        for reducer in self._reducers:
-            reducer.restore_buffers()
-
-    def _buffers(self) -> list[torch.Tensor]:
-        return [one for reducer in self._reducers for one in reducer.kept_buffers()]
 
     def _gradient_arrives(self, index: int, parameter: torch.Tensor) -> bool:
         if not self.in_batch:

@@ -116,6 +116,7 @@ CHOSEN = Options(
     build_timeout_ms=6_000,
     bucket_cap_mb=0.5,
     gradient_codec="bf16",
+    exact_sums=True,
     reduce_after_backward="always",
 )
 

@@ -173,3 +173,13 @@ def test_an_arriving_group_counts_only_where_all_have_drawn_a_batch(
     effects = Driver().reduce({"loop_phase": settled}, loop_phase=own)
     assert [kind for kind in ("vote", "retry", "abort") if kind in effects] == [expected]
     assert expected != "retry" or effects.of["retry"].rejected
+
+
+@pytest.mark.parametrize("exact_sums", [False, True])
+def test_with_exact_sums_a_step_that_lacks_dropped_shards_is_skipped(exact_sums: bool) -> None:
+    def commit(peer: dict[str, Any]) -> Any:
+        policy = pb.BatchPolicy(shards=4, top_up=True)
+        return Driver("ab", batch=policy, exact_sums=exact_sums).step(peer, shards=[0, 1]).of["commit"]
+
+    assert commit(has(1, 2, 3, abstains=True, dropped=True) | {"finite": False}).skip == exact_sums
+    assert not commit(has(1, 2, 3)).skip

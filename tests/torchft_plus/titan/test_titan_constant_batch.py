@@ -113,3 +113,13 @@ def test_half_batches_take_twice_the_steps_at_half_the_rate(runs: Runs) -> None:
     assert scaled["parameters"] == by_hand["parameters"]
     assert [(one["step"], one["tokens"]) for one in (by_hand, elastic)] == [(8, 256), (6, 256)]
     assert by_hand["rates"] == elastic["rates"] == [0.25e-3]
+
+
+@pytest.mark.long
+def test_with_exact_sums_a_death_changes_no_bit(runs: Runs) -> None:
+    exact = (*CONSTANT, "--fault_tolerance.exact_sums=true")
+    train(runs, "rounded", 6, *CONSTANT)
+    train(runs, "calm", 6, *exact)
+    train(runs, "struck", 6, *exact, groups=2, dies_in_step=4)
+    assert runs.events("replica_0", "top_up") and runs.result("struck") == runs.result("calm")
+    assert_same_training(runs, "calm", "rounded")

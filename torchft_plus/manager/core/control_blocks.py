@@ -54,6 +54,8 @@ class Summary:
         """A message that explains why the step is skipped."""
         if self.replaced:
             return "an allreduce whose result the script had already read was redone, so the step's batches are dropped"
+        if self.contributors:
+            return "a group's gradients were not finite, and with exact_sums no step is applied in part"
         return "no group's gradients were finite" if self.nonfinite else "no group contributed"
 
 

@@ -30,6 +30,8 @@ class GroupInfo:
     """The limit for building a quorum's communicators. None: ``Timeouts.configure_ms``."""
     max_nonfinite_steps: int = DEFAULT_NONFINITE_STEPS
     """The limit on consecutive steps with infinite or NaN gradients."""
+    exact_sums: bool = False
+    """A step that lacks a shard is skipped, since the missing ones depend on the assignment (rule M13)."""
     early_eviction: str = "auto"
     """See ``Options``."""
     limit_floor_ms: int = FLOOR_MS

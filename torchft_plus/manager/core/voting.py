@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head, Vote
@@ -272,6 +273,8 @@ class Voting:
         summary, coverage = summarise(blocks), self._cover(blocks) if self._group.batch.shards else None
         if not member.in_force():
             return  # The audit has ended this group.
+        if self._group.exact_sums and coverage and coverage.covered < self._group.batch.shards:
+            summary = replace(summary, skip=True)
         exponent = next_exponent(self.scale_exponent, [block.heaviest or block.weight for block in blocks])
         if coverage and coverage.awaited:
             self._await_shards(blocks, coverage.awaited)

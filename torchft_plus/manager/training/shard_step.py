@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from torchft_plus.manager.training.exact_step import ExactStep
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
@@ -65,6 +66,11 @@ class TurnCalls(ShardStep):
                 "FIXED_WITH_SPARES: use one loader, or give all the same batch and virtual_groups"
             )
         core.use_shards(policy, pinned)
+
+    @property
+    def exact(self) -> ExactStep | None:
+        """With ``exact_sums``, what takes the result of each shard."""
+        return self._loop.exact
 
     @property
     def shards(self) -> tuple[int, ...]:

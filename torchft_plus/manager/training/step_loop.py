@@ -24,6 +24,7 @@ from torchft_plus.manager.agent.mailbox import Mailbox
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.core.control_blocks import to_dict, to_head
 from torchft_plus.manager.core.rank_core import Begin, Post, RankCore, RankEffect, RankPhase, done
+from torchft_plus.manager.training.exact_step import ExactStep
 from torchft_plus.manager.training.fetcher import Fetcher
 from torchft_plus.manager.training.outcome import Ended, Left, ManagerError, Speed, StepOutcome
 from torchft_plus.manager.training.retrier import Retrier
@@ -105,6 +106,8 @@ class StepLoop:
         self.core = RankCore(round(1000 * PATIENCE_S))
         """This rank's state machine."""
         self.meter = StepMeter(system.now_s)
+        self.exact: ExactStep | None = None
+        """Set if and only if the run has ``exact_sums``."""
         self._recorded = recorded
         recorded.clock = system.now_s
         self.reductions: list[Reduction] = [recorded]
@@ -204,6 +207,8 @@ class StepLoop:
 
     def begin(self, weight: float) -> None:
         """Start a step. If the communicator is ready, data is posted while it is being computed."""
+        if self.exact is not None:
+            self.exact.step_begins(self.core.batch)
         if (self.core.check_may_come or self.core.check_comes) and not self.core.catching_up:
             self._whole.step_begins(self.core.head, at_once=self.core.check_comes)
         with self._lock:
@@ -272,6 +277,9 @@ class StepLoop:
     ) -> StepOutcome:
         """Reduce, vote and learn the outcome, over as many quorums as it takes."""
         core = self.core
+        if self.exact is not None:
+            self.exact.check(core.weight, has_own_reductions=not self._recorded.is_empty())
+            scalars = {**scalars, **self.exact.scalars()}
         self._from_script = pb.RankPosted(
             scalars=dict(scalars),
             positions=dict(positions),
@@ -482,11 +490,14 @@ class StepLoop:
             # Free a shard kept from the last incarnation. A fetch would use it up, but a group that resumed from a
             # checkpoint made none.
             kept.forget()
+        total_weight, scalars = command.total_weight, to_dict(command.scalars)
+        if self.exact is not None:
+            total_weight, scalars = self.exact.totals(total_weight, scalars)
         if command.skip:
             self._drop_inputs()
         else:
             for reduction in self.reductions:
-                reduction.write_back(command.total_weight)
+                reduction.write_back(total_weight)
         self._sentinel.before_update()
         self._server.before_update()
         return StepOutcome(
@@ -497,9 +508,9 @@ class StepLoop:
             catching_up=self.core.catching_up,
             contributed=command.contributed,
             contributors=command.contributors,
-            total_weight=command.total_weight,
+            total_weight=total_weight,
             retries=command.retries,
-            scalars=to_dict(command.scalars),
+            scalars=scalars,
             positions=to_dict(command.positions),
             reader_states=tuple(command.reader_states[:]),
             micro_batches=command.micro_batches,
