@@ -19,6 +19,8 @@ from lighthouse.core.interface import JobView
 BARRIER = "barrier"
 WRITER_BARRIER = "writer"
 """Values of ``Attendance.waits_for``: a barrier of all groups, and one that waits only for the writer."""
+START = "start"
+"""In ``Attendance.failed``: the process is exiting with an error before its first step."""
 SCRIPT_ENDED = 2**62
 """The value of ``Attendance.barriers`` of a group that makes no further calls."""
 REPORT_EVERY_MS = 1_000
@@ -108,6 +110,8 @@ class Board:
         self._timeouts = timeouts
         self._connections: dict[str, _Connection] = {}
         self._meetings: OrderedDict[Head | None, _Meeting] = OrderedDict()
+        self._failed_writer: tuple[Attendance, int] | None = None
+        """The last report of a writer that has failed before its first step, and its time. None once it has restarted."""
 
     def report(self, stream: object, report: Attendance, now_ms: int) -> None:
         """Record a report that arrived on ``stream``, which identifies the connection."""
@@ -119,6 +123,8 @@ class Board:
             self._meetings.popitem(last=False)
         self._connections[name] = _Connection(stream, report, now_ms)
         meeting.reports[name] = report
+        if report.head is None and report.writer:
+            self._failed_writer = (report, now_ms) if START in report.failed else None
         meeting.written |= report.written
         meeting.absent_since_ms.pop(name, None)
         if report.term > meeting.term or not meeting.writer:
@@ -168,12 +174,19 @@ class Board:
             for name, one in self._connections.items()
             if one.report.head is None and self._is_heard(meeting, name, now_ms)
         }
-        if meeting.writer not in starting:
+        if meeting.writer not in starting and not self._writer_has_passed(report.barriers, now_ms):
             since_ms = meeting.absent_since_ms.setdefault(meeting.writer, now_ms)
             overdue = now_ms - since_ms >= self._timeouts.timeout_ms
             return (Verdict.NO_WRITER if overdue else Verdict.WAIT), (meeting.writer or "the writer",)
         awaited = tuple(name for name, other in starting.items() if other.barriers < report.barriers)
         return (Verdict.WAIT if awaited else Verdict.CONTINUE), awaited
+
+    def _writer_has_passed(self, barrier: int, now_ms: int) -> bool:
+        """Whether the writer has just failed after it had reached ``barrier``. What it had to prepare for that exists."""
+        if self._failed_writer is None:
+            return False
+        report, at_ms = self._failed_writer
+        return report.barriers >= barrier and now_ms - at_ms < self._timeouts.timeout_ms
 
     def _run_continues(self, head: Head, training: Mapping[str, int]) -> bool:
         """Whether others have taken further steps, so that the asking group merely leaves early."""

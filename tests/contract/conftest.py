@@ -17,19 +17,10 @@ TITAN_IN_CI = (
     "test_a_writer_that_dies_in_the_scripts_own_code_is_reported",
 )
 """A TorchTitan run takes several times as long as the others, so its other promises are ``long``."""
-WAIT_IN_A_BARRIER = (
-    "test_a_lost_job_with_only_damaged_checkpoints_does_not_start_over",
-    "test_a_damaged_named_checkpoint_is_refused",
-)
-"""Under Lightning, the second group may wait ``timeout_ms`` for a writer that has already refused to start."""
 
 
 def _takes_long(name, front_end):
-    return (
-        name not in TITAN_IN_CI
-        if front_end == "titan"
-        else front_end == "lightning" and name in WAIT_IN_A_BARRIER
-    )
+    return front_end == "titan" and name not in TITAN_IN_CI
 
 
 def pytest_configure(config):

@@ -6,7 +6,7 @@ import pytest
 
 from lighthouse.common.messages import Head, Member, Position, Process, Progress, Quorum
 from lighthouse.common.timeouts import Timeouts
-from lighthouse.core.board import BARRIER, SCRIPT_ENDED, WRITER_BARRIER, Attendance, Board, Verdict
+from lighthouse.core.board import BARRIER, SCRIPT_ENDED, START, WRITER_BARRIER, Attendance, Board, Verdict
 from lighthouse.core.interface import JobView, PeerView
 
 HEAD = Head(10, 3)
@@ -195,6 +195,30 @@ def test_before_the_first_step_an_absent_writer_is_reported():
     groups.barrier("b")
     groups.now_ms += TIMEOUTS.timeout_ms
     assert groups.barrier("b").verdict is Verdict.NO_WRITER
+
+
+@pytest.mark.parametrize(
+    ("barrier", "later_ms", "verdict"),
+    [(2, 0, Verdict.CONTINUE), (3, 0, Verdict.WAIT), (2, TIMEOUTS.timeout_ms, Verdict.WAIT)],
+)
+def test_a_writer_that_has_just_failed_to_start_is_awaited_only_in_barriers_that_it_has_not_reached(
+    barrier, later_ms, verdict
+):
+    groups = Groups(head=None)
+    groups.ask("a", barriers=2, committed=False, reached=frozenset({START}), failed=frozenset({START}))
+    groups.board.closed("a")
+    groups.now_ms += later_ms
+    groups.ask("b", committed=False)
+    assert groups.barrier("b", barrier).verdict is verdict
+
+
+def test_a_writer_that_restarts_after_a_failed_start_is_awaited_again():
+    groups = Groups(head=None)
+    groups.ask("a", barriers=2, reached=frozenset({START}), failed=frozenset({START}))
+    groups.ask("a", process=Process("a", "2"), barriers=0, reached=frozenset(), failed=frozenset())
+    assert groups.barrier("b").awaited == ("a",)
+    groups.board.closed("a")
+    assert groups.barrier("b").verdict is Verdict.WAIT
 
 
 def test_a_restarted_group_passes_the_first_barriers_at_once():

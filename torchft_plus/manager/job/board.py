@@ -6,7 +6,7 @@ import itertools
 import logging
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -30,10 +30,15 @@ _CLOSE_S = 1.0
 
 
 class BoardLink:
-    """Keeps the board informed of ``attendance``, from a thread that the first ``update`` starts."""
+    """Keeps the board informed of ``attendance``, from a thread that the first ``update`` starts.
 
-    def __init__(self, settings: Settings) -> None:
-        self._settings = settings
+    Args:
+        settings: this rank's.
+        before_exit: may make a last report when the process exits.
+    """
+
+    def __init__(self, settings: Settings, before_exit: Callable[[], object] = lambda: None) -> None:
+        self._settings, self._before_exit = settings, before_exit
         self.attendance = Attendance(Process(settings.replica_id, settings.incarnation))
         self._changed = threading.Condition()
         self._wanted = self._sent = self._answered = 0
@@ -85,6 +90,7 @@ class BoardLink:
     def end(self, reason: str | None) -> None:
         """See ``process_end.Ending``."""
         del reason
+        self._before_exit()
         self.close()
 
     def _run(self) -> None:

@@ -12,7 +12,8 @@ from typing import Any
 import xxhash
 
 from lighthouse.common.messages import Head
-from lighthouse.core.board import BARRIER, SCRIPT_ENDED, WRITER_BARRIER, Answer, Verdict
+from lighthouse.core.board import BARRIER, SCRIPT_ENDED, START, WRITER_BARRIER, Answer, Verdict
+from torchft_plus.manager import process_end
 from torchft_plus.manager.job.board import BoardLink
 from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.settings import Settings, SharedTimeouts
@@ -47,7 +48,7 @@ class Meetings:
     ) -> None:
         self._settings, self._timeouts, self._role, self._emit = settings, timeouts, role, emit
         self._busy = busy
-        self._link = BoardLink(settings) if settings.group_rank == 0 else None
+        self._link = BoardLink(settings, self._report_failed_start) if settings.group_rank == 0 else None
         self._head: Head | None = None
         """The head to which ``_calls``, ``_marks`` and ``_barriers`` belong."""
         self._calls: Counter[str] = Counter()
@@ -126,10 +127,19 @@ class Meetings:
             self._follow_head()
             if script_ended:
                 self._barriers = SCRIPT_ENDED
-            self.attend(wait=True)
+            if not self._report_failed_start():
+                self.attend(wait=True)
         self._link = None
         if link is not None:
             link.close()
+
+    def _report_failed_start(self) -> bool:
+        """If an error ends the process before its first step, say so, and return True. Later groups then need not wait."""
+        failed = self._role.head is None and process_end.unhandled_exception() is not None
+        if failed:
+            self._marks[START] = "failed"
+            self.attend(wait=True)
+        return failed
 
     def _wait(self, what: str, label: str) -> Verdict | None:
         """Return the board's verdict, or None if there is none in time."""
