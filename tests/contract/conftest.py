@@ -51,9 +51,7 @@ def pytest_generate_tests(metafunc):
 
 def pytest_collection_modifyitems(items):
     """Drop the promises of front ends that the other environment runs."""
-    items[:] = [
-        one for one in items if not (one.name.endswith("[elsewhere]") and "layout" in one.fixturenames)
-    ]
+    items[:] = [one for one in items if not ("[elsewhere" in one.name and "layout" in one.fixturenames)]
 
 
 @pytest.fixture
