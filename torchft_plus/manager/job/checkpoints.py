@@ -285,7 +285,7 @@ class Checkpoints:
 
     def _await(self, call: _Call) -> Verdict:
         """Wait for the board's verdict on a last save."""
-        with self._host.busy("saving"):
+        with self._host.busy("saving" if self._role.is_writer_group else "waiting for the writer"):
             if call.request.local:
                 return self._meetings.await_save(call.key)
             return Verdict(self._host.from_leader(lambda: self._meetings.await_save(call.key)))
