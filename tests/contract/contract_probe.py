@@ -112,6 +112,7 @@ class Probe:
         self._restarted = any(row["group"] == self.group for row in self.rows("killed"))
         self._faults = [Fault(**one) for one in plan["faults"]]
         self._reached, self._outcome, self._pause_s, self._in_point = {}, None, 0.05, False
+        self._last_operation = ""
 
     def note(self, kind, **fields):
         """Add a row to ``Run.rows(kind)``."""
@@ -198,9 +199,9 @@ class Probe:
             descriptor = arguments[1] if event in ("os.remove", "os.rmdir") else -1
             parent = os.readlink(f"/proc/self/fd/{descriptor}") if descriptor >= 0 else ""
             path = os.path.join(parent, arguments[event in ("os.rename", "os.symlink", "os.link")])
-            # Several ranks race to create a folder, so each attempt counts, or the operations would have no fixed index.
-            changes_nothing = event == "os.mkdir" and self.ranks == 1 and os.path.exists(path)
-            if self._is_output(path) and not changes_nothing:
+            # Several ranks race to create folders, so a series of attempts counts once. Operations need a fixed index.
+            is_skipped = os.path.exists(path) if self.ranks == 1 else self._last_operation == event
+            if self._is_output(path) and not (event == "os.mkdir" and is_skipped):
                 self._operation(event, path)
 
     def _before_write(self, path):
@@ -226,6 +227,7 @@ class Probe:
         )
 
     def _operation(self, name, path):
+        self._last_operation = name
         self.note("operation", step=self.manager.current_step(), name=name, path=os.fspath(path))
         self.point("operation")
         if self.manager.current_step() > SAVE_EVERY and _FIRST_CHECKPOINT.search(os.fspath(path)):
