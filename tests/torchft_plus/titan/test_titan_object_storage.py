@@ -37,7 +37,8 @@ def test_a_url_that_cannot_be_opened_is_refused(runs):
 
 if READS_URLS:
 
-    @pytest.mark.parametrize("mode", ["disabled", pytest.param("async", marks=pytest.mark.long)])
+    @pytest.mark.long
+    @pytest.mark.parametrize("mode", ["disabled", "async"])
     def test_a_run_resumes_from_the_newest_intact_checkpoint_in_a_bucket(runs, bucket, tmp_path, mode):
         def train(name):
             options = ["--checkpoint.folder", f"{bucket.url}/run", "--checkpoint.async_mode", mode]
