@@ -41,9 +41,14 @@ PRELOAD = (
     "torch.distributed.fsdp",
     *{
         "own": ("torchft_plus.titan.preload", "torchtitan_recipes.tests.models.llama3"),
-        "frameworks": ("transformers.trainer", *(f"torchft_plus.integrations.{one}" for one in _FRAMEWORKS)),
+        "frameworks": (
+            "transformers.trainer",
+            "deepspeed",
+            *(f"torchft_plus.integrations.{one}" for one in _FRAMEWORKS),
+        ),
     }[ENVIRONMENT],
 )
+"""Accelerate imports deepspeed, if it is installed, to unwrap a model. That takes seconds in each process."""
 _DEADLINE_S = 200
 
 

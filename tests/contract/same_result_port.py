@@ -68,7 +68,7 @@ class Disturbance:
     def __init__(self, recipe, manager):
         self._recipe, self._options, self._manager = recipe, recipe.options, manager
         self.group = int(os.environ["REPLICA_ID"].rpartition("_")[2])
-        self._batches, self._pause_s = 0, 0.05
+        self._batches, self._pause_s, self._is_leader = 0, 0.05, os.environ["RANK"] == "0"
         if self._options.get("fail_fetch") and list(recipe.folder.glob("fault-*")):
             self._fail_first_fetch()
 
@@ -80,14 +80,14 @@ class Disturbance:
         for number, (action, group, at_step, at_batch) in enumerate(faults):
             marker = self._recipe.folder / f"fault-{number}"
             is_due = group == self.group and step >= at_step and self._batches >= at_batch
-            if is_due and self._manager.is_participating() and not dist.get_rank() and not marker.exists():
+            if is_due and self._manager.is_participating() and self._is_leader and not marker.exists():
                 marker.touch()
                 self._act(*action.split())
 
     def after_step(self, loss=None):
         manager, outcome = self._manager, self._manager.last_outcome
         step, batches, self._batches = manager.current_step(), self._batches, 0
-        if step == self._options.get("save_at"):
+        if step == self._options.get("save_at") and "framework" not in self._options:
             manager.save_checkpoint(self._recipe.folder / "checkpoints")
         if outcome.refused:
             return
@@ -97,7 +97,7 @@ class Disturbance:
             "contributed": outcome.contributed,
             "shards": outcome.micro_batches,
         }
-        if not dist.get_rank():
+        if self._is_leader:
             with (self._recipe.folder / "steps.jsonl").open("a") as file:
                 file.write(json.dumps(row) + "\n")
         expected = self._options.get("expected", self._options["groups"])

@@ -10,6 +10,7 @@ import pytest
 import same_result_gan
 import torch
 from contract_rig import ENVIRONMENT
+from contract_rig import PRELOAD as WITH_FRAMEWORKS
 from forks import Forked
 from ports import free_port
 from releases import checkout
@@ -20,10 +21,14 @@ long = pytest.mark.long
 
 HERE = Path(__file__).parent
 PRELOAD = (
-    "torchft_plus.preload",
-    "torchft_plus.launch.run",
-    "torch.distributed.fsdp",
-    "torch.distributed.run",
+    (
+        "torchft_plus.preload",
+        "torchft_plus.launch.run",
+        "torch.distributed.fsdp",
+        "torch.distributed.run",
+    )
+    if __test__
+    else WITH_FRAMEWORKS
 )
 RECIPE_OPTIONS = {"data", "epochs", "accumulate", "float64", "norm", "tokens", "scaler", "ema", "fsdp"}
 CONSTANT = {"batch": "constant"}

@@ -34,8 +34,17 @@ def make_scheduler(optimizer, ticks=1):
     return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda tick: 0.97 ** (tick / ticks))
 
 
-def plain_torch(ranks_by_step, world, by_tokens):
-    """Return the weights and losses of one process that trains on the batches of the given ranks in each step."""
+def deal_batches(order, world):
+    """Return the indices of each rank as under Accelerate: whole batches in turn, filled up from the start."""
+    order += order[: -len(order) % (world * BATCH)]
+    return torch.tensor(order).view(-1, world, BATCH).transpose(0, 1).flatten(1).tolist()
+
+
+def plain_torch(ranks_by_step, world, by_tokens, in_batches=False):
+    """Return the weights and losses of one process that trains on the batches of the given ranks in each step.
+
+    The samples are split as by ``DistributedSampler``, or with ``in_batches`` as by Accelerate.
+    """
     model, data, losses = make_model(), make_data(by_tokens), []
     optimizer = make_optimizer(model)
     scheduler = make_scheduler(optimizer)
@@ -46,6 +55,9 @@ def plain_torch(ranks_by_step, world, by_tokens):
         for rank in range(world):
             sampler = torch.utils.data.DistributedSampler(data, world, rank, seed=SEED)
             sampler.set_epoch(epoch)
+            if in_batches:
+                order = torch.randperm(len(data), generator=torch.Generator().manual_seed(SEED + epoch))
+                sampler = deal_batches(order.tolist(), world)[rank]
             loaders.append(list(torch.utils.data.DataLoader(data, BATCH, sampler=sampler)))
         starts = range(0, len(loaders[0]), ACCUMULATE)
         steps += [(epoch, [one[start : start + ACCUMULATE] for one in loaders]) for start in starts]

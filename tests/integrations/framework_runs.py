@@ -17,6 +17,7 @@ PRELOAD = (
     *(f"torchft_plus.integrations.{name}" for name in ("transformers", "accelerate", "lightning")),
     "transformers.models.gpt2.modeling_gpt2",
     "transformers.trainer",
+    "deepspeed",  # Accelerate imports it to unwrap a model.
     "torch.distributed.fsdp",
     "torch.distributed.checkpoint.state_dict",
     "trl.trainer.sft_trainer",

@@ -38,10 +38,12 @@ def manager(monkeypatch):
     accelerate.state.GradientState._reset_state()
 
 
-def make_trainer(manager, folder, data=None, **arguments):
+def make_trainer(manager, folder, data=None, batch=None, **arguments):
     arguments = transformers.TrainingArguments(folder, use_cpu=True, max_steps=2, **arguments)
     data = data or make_data(False)
-    return Trainer(make_model(), arguments, train_dataset=data, eval_dataset=data, manager=manager)
+    return Trainer(
+        make_model(), arguments, train_dataset=data, eval_dataset=data, manager=manager, batch=batch
+    )
 
 
 @pytest.mark.parametrize(
@@ -52,7 +54,7 @@ def make_trainer(manager, folder, data=None, **arguments):
         ("FSDP1", {"fsdp": True, "fsdp_config": {"version": 1}}),
         ("split_batches", {"accelerator_config": {"split_batches": True}}),
         ("optim=schedule_free_sgd", {"optim": "schedule_free_sgd"}),
-        ("IterableDataset", {"data": Stream()}),
+        ("IterableDataset", {"data": Stream(), "batch": "elastic"}),
         ("ReduceLROnPlateau", {"lr_scheduler_type": "reduce_lr_on_plateau", "eval_strategy": "epoch"}),
     ],
 )

@@ -15,6 +15,8 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.parametrize("framework", ["trainer", "accelerate", "lightning"]),
 ]
+CONSTANT = ("trainer",)
+"""The frameworks whose default is a constant batch."""
 TOLERANCE = 1e-5
 """For each weight. The gradients are summed in another order than in the reference."""
 
@@ -33,7 +35,8 @@ def assert_like_plain_torch(job, framework, steps, world=2):
     assert [row["step"] for row in job.rows("ends")][-world:] == [steps] * world
     assert len(ranks) == steps
     assert [row for row in job.rows("steps") if row["counter"] != row["step"]] == []
-    weights, losses = plain_torch(ranks, world, by_tokens=framework == "trainer")
+    computed = [range(world)] * steps if framework in CONSTANT else ranks
+    weights, losses = plain_torch(computed, world, framework == "trainer", in_batches=framework == "trainer")
     assert_weights(job, weights, world)
     return losses
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import torch
 import xxhash
@@ -226,7 +226,12 @@ def set_epoch(part: Any, epoch: int) -> None:
 
 
 def epoch_takers(part: Any) -> list[Any]:
-    """Return those of a loader, its samplers and its dataset that have ``set_epoch``, outermost first."""
+    """Return those of a loader, its samplers and its dataset that have ``set_epoch``, outermost first.
+
+    A framework's loader lists them itself, as ``epoch_takers``.
+    """
+    if isinstance(listed := getattr(part, "epoch_takers", None), list):
+        return cast("list[Any]", listed)
     parts = [part]
     for one in parts:
         inner = [getattr(one, name, None) for name in ("batch_sampler", "sampler", "dataset")]

@@ -77,6 +77,9 @@ class FunctionSource(EpochSource):
         self.is_stream = not _has_indices(first)
         self._needs_history = self.is_stream and not epoch_takers(first)
         """Nothing tells the stream its epoch, so its order may depend on how often and how far it was read."""
+        self._lasts_one_epoch = getattr(first, "lasts_one_epoch", False) or (
+            self.is_stream and not self._needs_history
+        )
         try:
             with generators_kept():
                 self.batches = len(first)
@@ -86,7 +89,7 @@ class FunctionSource(EpochSource):
     def read(self, share: int, position: int) -> Iterator[Read]:
         epoch, start = divmod(position, self.period)
         own = self._shares.pop(share, None)
-        if own is None or own.epoch >= epoch or (self.is_stream and not self._needs_history):
+        if own is None or own.epoch >= epoch or self._lasts_one_epoch:
             own = None  # This shuts down its workers.
             own = _Share(self._build(share))
         self._shares[share] = own

@@ -264,7 +264,7 @@ class StepLoader(EpochLoop):
         return self._chosen
 
     def _layout(self) -> Layout:
-        return Layout(self._chosen.ranks, self.accumulate, self._chosen.batches or 0)
+        return Layout(self._source.ranks, self.accumulate, self._source.batches or 0)
 
     def _make_source(self, data: LoaderFunction | Split) -> EpochSource:
         ranks = self._groups * self._ranks

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import os
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -14,12 +14,14 @@ import accelerate
 import torch
 import xxhash
 from accelerate.scheduler import AcceleratedScheduler
-from accelerate.utils import DistributedType, send_to_device, set_seed
+from accelerate.utils import DistributedType, set_seed
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import RandomSampler
 
-from torchft_plus.data.epoch_loader import EpochDataLoader
+from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.integrations import checkpoint_folder
+from torchft_plus.integrations.accelerate_loader import DeviceStep
+from torchft_plus.integrations.accelerate_loader import TrainingLoader as TrainingLoader
 from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.sharding import failing_together, plain_optimizers
@@ -27,6 +29,7 @@ from torchft_plus.integrations.staging import Staging, files_in, local_path, mov
 from torchft_plus.integrations.step_counter import StepCounterGuard
 from torchft_plus.integrations.storage import unchanged
 from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.settings import SettingsError
@@ -50,18 +53,26 @@ class Accelerator(_Accelerator):
 
     Args:
         manager: this rank's Manager. Default: one that is configured by the environment.
+        batch: what happens to the batches of a group that is down. "constant": the other groups compute them, and the loop
+            must use ``loader.steps()``. "wait": the other groups wait. "elastic": they are skipped. Default:
+            ``fault_tolerance.batch`` of the run file, else "elastic".
         args, kwargs: passed to ``accelerate.Accelerator``.
 
     Raises:
         SettingsError: a setting is not supported. The message names it.
     """
 
-    def __init__(self, *args: Any, manager: Manager | None = None, **kwargs: Any) -> None:
+    def __init__(
+        self, *args: Any, manager: Manager | None = None, batch: BatchMode | None = None, **kwargs: Any
+    ) -> None:
         check_version("accelerate")
         plugins = ("deepspeed_plugin", "deepspeed_plugins", "megatron_lm_plugin")
         refuse({name: kwargs.get(name) for name in (*plugins, "parallelism_config")})
         variables = (f"ACCELERATE_USE_{name}" for name in ("DEEPSPEED", "MEGATRON_LM"))
         refuse({name: os.environ.get(name, "").lower() == "true" for name in variables})
+        self._options = resolve_batch({"batch": batch}, os.environ, "elastic")
+        self._early_size = 0
+        """What ``num_processes`` has returned before the training loader existed, or 0."""
         self._job_wide = False
         self._used_in_steps: set[str] = set()
         super().__init__(*args, **kwargs)
@@ -81,6 +92,7 @@ class Accelerator(_Accelerator):
         if self.project_dir is not None:
             local_path(self.project_dir, "project_dir")
         self._job = Job(manager)
+        self._shuffle_seed = ShuffleSeed(self._job)
         self._guard = StepCounterGuard(self._job.manager)
         self._guard.knows_step = manager is not None
         self._job_wide = True
@@ -100,9 +112,17 @@ class Accelerator(_Accelerator):
 
     @property
     def num_processes(self) -> int:
-        """The number of ranks of all groups, including groups that are down."""
+        """The number of ranks of all groups, including groups that are down. With a constant batch, of all virtual groups."""
         self._note_use("num_processes")
-        return self._job.manager.data_world_size() if self._job_wide else self.state.num_processes
+        return self._world_size() if self._job_wide else self.state.num_processes
+
+    def _world_size(self) -> int:
+        """A schedule may depend on the result, so a checkpoint can no longer change it."""
+        if self._job.loader is not None:
+            return self._job.loader.world_size
+        virtual = self._options.virtual_groups * self.state.num_processes
+        self._early_size = virtual or self._job.manager.data_world_size()
+        return self._early_size
 
     @property
     def process_index(self) -> int:
@@ -129,7 +149,7 @@ class Accelerator(_Accelerator):
         if name in self._used_in_steps or not (self._job_wide and self._job.manager.in_step):
             return
         self._used_in_steps.add(name)
-        if len(self._used_in_steps) == 2 and self._job.manager.data_world_size() > self.state.num_processes:
+        if len(self._used_in_steps) == 2 and self._world_size() > self.state.num_processes:
             text = (
                 "the training step uses accelerator.num_processes, which counts all groups, and gather() or reduce(), "
                 "which cover one group. To scale a loss by their result, use accelerator.state.num_processes"
@@ -173,13 +193,15 @@ class Accelerator(_Accelerator):
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         """Wrap ``scheduler`` so that it advances ``num_processes`` times per step, as under Accelerate's DDP."""
-        groups = self._job.manager.data_world_size() // self.state.num_processes
         own = [one for one in self._optimizers if one.param_groups is scheduler.optimizer.param_groups]
         prepared = _Scheduler(
-            groups, scheduler, own or self._optimizers, self.step_scheduler_with_optimizer, False
+            self._groups, scheduler, own or self._optimizers, self.step_scheduler_with_optimizer, False
         )
         self._schedulers.append(prepared)
         return prepared
+
+    def _groups(self) -> int:
+        return self._world_size() // self.state.num_processes
 
     def prepare_data_loader(
         self, data_loader: Any, device_placement: bool | None = None, *args: Any, **kwargs: Any
@@ -188,17 +210,29 @@ class Accelerator(_Accelerator):
         if self._loader is not None:
             with self._within_group():
                 return super().prepare_data_loader(data_loader, device_placement, *args, **kwargs)
-        options = {"accumulate": self.gradient_accumulation_steps}
-        if (seed := self.dataloader_config.data_seed) is not None:
-            options["seed"] = seed
-        elif (
-            isinstance(sampler := getattr(data_loader, "sampler", None), RandomSampler) and sampler.generator
-        ):
-            options["seed"] = sampler.generator.initial_seed()
-        loader = self._job.wrap_loader(data_loader, **options)
+        seed, config = self.dataloader_config.data_seed, self.dataloader_config
+        virtual = VirtualLoaders(self._job, config, self._shuffle_seed, seed, lambda: [self, *self._models])
+        if seed is None and isinstance(sampler := getattr(data_loader, "sampler", None), RandomSampler):
+            seed = sampler.generator.initial_seed() if sampler.generator else None
+        cut = args[0] if args else kwargs.get("slice_fn_for_dispatch")
+        build = functools.partial(virtual.prepare, data_loader, slice_fn=cut)
+        loader = self._job.wrap_loader(
+            data_loader,
+            build if self._options.batch == "elastic" else virtual.function(data_loader, build),
+            accumulate=self.gradient_accumulation_steps,
+            seed=seed,
+            random_seed=config.data_seed or 0,
+            batch=self._options.batch,
+        )
         places = self.device_placement if device_placement is None else device_placement
         device = self.device if places else None
         self._loader = TrainingLoader(self._job, self._guard, loader, device, self.non_blocking)
+        self._loader.set_applies = self.gradient_state._set_sync_gradients
+        if self._early_size and self._early_size != loader.world_size:
+            raise SettingsError(
+                f"the script has used num_processes={self._early_size}, but the checkpoint was saved with "
+                f"{loader.world_size}: set fault_tolerance.virtual_groups to the checkpoint's number of groups"
+            )
         return self._loader
 
     def register_for_checkpointing(self, *objects: Any) -> None:
@@ -219,9 +253,17 @@ class Accelerator(_Accelerator):
 
     # --- the step ---
 
+    @property
+    def _step(self) -> DeviceStep | None:
+        """The latest step, if the loop is over ``loader.steps()``."""
+        return None if self._loader is None else self._loader.step
+
     @contextmanager
     def accumulate(self, *models: Any) -> Generator[None]:
         """Accumulate gradients until the training loader's batch is the last of its step."""
+        if self._step is not None:
+            yield
+            return
         self.sync_gradients = self._loader is None or self._loader.ends_step
         # This option makes FSDP2 reduce each batch within the group, so that the gradients stay sharded.
         each_batch = self.gradient_state.plugin_kwargs.get("sync_each_batch", False)
@@ -236,7 +278,7 @@ class Accelerator(_Accelerator):
         with ExitStack() as stack:
             if isinstance(model, DistributedDataParallel):
                 stack.enter_context(model.no_sync())
-            if self.is_fsdp2:
+            if self.is_fsdp2 and self._step is None:  # Any batch may be the last of its step.
                 stack.enter_context(super().no_sync(model))
             yield
 
@@ -251,6 +293,11 @@ class Accelerator(_Accelerator):
                 "accelerator.backward() ran outside a loop over the training data. The first DataLoader that is passed "
                 "to accelerator.prepare() must be the one that you train on"
             )
+        if self._step is not None:
+            super().backward(
+                loss * self.gradient_accumulation_steps if self._step.is_weighed else loss, **kwargs
+            )
+            return
         last = all(one.require_backward_grad_sync for one in self._job.models)
         if last:
             self._job.before_backward()
@@ -289,7 +336,7 @@ class Accelerator(_Accelerator):
         ended_by_script = loader is not None and loader.in_use and not self._job.finished
         # After an epoch's last batch, the other groups usually run out of epochs by themselves.
         if ended_by_script and loader is not None and loader.batches_done and self._job.holds_state:
-            self._guard.stop_others()
+            self._guard.stop_others(None if self._step is None else self._job.steps())
         self._job.finish()
         super().end_training()
         if ended_by_script:
@@ -411,7 +458,7 @@ class Accelerator(_Accelerator):
             else:
                 self._add_files_of_rank(staging, write_files, save.progress)
             if save.is_writer:
-                checkpoint_folder.write_progress(staging.path, save.progress)
+                checkpoint_folder.write_progress(staging.path, save.progress | self._shuffle_seed.saved())
                 staging.commit(staging.path)
                 save.committed()
                 for old in checkpoint_folder.surplus(target, _PREFIX, limit):
@@ -486,6 +533,7 @@ class Accelerator(_Accelerator):
                 "load_state() was called after the first step: call it before training starts, or load only the weights"
             )
         if (folder := self._job.storage.resume(find, load, parent)) is not None:
+            self._shuffle_seed.load(loaded["progress"])
             self._job.load_progress(loaded["progress"])
             self._guard.counted = manager.current_step()
         has_own_random_state = (
@@ -508,53 +556,15 @@ def _is_trained(thing: object) -> bool:
     return isinstance(thing, torch.nn.Module) and any(one.requires_grad for one in thing.parameters())
 
 
-class TrainingLoader:
-    """An ``EpochDataLoader`` that moves its batches to the device. It forwards ``epochs``, ``set_epoch`` and the rest."""
-
-    def __init__(
-        self, job: Job, guard: StepCounterGuard, loader: EpochDataLoader, device: Any, non_blocking: bool
-    ) -> None:
-        self._job, self._guard, self._loader = job, guard, loader
-        self._device, self._non_blocking = device, non_blocking
-        assert loader.batch_size is not None  # An EpochDataLoader always has one.
-        self.total_batch_size = loader.batch_size * job.manager.data_world_size()
-        self.total_dataset_length = len(loader.dataset)
-        self.in_use = False
-        """Whether the script has drawn a batch, and has not reached the end of that epoch."""
-        self.iterating = False
-        """Like ``in_use``, but also False once the script has left the loop with ``break``."""
-
-    def __len__(self) -> int:
-        return len(self._loader)
-
-    def __iter__(self) -> Iterator[Any]:
-        self._guard.refuse_to_continue()
-        self._job.services.pass_barriers()
-        try:
-            for batch in self._job.batches():
-                self.in_use = self.iterating = True
-                yield (
-                    batch if self._device is None else send_to_device(batch, self._device, self._non_blocking)
-                )
-                if self._guard.finished:
-                    break
-        finally:
-            self.iterating = False
-        self.in_use = False
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-
 class _Scheduler(AcceleratedScheduler):
     """Accelerate steps a scheduler once for each rank that it knows. This repeats that for each group."""
 
-    def __init__(self, groups: int, *args: Any) -> None:
+    def __init__(self, groups: Callable[[], int], *args: Any) -> None:
         super().__init__(*args)
         self._groups = groups
 
     def step(self, *args: Any, **kwargs: Any) -> None:
         for _ in range(
-            self._groups if self.step_with_optimizer and self.gradient_state.sync_gradients else 1
+            self._groups() if self.step_with_optimizer and self.gradient_state.sync_gradients else 1
         ):
             super().step(*args, **kwargs)

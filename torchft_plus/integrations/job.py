@@ -271,10 +271,10 @@ class Job:
         assert self.loader is not None
         return self._drawn(iter(self.loader))
 
-    def steps(self) -> Iterator[FrameworkStep]:
+    def steps(self, stop: int | None = None) -> Iterator[FrameworkStep]:
         """Yield the rest of the epoch's steps. Each makes the calls of ``before_backward`` and ``after_backward``."""
         assert isinstance(self.loader, FrameworkLoader)
-        return self._drawn(cast("Iterator[FrameworkStep]", self.loader.steps()))
+        return self._drawn(cast("Iterator[FrameworkStep]", self.loader.steps(stop)))
 
     def _drawn(self, source: Iterator[T]) -> Iterator[T]:
         while True:

@@ -8,6 +8,7 @@ script leaves the loop, that group ends the run with one more step, which no gro
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable, Iterator
 
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
@@ -43,13 +44,23 @@ class StepCounterGuard:
         if self.finished:
             self._warn()
 
-    def stop_others(self) -> None:
-        """Call when the script has left its loop. Stops the groups whose counters are wrong, if this group's is right."""
+    def stop_others(self, steps: Iterator[Iterable[object]] | None = None) -> None:
+        """Call when the script has left its loop. Stops the groups whose counters are wrong, if this group's is right.
+
+        Args:
+            steps: the loader's next steps, if the loop was over those. This group must then draw its share of the batches.
+        """
         manager = self._manager
         if self._notes.total(_MISCOUNTS) and not (self.finished or self._miscounts()):
-            manager.ensure_step()
-            self._notes.add(_FINISHED)
-            manager.should_commit()
+            if steps is None:
+                manager.ensure_step()
+                self._notes.add(_FINISHED)
+                manager.should_commit()
+            else:
+                batches = next(steps, ())
+                self._notes.add(_FINISHED)
+                for _ in batches:
+                    pass
             self.finished = True
             self._warn()
 

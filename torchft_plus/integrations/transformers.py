@@ -7,7 +7,7 @@ import json
 import logging
 import os
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,14 +15,22 @@ from typing import Any
 import torch
 import transformers
 import transformers.trainer
+from torch.utils.data import IterableDataset
 from transformers.trainer_callback import CallbackHandler, EarlyStoppingCallback, ExportableState
 
+from torchft_plus.config.batch import BatchMode, resolve_batch
+from torchft_plus.data.seeding import generators_kept
+from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations import checkpoint_folder
 from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.sharding import failing_together, plain_optimizers
 from torchft_plus.integrations.staging import complete_update, local_path
 from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.integrations.token_weights import TokenWeights
+from torchft_plus.integrations.trainer_data import TrainerLoaders
+from torchft_plus.integrations.trainer_turns import TrainerTurns, obstacle_in
+from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.state.errors import StateError
@@ -46,11 +54,17 @@ class FaultTolerantMixin(_Base):
 
     Args:
         manager: this rank's Manager. Default: one that is configured by the environment.
+        batch: what happens to the batches of a group that is down. "constant": the other groups compute them. "wait": the
+            other groups wait. "elastic": they are skipped. Default: ``fault_tolerance.batch`` of the run file, else
+            "constant".
         args, kwargs: passed to the trainer.
 
     Raises:
         SettingsError: a setting is not supported. The message names it.
     """
+
+    _own_split = ""
+    """Why this class needs its sampler to be split by index among fixed groups. Empty if it does not."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -59,10 +73,15 @@ class FaultTolerantMixin(_Base):
                 f"list FaultTolerantMixin first in the bases of {cls.__name__}, or it has no effect"
             )
 
-    def __init__(self, *args: Any, manager: Manager | None = None, **kwargs: Any) -> None:
+    def __init__(
+        self, *args: Any, manager: Manager | None = None, batch: BatchMode | None = None, **kwargs: Any
+    ) -> None:
         check_version("transformers")
         check_version("accelerate")
-        self._given_manager = manager
+        self._given_manager, self._given_batch = manager, batch
+        self._loaders: TrainerLoaders | None = None
+        self._turns: TrainerTurns | None = None
+        """None unless the batch is constant."""
         super().__init__(*args, **kwargs)
         refuse(
             {
@@ -75,6 +94,7 @@ class FaultTolerantMixin(_Base):
             }
         )
         self.callback_handler = _Callbacks(self.callback_handler, self._job)
+        self._token_weights = TokenWeights(self, self._job.storage.warn)
         self._backward, self.accelerator.backward = self.accelerator.backward, self._backward_in_step
         self._weight, self._loss = 1.0, 0.0
         self._counted_step = 0
@@ -116,6 +136,7 @@ class FaultTolerantMixin(_Base):
         local_path(args.output_dir, "output_dir")
         super().create_accelerator_and_postprocess()
         job = self._job = Job(self._given_manager)
+        self._shuffle_seed = ShuffleSeed(job)
         wait_for_group = self.accelerator.wait_for_everyone
 
         def wait_for_everyone() -> None:
@@ -125,32 +146,71 @@ class FaultTolerantMixin(_Base):
         self.accelerator.wait_for_everyone = wait_for_everyone
 
     def get_train_dataloader(self) -> Any:
-        if self._job.loader is None:
-            # Keep Accelerate from wrapping the loader: its wrapper reads ahead, and splits by the group's ranks.
-            self.accelerator.prepare_data_loader = lambda loader, **_: loader
-            try:
-                loader = super().get_train_dataloader()
-            finally:
-                del self.accelerator.prepare_data_loader
-            if type(getattr(loader, "sampler", None)).__name__ == "RepeatSampler":
-                raise SettingsError(
-                    f"{type(self).__name__} compares several completions of each prompt, which FaultTolerantMixin would "
-                    "split among the groups. For GRPO, use torchft_plus.rl.trl.GRPOTrainer"
-                )
-            args = self.args
-            seed = args.seed if args.data_seed is None else args.data_seed
-            self._job.wrap_loader(loader, accumulate=args.gradient_accumulation_steps, seed=seed)
-        return self._job.loader
+        if self._loaders is not None and self._loaders.is_building:
+            return super().get_train_dataloader()
+        return self._training_loader()
+
+    def _training_loader(self) -> StepLoader:
+        job, args = self._job, self.args
+        if job.loader is not None:
+            return job.loader
+        seed, config = (
+            args.seed if args.data_seed is None else args.data_seed,
+            self.accelerator.dataloader_config,
+        )
+        virtual = VirtualLoaders(job, config, self._shuffle_seed, seed, self._shared_with_loaders)
+        self._loaders = TrainerLoaders(self, virtual)
+        loader = self._loaders.unsplit()
+        if type(getattr(loader, "sampler", None)).__name__ == "RepeatSampler":
+            raise SettingsError(
+                f"{type(self).__name__} compares several completions of each prompt, which FaultTolerantMixin would "
+                "split among the groups. For GRPO, use torchft_plus.rl.trl.GRPOTrainer"
+            )
+        is_elastic = resolve_batch({"batch": self._given_batch}, os.environ, "constant").batch == "elastic"
+        return job.wrap_loader(
+            loader,
+            None
+            if self._own_split
+            else self._loaders.build
+            if is_elastic
+            else self._loaders.function(loader),
+            accumulate=args.gradient_accumulation_steps,
+            seed=seed,
+            batch=self._given_batch,
+            default_batch="elastic" if self._own_split else "constant",
+            obstacle=self._own_split or obstacle_in(self),
+        )
+
+    def _shared_with_loaders(self) -> list[object]:
+        data = [] if isinstance(self.train_dataset, IterableDataset) else [self.train_dataset]
+        return [self, self.model, self.accelerator, self.args, self.state, self.processing_class, *data]
 
     def get_total_train_batch_size(self, args: Any) -> int:
-        return super().get_total_train_batch_size(args) * self.manager.data_world_size() // args.world_size
+        loader = self._job.loader
+        ranks = self.manager.data_world_size() if loader is None else loader.world_size
+        return super().get_total_train_batch_size(args) * ranks // args.world_size
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
         prepared = self._prepare_job(*args, **kwargs)
         if self._resume_from and not self._job.storage.from_peers:
             self._job.load_progress(self._progress)
         self._counted_step = self.state.global_step
+        self._take_over_batches()
         return prepared
+
+    def _take_over_batches(self) -> None:
+        """Wrap methods on the instance, so that the versions of a subclass also run for the further turns."""
+        training_step, loader, weights = self.training_step, self._training_loader(), self._token_weights
+        groups = loader.world_size // self.args.world_size
+
+        def train_on(model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
+            return weights.run(partial(training_step, model, inputs), num_items_in_batch, groups)
+
+        if loader.batch == "constant":
+            self._turns = TrainerTurns(self, self._job, train_on, weights.scale)
+            vars(self).update(training_step=self._train_in_turns, get_batch_samples=self._draw_turn)
+        else:
+            vars(self).update(training_step=train_on)
 
     def _prepare_job(self, *args: Any, **kwargs: Any) -> Any:
         job = self._job
@@ -198,10 +258,17 @@ class FaultTolerantMixin(_Base):
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
         if self._resume_from and not self.is_fsdp_enabled:
             self._load_from_checkpoint(self._resume_from)
+        if self._resume_from:  # Trainer derives its schedule from the loader before the progress is loaded.
+            self._job.expect_progress(self._progress)
+        loader = self._training_loader()
+        vars(self).update(get_train_dataloader=lambda: loader)
+        if self._resume_from:
+            self._shuffle_seed.load(self._progress)
         return super()._inner_training_loop(*args, **(kwargs | {"resume_from_checkpoint": self._resume_from}))
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
-        job, loader, epoch = self._job, self.get_train_dataloader(), kwargs["epoch"]
+        job, loader, epoch = self._job, self._training_loader(), kwargs["epoch"]
+        self.callback_handler.batches_per_epoch = kwargs["steps_in_epoch"]
         loader.set_epoch(epoch)
         while True:  # After a refused step, Trainer's loop is entered again at the run's position.
             if self.manager.current_step() < self.state.max_steps:
@@ -211,15 +278,36 @@ class FaultTolerantMixin(_Base):
                 self.control.should_training_stop = True
             if self.control.should_training_stop or loader.epoch > epoch:
                 return
-            self._batches = job.batches()
+            if self._turns is None:
+                self._batches = job.batches()
+            else:
+                self._turns.epoch_begins()
             self.control.should_epoch_stop = False
             super()._run_epoch(*args, **(kwargs | {"steps_trained_in_current_epoch": 0}))
             if not job.refused:
                 return
             kwargs["resume_from_checkpoint"] = None
 
+    def _draw_turn(self, *args: Any, **kwargs: Any) -> Any:
+        def step_begins() -> None:
+            self._follow_run()
+            self.control = self.callback_handler.begin_step(self.args, self.state, self.control)
+
+        assert self._turns is not None
+        batches, items = self._turns.draw(step_begins)
+        self.control.should_epoch_stop |= not batches
+        return batches, items
+
+    def _train_in_turns(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        assert self._turns is not None
+        loss = self._turns.training_step(*args, **kwargs)
+        self._counted_step = self.manager.current_step()
+        return loss
+
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
-        loader, batches = self.get_train_dataloader(), []
+        if self._turns is not None:
+            return super().get_batch_samples(epoch_iterator, num_batches, device)
+        loader, batches = self._training_loader(), []
         for batch in self._batches:
             batches.append(batch)
             if loader.ends_step:
@@ -229,8 +317,7 @@ class FaultTolerantMixin(_Base):
             self._follow_run()
         batches, items = super().get_batch_samples(iter(batches), len(batches), device)
         if batches:
-            weighted = self.args.average_tokens_across_devices and self.loss_is_scaled_for_ga is not False
-            self._set_weight(float(items) if weighted and items is not None else 1.0)
+            self._set_weight(1.0)
             self._loss = 0.0
         return batches, items
 
@@ -240,6 +327,8 @@ class FaultTolerantMixin(_Base):
         self.manager.set_weight(self._weight)
 
     def training_step(self, model: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._turns is not None:
+            return super().training_step(model, *args, **kwargs)
         last = model.require_backward_grad_sync = self.accelerator.sync_gradients
         super().training_step(model, *args, **kwargs)
         return self._job_loss(last)
@@ -261,6 +350,14 @@ class FaultTolerantMixin(_Base):
         return self._job_loss(last)
 
     def _backward_in_step(self, loss: torch.Tensor, **kwargs: Any) -> None:
+        tokens, factor = self._token_weights.scale()
+        loss = loss if factor == 1 else loss * factor
+        if self._turns is not None:
+            self._turns.weigh(tokens)
+            self._backward(loss, **kwargs)
+            return
+        if tokens is not None and tokens != self._weight:
+            self._set_weight(tokens)
         self._loss += loss.detach().float()
         if not self.accelerator.sync_gradients:
             self._backward(loss, **kwargs)
@@ -276,13 +373,13 @@ class FaultTolerantMixin(_Base):
 
     def _follow_run(self) -> None:
         """Move Trainer's counters to the run's step, which differs in a group that has restarted or fallen behind."""
-        step, loader = self.manager.current_step(), self.get_train_dataloader()
+        step = self.manager.current_step()
         if step != self._counted_step:
             self._initial_global_step += step - self._counted_step
             self._total_loss_scalar += self._tr_loss.item()
             self._tr_loss.zero_()
             self._counted_step = self._globalstep_last_logged = step
-            self.state.epoch = loader.epoch + loader.batches_done / len(loader)
+            self.state.epoch = self.callback_handler.epochs_done()
         self.state.global_step = step
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
@@ -398,7 +495,7 @@ class FaultTolerantMixin(_Base):
                 state.save_to_json(
                     str(folder / _STATE_FILE)
                 )  # Trainer has looked for the best in the wrong place.
-                checkpoint_folder.write_progress(folder, save.progress)
+                checkpoint_folder.write_progress(folder, save.progress | self._shuffle_seed.saved())
                 staging.commit(folder)
                 save.committed()
                 limit = self.args.save_total_limit
@@ -505,13 +602,34 @@ class _Callbacks(CallbackHandler):
     def __init__(self, original: CallbackHandler, job: Job) -> None:
         vars(self).update(vars(original))
         self._job = job
-        self._training = self._reporting = False
+        self._training = self._reporting = self._has_begun_step = False
+        self.batches_per_epoch = 1
+        """As Trainer counts them. For a stream without a length, it takes those of the whole run."""
+
+    def epochs_done(self) -> float:
+        """Return the value for ``state.epoch``."""
+        loader = self._job.loader
+        assert loader is not None
+        return loader.epoch + loader.batches_done / self.batches_per_epoch
+
+    def begin_step(self, args: Any, state: Any, control: Any) -> Any:
+        """Run ``on_step_begin`` ahead of Trainer's call, which comes when the generators are seeded for a batch."""
+        self._has_begun_step = False
+        control = self.on_step_begin(args, state, control)
+        self._has_begun_step = True
+        return control
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        if event == "on_step_begin" and self._has_begun_step:
+            return control
+        # Only a step's first turn has this event, so what it draws must not change that turn's dropout.
+        with generators_kept() if event == "on_substep_end" and self._has_begun_step else nullcontext():
+            return self._dispatch(event, args, state, control, **kwargs)
+
+    def _dispatch(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         job, manager = self._job, self._job.manager
-        if event == "on_step_end" and (loader := job.loader):
-            state.global_step = manager.current_step()
-            state.epoch = loader.epoch + loader.batches_done / len(loader)
+        if event == "on_step_end" and job.loader:
+            state.global_step, state.epoch = manager.current_step(), self.epochs_done()
         state.is_world_process_zero = manager.is_writer()
         if job.refused and event in ("on_step_end", "on_epoch_end"):
             control.should_epoch_stop = True

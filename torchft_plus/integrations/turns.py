@@ -106,6 +106,11 @@ class FrameworkLoader(StepLoader):
         self._hooks = hooks
         super().__init__(manager, data, **options)
 
+    def close_readers(self) -> None:
+        """Forget all that was read ahead, because the order of the data has changed."""
+        self._keep([])
+        self._filler = []
+
     def _stored_positions(self) -> Mapping[str, int]:
         return self._manager.positions or self._hooks.expected()
 

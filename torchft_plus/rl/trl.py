@@ -30,6 +30,8 @@ class GRPOTrainer(FaultTolerantMixin, _GRPOTrainer):
         SettingsError: a setting is not supported. The message names it.
     """
 
+    _own_split = "GRPOTrainer, whose completions stay in the group that has generated them"
+
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         check_version("trl")
         super().__init__(*args, **kwargs)

@@ -1,0 +1,215 @@
+"""Failures do not change the result under a framework: it equals that of the unmodified framework under torchrun.
+
+To add a framework, write ``same_result_NAME.py`` with ``train(probe)`` (see ``same_result_job.py``), and list it in
+``FRAMEWORKS``. With three ranks it should take about 35 steps, 9 in an epoch, and obey the options that are used here.
+"""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+from contract_rig import ENVIRONMENT
+from ports import free_port
+from releases import checkout
+from test_same_result import HERE, TWO_KILLS, Run, run_python
+
+__test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
+long = pytest.mark.long
+
+FRAMEWORKS = ("trainer", "accelerate")
+each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
+OF_THE_RUN = {"faults", "expected", "slow", "batch", "save_at", "resume", "resume_at"}
+"""The options that the stock job does not get."""
+UNDEALT = {"dispatch_batches": False}
+
+
+@pytest.fixture(scope="session")
+def stock(tmp_path_factory):
+    """``stock(world_size, options)`` returns the result of the stock job."""
+    results = {}
+
+    def result(world_size, options):
+        options = {name: options[name] for name in sorted(options.keys() - OF_THE_RUN)}
+        if (key := (world_size, json.dumps(options))) not in results:
+            folder = tmp_path_factory.mktemp("stock")
+            torchrun = [
+                "-m",
+                "torch.distributed.run",
+                f"--nproc-per-node={world_size}",
+                "--start-method=fork",
+            ]
+            torchrun += ["--master-addr=127.0.0.1", f"--master-port={free_port()}", "--run-path"]
+            script = [HERE / "same_result_job.py", json.dumps(options | {"folder": str(folder)})]
+            assert run_python([*torchrun, *script], folder) == 0, (folder / "console.txt").read_text()
+            results[key] = torch.load(folder / "result.pt")
+        return results[key]
+
+    return result
+
+
+def launch(folder, framework, **options):
+    return Run(folder, script="same_result_job.py", framework=framework, **options)
+
+
+def assert_equals(run, stock, world_size=None):
+    expected = stock(world_size or run.world_size, run.options)
+    assert run.status == 0 and run.results, run
+    for own in run.results:
+        torch.testing.assert_close(own, expected, rtol=0, atol=1e-12 if run.options.get("float64") else 1e-5)
+    assert len(list(run.folder.glob("fault-*"))) == len(run.options.get("faults", [])), run
+
+
+def virtual_groups(count):
+    return f'fault_tolerance.batch = "constant"\nfault_tolerance.virtual_groups = {count}\n'
+
+
+def case(framework, name, marks=long, **options):
+    return pytest.param(framework, options, id=f"{framework}-{name}", marks=marks)
+
+
+@pytest.mark.parametrize(
+    ("framework", "options"),
+    [
+        case("trainer", "map", marks=()),
+        case("trainer", "dealt_stream", data="stream"),
+        case("trainer", "stream_without_set_epoch", data="running", loading=UNDEALT),
+        case("trainer", "sharded_hub_stream", data="hub", loading=UNDEALT),
+        case("trainer", "own_batch_sampler", data="buckets"),
+        case("trainer", "loss_without_tokens_and_buffers", model="classifier"),
+        case("accelerate", "map", marks=()),
+        case("accelerate", "dealt_stream", data="running"),
+        case("accelerate", "own_batch_sampler", data="buckets"),
+    ],
+)
+def test_two_kills_change_nothing(tmp_path, stock, framework, options):
+    run = launch(tmp_path, framework, faults=TWO_KILLS, **options)
+    assert_equals(run, stock)
+    run.assert_recovered()
+    assert {row["shards"] for row in run.steps} == {3}
+
+
+@pytest.mark.parametrize(
+    ("framework", "options"),
+    [
+        case("trainer", "turns_without_labels", marks=(), sampling="sequential", accumulate=1),
+        case("trainer", "sampler_that_splits_by_rank", sampling="batch_rebalance"),
+        case("trainer", "sampler_without_seed", loading={"use_seedable_sampler": False}),
+        case("trainer", "dealt_hub_stream", data="hub"),
+        case("trainer", "own_mean_loss", loss="own mean"),
+        case("trainer", "own_summed_loss", loss="own sum"),
+        case("accelerate", "weighted", data="weighted"),
+        case("accelerate", "generator", data="generator"),
+        case("accelerate", "seedable", loading={"use_seedable_sampler": True}),
+        case("accelerate", "dealt_map", loading={"use_seedable_sampler": True, "dispatch_batches": True}),
+        case("accelerate", "undealt_stream", data="stream", loading=UNDEALT),
+    ],
+)
+def test_one_group_trains_as_three_ranks(tmp_path, stock, framework, options):
+    run = launch(tmp_path, framework, groups=1, keys=virtual_groups(3), **options)
+    assert_equals(run, stock, world_size=3)
+
+
+@long
+@each_framework
+@pytest.mark.parametrize("options", [{}, {"fsdp": 1}], ids=["plain", "fsdp2"])
+def test_two_ranks_in_a_group(tmp_path, stock, framework, options):
+    run = launch(tmp_path, framework, groups=2, ranks=2, faults=[("kill", 0, 4, 2)], **options)
+    assert_equals(run, stock)
+    run.assert_recovered()
+
+
+@long
+@each_framework
+def test_wait_gives_the_same_result_and_elastic_does_not(tmp_path, stock, framework):
+    def with_mode(mode):
+        keys = f'fault_tolerance.batch = "{mode}"'
+        return launch(tmp_path / mode, framework, keys=keys, batch=mode, faults=TWO_KILLS[:1])
+
+    waited, elastic = with_mode("wait"), with_mode("elastic")
+    weights = {name: one for name, one in stock(3, waited.options).items() if "." in name}
+    for run in (waited, elastic):
+        run.results = [{name: own[name] for name in weights} for own in run.results]
+    assert waited.difference(weights) < 1e-5 and {row["groups"] for row in waited.steps} == {3}
+    assert elastic.difference(weights) > 1e-3 and "samples were skipped" in elastic.console, elastic
+
+
+@long
+@each_framework
+def test_a_death_in_a_top_up_and_in_the_last_step_of_an_epoch(tmp_path, stock, framework):
+    faults = [("kill", 0, 3, 1), ("kill", 1, 3, 3), ("kill", 2, 17, 1)]
+    run = launch(tmp_path, framework, faults=faults, data="stream")
+    assert_equals(run, stock)
+    run.assert_recovered()
+
+
+@long
+@each_framework
+def test_a_spare_takes_over_and_audits_pass(tmp_path, stock, framework):
+    keys = virtual_groups(2) + "fault_tolerance.audit_every = 5\nfault_tolerance.balance = false"
+    run = launch(tmp_path, framework, keys=keys, faults=[("kill", 0, 6, 1)], expected=2)
+    assert_equals(run, stock, world_size=2)
+    spare = [row["contributed"] for row in run.steps if row["group"] == 2]
+    assert not spare[0] and any(spare), run
+    assert run.events("audit") and not any(event["distrusted"] for event in run.events("audit"))
+
+
+@long
+@each_framework
+def test_three_virtual_groups_on_one_then_three_then_two_groups(tmp_path, stock, framework):
+    keys = 'launch.max_replicas = 3\nfault_tolerance.batch = "constant"\nfault_tolerance.balance = false'
+    run = launch(
+        tmp_path, framework, groups=1, keys=keys, faults=[("scale 3", 0, 2, 1), ("scale 2", 0, 20, 1)]
+    )
+    assert_equals(run, stock, world_size=3)
+    sizes = [row["groups"] for row in run.steps if row["group"] == 0]
+    assert (sizes[0], max(sizes), sizes[-1]) == (1, 3, 2), run
+
+
+@long
+@each_framework
+def test_shards_leave_a_slow_group(tmp_path, stock, framework):
+    run = launch(tmp_path, framework, keys=virtual_groups(6), slow=1, accumulate=1)
+    assert_equals(run, stock, world_size=6)
+    assert any("replica_1" in event["source"] for event in run.events("shards_moved")), run
+
+
+@long
+@each_framework
+def test_dropout_does_not_depend_on_kills(tmp_path, stock, framework):
+    calm = launch(tmp_path / "calm", framework, noise=1)
+    killed = launch(tmp_path / "killed", framework, noise=1, faults=TWO_KILLS)
+    assert killed.difference(calm.results[0]) < 1e-5
+    assert calm.difference(stock(3, {"framework": framework})) > 1e-3
+
+
+@long
+@each_framework
+@pytest.mark.parametrize("data", ["map", "stream"])
+def test_a_run_resumes_with_another_number_of_groups(tmp_path, stock, framework, data):
+    first = launch(tmp_path / "first", framework, save_at=13, data=data)
+    checkpoint = {"resume": str(first.folder / "checkpoints"), "resume_at": 13}
+    resumed = launch(tmp_path / "resumed", framework, groups=2, data=data, **checkpoint)
+    assert_equals(resumed, stock, world_size=3)
+    assert resumed.steps[0]["step"] == 14
+
+
+@long
+@each_framework
+def test_a_checkpoint_of_the_last_release_keeps_its_order(tmp_path, framework):
+    (old := tmp_path / "old").mkdir()
+    options = {"framework": framework, "folder": str(old), "groups": 3, "save_at": 5, "release": 1}
+    command = json.dumps(["python", str(HERE / "same_result_job.py"), json.dumps(options)])
+    (old / "run.toml").write_text(f'launch.replicas = 3\nlaunch.command = {command}\nlaunch.folder = "run"\n')
+    variables = os.environ | {"PYTHONPATH": str(checkout("a05e62d"))}
+    launcher = [sys.executable, "-m", "torchft_plus", "run", "run.toml"]
+    subprocess.run(launcher, cwd=old, env=variables, check=True, timeout=400)
+    checkpoint = {"resume": str(old / "checkpoints"), "resume_at": 5}
+    resumed = launch(tmp_path / "resumed", framework, faults=[("kill", 0, 8, 2)], **checkpoint)
+    weights = {name: one for name, one in torch.load(old / "result-0.pt").items() if "." in name}
+    resumed.results = [{name: own[name] for name in weights} for own in resumed.results]
+    assert resumed.difference(weights) < 1e-5 and resumed.steps[0]["step"] == 6
+    resumed.assert_recovered()

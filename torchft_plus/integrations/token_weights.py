@@ -1,0 +1,115 @@
+"""Gives Trainer's loss the scale that it has under DDP, without knowing the tokens of the other groups.
+
+Under DDP, every rank gets the job's number of tokens as ``num_items_in_batch``, and Trainer multiplies the loss by the world
+size. Here a group knows only its own ``n`` tokens. It passes ``n * groups``, and weights its gradient by ``n``, which gives the
+same sum. But the weight is wrong for a loss that ignores the number, and the multiplication covers only the group's ranks.
+Neither shows in a signature, so the first batch is observed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from typing import Any, ClassVar
+from unittest import mock
+
+import torch
+
+from torchft_plus.manager.settings import SettingsError
+
+_MOVES = {"to", "cpu", "cuda", "clone", "detach", "contiguous", "__get__", "__deepcopy__"}
+_CONVERSIONS = {"item", "tolist", "numpy", "__array__", "__int__", "__float__", "__index__", "__bool__"}
+
+
+class _Watched(torch.Tensor):
+    """A tensor that notes whether anything is computed from its value."""
+
+    was_used: ClassVar[bool] = False
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        with torch._C.DisableTorchFunctionSubclass():  # pyright: ignore[reportPrivateUsage]
+            result, name = func(*args, **(kwargs or {})), getattr(func, "__name__", "")
+            if name in _MOVES:
+                is_copy = isinstance(result, torch.Tensor) and isinstance(args[0], cls)
+                return result.as_subclass(cls) if is_copy else result
+            cls.was_used |= name in _CONVERSIONS or isinstance(result, torch.Tensor)
+            return result
+
+
+class TokenWeights:
+    """Runs ``training_step``, and says how its loss must be scaled and weighted.
+
+    Args:
+        trainer: a ``transformers.Trainer``.
+        warn: reports a warning.
+    """
+
+    def __init__(self, trainer: Any, warn: Callable[[str], object]) -> None:
+        self._trainer, self._warn = trainer, warn
+        self._tokens: float | None = None
+        """The group's tokens in the running turn, or None if Trainer does not count them over the ranks."""
+        self._groups = 1
+        self._reads: set[str] = set()
+        self._form: tuple[bool, bool] | None = None
+        """Whether the loss is divided by the tokens, and whether it is multiplied by the world size. None: unknown."""
+
+    def run(self, training_step: Callable[[Any], Any], items: Any, groups: int) -> Any:
+        """Return ``training_step(num_items_in_batch)``, where ``items`` is the count of one of ``groups`` groups.
+
+        Raises:
+            SettingsError: the backward bypasses the accelerator.
+        """
+        self._tokens, self._groups = None, groups
+        if items is None or not self._trainer.args.average_tokens_across_devices:
+            return training_step(items)
+        self._tokens = float(items)
+        items = (items if self._tokens else items + 1) * groups  # Another group has tokens, so the loss is 0.
+        if self._form is not None:
+            return training_step(items)
+        with self._observing():
+            loss = training_step(torch.as_tensor(items).as_subclass(_Watched))
+        if self._form is None:
+            raise SettingsError(
+                "training_step() must call self.accelerator.backward(loss), where the loss is weighted by its tokens"
+            )
+        return loss
+
+    def scale(self) -> tuple[float | None, int]:
+        """Return the turn's weight, or None if all weigh the same, and the factor for the loss. Call after the forward."""
+        if self._tokens is None:
+            return None, 1
+        if self._form is None:
+            self._form = self._observed()
+        by_tokens, by_world_size = self._form
+        return self._tokens if by_tokens else None, self._groups if by_world_size else 1
+
+    def _observed(self) -> tuple[bool, bool]:
+        # Other losses read the world size to average what they have gathered. Only Trainer's factor has get_tp_size().
+        by_tokens = _Watched.was_used
+        by_world_size = "world size" in self._reads and (by_tokens or "get_tp_size" in self._reads)
+        if by_tokens and not by_world_size and self._groups > 1:
+            self._warn(
+                "the loss is divided by num_items_in_batch, but not multiplied by accelerator.num_processes. As under "
+                "DDP, it is then smaller than the mean over the tokens, by the number of ranks"
+            )
+        return by_tokens, by_world_size
+
+    @contextmanager
+    def _observing(self) -> Generator[None]:
+        trainer, _Watched.was_used = self._trainer, False
+
+        def noting(name: str, read: Callable[..., Any]) -> Callable[..., Any]:
+            return lambda *args: (self._reads.add(name), read(*args))[1]
+
+        with ExitStack() as stack:
+            for kind, name in (
+                (type(trainer.accelerator), "num_processes"),
+                (type(trainer.args), "world_size"),
+            ):
+                watched = property(noting("world size", getattr(kind, name).fget))
+                stack.enter_context(mock.patch.object(kind, name, watched))
+            stack.enter_context(
+                mock.patch.object(trainer, "get_tp_size", noting("get_tp_size", trainer.get_tp_size))
+            )
+            yield

@@ -1,0 +1,134 @@
+"""Runs the turns of a constant batch within Trainer's loop, which sees only the first turn of each step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from typing import Any
+
+import torch
+
+from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.turns import FrameworkStep
+
+_LIBRARIES = ("torchft_plus.", "transformers.", "trl.")
+_OUTSIDE_A_TURN = {
+    "training_step": {"grad", "zero_grad", "clip_grad_norm_", "clip_grad_value_", "unscale_gradients"},
+    "compute_loss": set[str](),
+}
+_OWN_REDUCTIONS = {"allreduce", "set_weight"}
+
+
+def obstacle_in(trainer: Any) -> str:
+    """Return what in a subclass expects each batch's backward to average the gradients, or an empty string."""
+    for kind in type(trainer).__mro__:
+        for method, names in () if kind.__module__.startswith(_LIBRARIES) else _OUTSIDE_A_TURN.items():
+            code = getattr(vars(kind).get(method), "__code__", None)
+            if found := sorted((names | _OWN_REDUCTIONS) & set(code.co_names if code else ())):
+                return f"{kind.__name__}.{method}(), which uses {found[0]}"
+    return ""
+
+
+class TrainerTurns:
+    """Calls a trainer's ``get_batch_samples`` and ``training_step`` for every turn, and sums their results over the job.
+
+    Args:
+        trainer: a ``transformers.Trainer``.
+        job: its job.
+        train_on: runs ``training_step``.
+        scale: returns the weight of the turn, or None, and the factor that was applied to the loss.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        job: Job,
+        train_on: Callable[[Any, Any, Any], torch.Tensor],
+        scale: Callable[[], tuple[float | None, int]],
+    ) -> None:
+        self._trainer, self._job, self._train_on, self._scale = trainer, job, train_on, scale
+        self._collect, self._count_tokens = trainer.get_batch_samples, trainer._track_num_input_tokens
+        # Trainer's own counts would cover only the first turn.
+        trainer._track_num_input_tokens = lambda _: None
+        trainer.store_flos = lambda: setattr(trainer, "current_flos", 0)
+        self._steps: Iterator[FrameworkStep] = iter(())
+        self.step: FrameworkStep | None = None
+        """The step whose batches are running."""
+        self._turn: tuple[list[Any], Any] = [], None
+        """What ``get_batch_samples`` has returned for the running turn."""
+        self._is_weighed = False
+        state = trainer.state
+        self._totals = ("total_flos", "num_input_tokens_seen")
+        job.manager.state.register_values(
+            "trainer totals",
+            lambda names=self._totals: {name: getattr(state, name) for name in names},
+            vars(state).update,
+            shared=False,
+        )
+
+    def epoch_begins(self) -> None:
+        """Continue at the run's position."""
+        self._steps = self._job.steps()
+
+    def draw(self, step_begins: Callable[[], object]) -> tuple[list[Any], Any]:
+        """Begin a step, and return its first turn as ``get_batch_samples`` does. At the end of the epoch it is empty."""
+        if (step := next(self._steps, None)) is None:
+            return [], None
+        step_begins()
+        self.step = step
+        next(step)
+        return self._begin_turn(step)
+
+    def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
+        """Train on a batch of the first turn. After the last one, run the other turns, and return the job's loss."""
+        step, state, loss = self.step, self._trainer.state, 0.0
+        assert step is not None
+        self._compute(step, model, inputs, num_items_in_batch)
+        if step.advance(lambda _: self._compute_further(step, model)):
+            self.step, sums = None, step.sums
+            if step.outcome is not None and step.outcome.applied:
+                loss = sums["weighted_loss"] / sums["weight"] if sums["weight"] else 0.0
+                # The totals travel with each step, because a group that replays steps has missed their counts.
+                state.total_flos = sums["total_flos"] / sums["batches"] + sums["flos"]
+                seen = sums["num_input_tokens_seen"] / sums["batches"] + sums["input_tokens"]
+                state.num_input_tokens_seen = round(seen)
+        return torch.full((), loss, device=self._trainer.args.device)
+
+    def weigh(self, tokens: float | None) -> None:
+        """Call before each backward."""
+        if self.step is not None and not self._is_weighed:
+            self.step.weigh_turn(1.0 if tokens is None else tokens)
+            self._is_weighed = True
+
+    def _begin_turn(self, step: FrameworkStep) -> tuple[list[Any], Any]:
+        self._turn = self._collect(iter(step.turn), len(step.turn), self._trainer.args.device)
+        self._trainer.current_gradient_accumulation_steps = len(step.turn)
+        return self._turn
+
+    def _compute_further(self, step: FrameworkStep, model: Any) -> None:
+        batches, items = self._turn if step.index else self._begin_turn(step)
+        accelerator = self._trainer.accelerator
+        accelerator.gradient_state._set_sync_gradients(step.ends_turn)
+        syncs = step.ends_turn or accelerator.gradient_state.plugin_kwargs.get("sync_each_batch", False)
+        with nullcontext() if syncs else accelerator.no_sync(model):
+            self._compute(step, model, batches[step.index], items)
+
+    def _compute(self, step: FrameworkStep, model: Any, inputs: Any, items: Any) -> None:
+        trainer, state, self._is_weighed = self._trainer, self._trainer.state, False
+        loss = self._train_on(model, inputs, items)
+        tokens, factor = self._scale()
+        weight, totals = (
+            1.0 if tokens is None else tokens,
+            {name: getattr(state, name) for name in self._totals},
+        )
+        self._count_tokens(inputs)  # It sums over the group's ranks.
+        input_tokens = state.num_input_tokens_seen - totals["num_input_tokens_seen"]
+        vars(state).update(totals)
+        step.add(
+            weighted_loss=loss.detach().double() * (factor * weight),
+            weight=weight / len(step.turn),
+            batches=1,
+            flos=trainer.floating_point_ops(inputs),
+            input_tokens=input_tokens / trainer.args.world_size,
+            **totals,
+        )

@@ -1,0 +1,259 @@
+"""The loaders that Accelerate, and with it Trainer, would give the ranks of a DDP job."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from accelerate.data_loader import IterableDatasetShard, get_sampler, prepare_data_loader
+from accelerate.utils import concatenate, find_batch_size, slice_tensors
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, SequentialSampler
+
+from torchft_plus.data.by_index import options_of
+from torchft_plus.data.epoch_source import split_of
+from torchft_plus.data.function_source import LoaderFunction
+from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.turns import FrameworkLoader
+from torchft_plus.manager.settings import SettingsError
+
+_SEED = "shuffle_seed"
+_SHARED_OPTIONS = ("collate_fn", "worker_init_fn", "multiprocessing_context")
+
+
+class ShuffleSeed:
+    """The seed that the stock job's sampler would take from rank 0, whose generators the other ranks need not share.
+
+    It is part of the state that the groups compare, and of each checkpoint.
+    """
+
+    def __init__(self, job: Job) -> None:
+        self._job = weakref.proxy(job)  # Whatever a registered function leads to counts as registered.
+        self.value: int | None = None
+        self._is_used = False
+
+    def propose(self, seed: int) -> None:
+        """Use ``seed`` unless a checkpoint or the other groups have another. Call on all ranks."""
+        first = int(self._job.services.exchange(str(seed))[0])
+        self.value, self._is_used = first if self.value is None else self.value, True
+        self._job.manager.state.register_values(_SEED, lambda: str(self.value), self._set)
+
+    def saved(self) -> dict[str, str]:
+        """Return what to add to the progress of a checkpoint."""
+        return {_SEED: str(self.value)} if self._is_used else {}
+
+    def load(self, progress: Mapping[str, Any]) -> None:
+        """Take the seed from the progress of a checkpoint. One that has none does not use it."""
+        self._set(progress.get(_SEED, "0"))
+
+    def _set(self, text: str) -> None:
+        before, self.value = self.value, int(text)
+        if before != self.value and isinstance(self._job.loader, FrameworkLoader):
+            self._job.loader.close_readers()
+
+
+class VirtualLoaders:
+    """Builds the loader of any virtual rank. Each gets a copy of the sampler or stream, which may keep a generator.
+
+    Args:
+        job: the job that reads the loaders.
+        config: the accelerator's ``DataLoaderConfiguration``.
+        seed: holds the seed of the sampler, if that depends on the process.
+        data_seed: the seed of Accelerate's seedable sampler, or None if it would take the process's.
+        shared: returns objects that the copies must not duplicate, such as the model.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        config: Any,
+        seed: ShuffleSeed,
+        data_seed: int | None,
+        shared: Callable[[], Iterable[object]],
+    ) -> None:
+        self._job, self._config, self._seed, self._data_seed = job, config, seed, data_seed
+        self._shared, self._kept = shared, dict[int, object]()
+        self._originals: dict[tuple[int, int, int | None], Any] = {}
+        """By rank, world size and seed, a loader that has never been iterated."""
+        self._generator: torch.Generator | None = None
+        """The sampler's generator, if Accelerate would make it equal on all ranks."""
+
+    def function(self, loader: Any, build: LoaderFunction) -> LoaderFunction | None:
+        """Return the function for ``Job.wrap_loader``, or None if ``loader`` must be split by its indices.
+
+        Args:
+            loader: the script's loader, before Accelerate has prepared it.
+            build: builds the loader of a virtual rank, usually with ``prepare``.
+
+        Raises:
+            SettingsError: the loader's stream or batch sampler cannot be copied.
+        """
+        if isinstance(getattr(loader, "sampler", None), DistributedSampler) and can_split(loader):
+            return None
+        try:
+            self._copy(loader)
+        except (TypeError, RuntimeError, copy.Error) as error:
+            problem = f"the training data's sampler or stream cannot be copied for each rank ({error})"
+            if not can_split(loader):
+                raise SettingsError(f"{problem}: open files and create iterators in its __iter__") from error
+            self._job.storage.warn(f"{problem}, so its order differs from that of the framework's DDP")
+            return None
+        self._choose_seed(loader)
+
+        def open_rank(rank: int, ranks: int) -> Any:
+            if (key := (rank, ranks, self._seed.value)) not in self._originals:
+                if self._generator is not None and self._generator.initial_seed() != self._seed.value:
+                    self._generator.manual_seed(self._seed.value or 0)
+                self._originals[key] = build(rank, ranks)
+                _refuse_other_split(self._originals[key], rank, ranks)
+            return self._copy(self._originals[key])
+
+        return open_rank
+
+    def prepare(self, loader: Any, rank: int, ranks: int, slice_fn: Callable[..., Any] | None = None) -> Any:
+        """Return what Accelerate's ``prepare_data_loader`` would yield on ``rank``, without its collectives."""
+        config, is_stream = self._config, isinstance(loader.dataset, IterableDataset)
+        dispatches = is_stream if config.dispatch_batches is None else config.dispatch_batches
+        self._keep(loader)
+        if self._generator is not None and hasattr(sampler := get_sampler(loader), "generator"):
+            sampler.generator = sampler.generator or self._generator  # pyright: ignore[reportOptionalMemberAccess]
+        prepared: Any = prepare_data_loader(
+            loader,
+            num_processes=1 if dispatches else ranks,
+            process_index=0 if dispatches else rank,
+            dispatch_batches=False,
+            even_batches=config.even_batches,
+            use_seedable_sampler=config.use_seedable_sampler,
+            data_seed=self._seed.value if self._data_seed is None else self._data_seed,
+        )
+        own = prepared.base_dataloader
+        if dispatches:
+            own = _Dispatched(own, rank, ranks, loader.drop_last, slice_fn or slice_tensors)
+        elif is_stream and hasattr(own.dataset, "load_state_dict"):
+            own = _with_state(own, loader, config.use_stateful_dataloader)
+        own.epoch_takers = _epoch_takers(prepared.base_dataloader, dispatches)
+        # The script may change a sampler of its own between epochs, which only a new copy shows.
+        own.lasts_one_epoch = not is_stream and not _is_standard(loader)
+        return own
+
+    def _choose_seed(self, loader: Any) -> None:
+        if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+            return
+        sampler: Any = get_sampler(loader)
+        if self._config.use_seedable_sampler:
+            if isinstance(sampler, RandomSampler) and self._data_seed is None:
+                self._seed.propose(torch.initial_seed())
+        elif hasattr(sampler, "generator"):
+            if (generator := sampler.generator) is None:  # Accelerate makes the same draw.
+                generator = torch.Generator().manual_seed(int(torch.empty((), dtype=torch.int64).random_()))
+            if isinstance(generator, torch.Generator):
+                self._generator = generator
+                self._seed.propose(generator.initial_seed())
+
+    def _keep(self, loader: Any) -> None:
+        if isinstance(loader, DataLoader):
+            parts = [getattr(loader, name) for name in _SHARED_OPTIONS]
+            parts += [] if isinstance(loader.dataset, IterableDataset) else [loader.dataset]
+            self._kept |= {id(part): part for part in parts}
+
+    def _copy(self, loader: Any) -> Any:
+        self._keep(loader)
+        return copy.deepcopy(loader, self._kept | {id(one): one for one in self._shared()})
+
+
+def can_split(loader: Any) -> bool:
+    """Return whether ``loader`` is a ``DataLoader`` that can be split by its indices, as ``DistributedSampler`` does."""
+    try:
+        return isinstance(loader, DataLoader) and bool(split_of(loader))
+    except TypeError:
+        return False
+
+
+def _samplers(loader: Any) -> list[Any]:
+    """Return the chain of batch samplers and samplers of ``loader``, outermost first."""
+    inner = getattr(loader, "batch_sampler", None)
+    inner = getattr(loader, "sampler", None) if inner is None else inner
+    return [] if inner is None or inner is loader else [inner, *_samplers(inner)]
+
+
+def _is_standard(loader: Any) -> bool:
+    samplers = _samplers(loader)
+    return len(samplers) == 2 and isinstance(samplers[-1], RandomSampler | SequentialSampler)
+
+
+def _refuse_other_split(loader: Any, rank: int, ranks: int) -> None:
+    for sampler in _samplers(loader):
+        if hasattr(sampler, "num_replicas") and (sampler.num_replicas, getattr(sampler, "rank", rank)) != (
+            ranks,
+            rank,
+        ):
+            raise SettingsError(
+                f"the training data's {type(sampler).__name__} splits by the rank of this process, but a group reads the "
+                "batches of other ranks too: use a sampler of the whole dataset, and let accelerator.prepare() split it"
+            )
+
+
+def _epoch_takers(loader: Any, dispatches: bool) -> list[Any]:
+    """Return the parts that learn the epoch. As under Accelerate, a sampler that does so hides the dataset."""
+    samplers, dataset = _samplers(loader), loader.dataset
+    takers = [one for one in samplers if hasattr(one, "set_epoch")]
+    if any(hasattr(one, "set_epoch") for one in samplers[1 if dispatches else 2 :]):
+        return takers
+    if isinstance(dataset, IterableDatasetShard):
+        is_seeded = isinstance(getattr(dataset.dataset, "generator", None), torch.Generator)
+        return [dataset] if is_seeded or hasattr(dataset.dataset, "set_epoch") else []
+    return [*takers, dataset] if hasattr(dataset, "set_epoch") else takers
+
+
+def _with_state(loader: Any, original: Any, wanted: bool) -> Any:
+    """Return a ``StatefulDataLoader`` if the script uses one, so that another group need not read the epoch again."""
+    if not wanted and type(original).__name__ != "StatefulDataLoader":
+        return loader
+    from torchdata.stateful_dataloader import StatefulDataLoader  # pyright: ignore[reportMissingImports]
+
+    options = options_of(loader) | {"drop_last": loader.drop_last, "generator": loader.generator}
+    return StatefulDataLoader(loader.dataset, loader.batch_size, **options)
+
+
+class _Dispatched:
+    """The batches of one rank under ``dispatch_batches``, where rank 0 reads for all. Here each rank reads everything."""
+
+    epoch_takers: list[Any]
+    lasts_one_epoch: bool
+
+    def __init__(self, loader: Any, rank: int, ranks: int, drop_last: bool, cut: Callable[..., Any]) -> None:
+        self._loader, self._rank, self._ranks, self._drop_last = loader, rank, ranks, drop_last
+        self._cut, self.dataset, self.batch_size = cut, loader.dataset, loader.batch_size
+
+    def __len__(self) -> int:
+        return (len(self._loader) + (0 if self._drop_last else self._ranks - 1)) // self._ranks
+
+    def __iter__(self) -> Iterator[Any]:
+        rounds, padding = self._rounds(iter(self._loader)), None
+        ahead = next(rounds, None)
+        while (batch := ahead) is not None:
+            padding = self._rows(batch, 0, self._ranks) if padding is None else padding
+            size, rest = divmod(find_batch_size(batch) or 0, self._ranks)
+            ahead = next(rounds, None)
+            if rest and ahead is None and not self._drop_last:
+                batch, size = concatenate([batch, padding]), size + 1
+            yield self._rows(batch, self._rank * size, (self._rank + 1) * size)
+
+    def _rounds(self, batches: Iterator[Any]) -> Iterator[Any]:
+        while some := list(itertools.islice(batches, self._ranks)):
+            if len(some) < self._ranks and self._drop_last:
+                return
+            try:
+                joined = concatenate(some)
+            except RuntimeError as error:
+                raise SettingsError(
+                    "the batches of a stream must have equal shapes to be dealt to the ranks: pad them to one length, "
+                    "or set dispatch_batches=False"
+                ) from error
+            yield joined
+
+    def _rows(self, batch: Any, start: int, stop: int) -> Any:
+        return self._cut(batch, slice(start, stop), process_index=self._rank, num_processes=self._ranks)
