@@ -36,19 +36,15 @@ def check_hang(job, place, rank):
     assert len(re.findall(r"quorum \d+: .*(?:has stalled|was evicted)", run.console)) <= 1, run
 
 
-@pytest.mark.front_ends("titan", ranks=(2,))
+@pytest.mark.long
+@pytest.mark.front_ends("plain", "diloco", "trainer", "accelerate", "lightning", ranks=(2,))
 def test_a_hang_is_named_and_repaired_and_the_output_is_right(job):
     check_hang(job, "forward", 1)
 
 
 @pytest.mark.long
-@pytest.mark.front_ends("plain", "diloco", "trainer", "accelerate", "lightning", ranks=(2,))
-def test_a_hang_in_the_other_front_ends(job):
-    check_hang(job, "forward", job.ranks - 1)
-
-
-@pytest.mark.long
 @pytest.mark.front_ends("titan", ranks=(2,))
-@pytest.mark.parametrize(("place", "rank"), [("loader", 0), ("collective", 1), ("optimizer", 0), ("save", 1)])
+@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("place", ["loader", "forward", "collective", "optimizer", "save"])
 def test_a_hang_in_every_place(job, place, rank):
     check_hang(job, place, rank)
