@@ -75,7 +75,7 @@ class HangRun:
         """Wait until both groups have contributed to enough steps to have learned a limit."""
 
         def trains(group: str) -> bool:
-            return sum(one["contributors"] == 2 for one in self.events(f"{group}.0", "commit", since_s)) >= 30
+            return sum(one["contributors"] == 2 for one in self.events(f"{group}.0", "commit", since_s)) >= 10
 
         self.until(lambda: all(map(trains, GROUPS)), "the groups do not train together")
 

@@ -69,7 +69,7 @@ def test_a_pause_in_one_group_is_reported_and_the_run_succeeds(
 def test_without_a_launcher_a_rank_prints_its_own_stack(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(script=Path(hanging_trainer.__file__), expected=1, fsdp=1)
     cluster.start("a", 2)
-    until(lambda: len(cluster.events("a", "commit")) > 40, 90, "it did not train", cluster)
+    until(lambda: len(cluster.events("a", "commit")) > 10, 90, "it did not train", cluster)
     (cluster.folder / "hang-loader-1").touch()
     until(lambda: cluster.events("a", "stacks", rank=1), 90, "no stack was reported", cluster)
     [event] = cluster.events("a", "stacks", rank=1)

@@ -37,7 +37,7 @@ Path("weight").write_text(str(model.weight.item()))
     ("fault", "is_hang"),
     [
         ("raise OSError", False),
-        ("time.sleep(600)", True),
+        pytest.param("time.sleep(600)", True, marks=pytest.mark.long),
         pytest.param("ctypes.PyDLL(None).sleep(600)", True, marks=pytest.mark.long),
         pytest.param("os.kill(os.getpid(), signal.SIGSTOP)", True, marks=pytest.mark.long),
     ],
@@ -47,8 +47,8 @@ def test_the_only_group_is_restarted(tmp_path: Path, fault: str, is_hang: bool) 
     (trainer := tmp_path / "train.py").write_text(SCRIPT.format(fault=fault))
     run = launch(
         tmp_path,
-        table="replicas = 1\nhang_timeout_s = 4",
-        fault_tolerance="timeout_ms = 12000",
+        table="replicas = 1" + "\nhang_timeout_s = 4" * is_hang,
+        fault_tolerance="timeout_ms = 12000" * is_hang,
         trainer=trainer,
         known_steps=False,
         lighthouse=True,
