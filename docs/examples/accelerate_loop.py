@@ -16,6 +16,7 @@ folder = os.environ.get("CHECKPOINTS", "outputs/accelerate_loop")
 accelerator = Accelerator(
     cpu=not torch.cuda.is_available(),
     gradient_accumulation_steps=2,
+    batch="constant",
     project_config=ProjectConfiguration(folder, automatic_checkpoint_naming=True, total_limit=2),
 )
 torch.manual_seed(0)
@@ -26,13 +27,12 @@ model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.pa
 accelerator.load_state()  # does nothing if there is no checkpoint
 
 for epoch in loader.epochs(4):  # starts at the run's epoch
-    for inputs, targets in loader:
-        with accelerator.accumulate(model):
+    for step in loader.steps():
+        for inputs, targets in step:  # includes the batches of a group that is down
             loss = nn.functional.mse_loss(model(inputs), targets)
             accelerator.backward(loss)
-            optimizer.step()
-            optimizer.zero_grad()
-        if accelerator.sync_gradients and accelerator.completed_steps % 200 == 0:
+        optimizer.step()
+        if accelerator.completed_steps % 200 == 0:
             accelerator.print(f"epoch {epoch}, step {accelerator.completed_steps}: loss {loss.item():.4f}")
             accelerator.save_state()
 accelerator.end_training()

@@ -16,8 +16,9 @@ from unittest import mock
 import torch
 
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.reduce.backward import untraced
 
-_MOVES = {"to", "cpu", "cuda", "clone", "detach", "contiguous", "__get__", "__deepcopy__"}
+_MOVES = {"to", "cpu", "cuda", "clone", "detach", "contiguous", "__deepcopy__"}
 _CONVERSIONS = {"item", "tolist", "numpy", "__array__", "__int__", "__float__", "__index__", "__bool__"}
 
 
@@ -27,13 +28,20 @@ class _Watched(torch.Tensor):
     was_used: ClassVar[bool] = False
 
     @classmethod
+    def of(cls, tensor: torch.Tensor) -> _Watched:
+        """Return ``tensor`` as this class. The result is no view, whose base torch.compile would read."""
+        return torch.Tensor._make_subclass(cls, tensor)  # pyright: ignore[reportPrivateUsage]
+
+    @classmethod
+    @untraced
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         with torch._C.DisableTorchFunctionSubclass():  # pyright: ignore[reportPrivateUsage]
             result, name = func(*args, **(kwargs or {})), getattr(func, "__name__", "")
             if name in _MOVES:
                 is_copy = isinstance(result, torch.Tensor) and isinstance(args[0], cls)
-                return result.as_subclass(cls) if is_copy else result
-            cls.was_used |= name in _CONVERSIONS or isinstance(result, torch.Tensor)
+                return cls.of(result) if is_copy else result
+            if name in _CONVERSIONS or isinstance(result, torch.Tensor):
+                _Watched.was_used = True
             return result
 
 
@@ -68,7 +76,7 @@ class TokenWeights:
         if self._form is not None:
             return training_step(items)
         with self._observing():
-            loss = training_step(torch.as_tensor(items).as_subclass(_Watched))
+            loss = training_step(_Watched.of(torch.as_tensor(items)))
         if self._form is None:
             raise SettingsError(
                 "training_step() must call self.accelerator.backward(loss), where the loss is weighted by its tokens"

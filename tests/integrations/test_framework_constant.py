@@ -1,0 +1,152 @@
+"""The constant batch under Trainer and Accelerate, in one process that plays two ranks.
+
+``tests/contract/test_same_result_frameworks.py`` compares whole jobs with the unmodified frameworks.
+"""
+
+import copy
+import threading
+
+import accelerate
+import pytest
+import torch
+import transformers
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import DataLoopError, Manager, SettingsError, UnsupportedLoopError
+from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.integrations.transformers import Trainer
+
+DATA = [
+    {"x": torch.tensor([n + 1.0, 1.0]), "labels": torch.tensor([1] * n + [-100] * (3 - n))} for n in range(4)
+]
+"""Rank 0 gets the samples 0 and 2, and rank 1 the others. Together they have six labels."""
+
+
+class Model(nn.Module):
+    def __init__(self, divides=True):
+        super().__init__()
+        self.weight, self.divides = nn.Parameter(torch.ones(2)), divides
+
+    def forward(self, x, labels, **kwargs):
+        losses = (x @ self.weight).square()
+        if not self.divides:
+            return {"loss": losses.mean()}
+        return {"loss": (losses * (labels != -100).sum(1)).sum() / kwargs["num_items_in_batch"].to(x.device)}
+
+
+class Locked(IterableDataset):
+    def __init__(self):
+        self.lock = threading.Lock()
+
+    def __iter__(self):
+        return iter(DATA)
+
+
+@pytest.fixture
+def manager(monkeypatch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
+    with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+        manager = Manager(lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False)
+        yield manager
+        manager.shutdown()
+    accelerate.state.AcceleratorState._reset_state(True)
+    accelerate.state.GradientState._reset_state()
+
+
+def make_trainer(manager, folder, model, kind=Trainer, data=DATA, **options):
+    arguments = transformers.TrainingArguments(
+        folder,
+        use_cpu=True,
+        max_steps=1,
+        per_device_train_batch_size=1,
+        gradient_accumulation_steps=2,
+        train_sampling_strategy="sequential",
+        max_grad_norm=0.0,
+        save_strategy="no",
+        disable_tqdm=True,
+    )
+    optimizers = torch.optim.SGD(model.parameters(), 0.01), None
+    return kind(model, arguments, train_dataset=data, optimizers=optimizers, manager=manager, **options)
+
+
+def summed_loss(model, items=None):
+    return sum(model(one["x"][None], one["labels"][None], num_items_in_batch=items)["loss"] for one in DATA)
+
+
+@pytest.mark.parametrize("compiled", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("divides", [True, False])
+def test_trainer_scales_the_loss_as_ddp_does_whether_or_not_it_uses_the_tokens(
+    manager, tmp_path, divides, compiled
+):
+    """Under DDP each rank's loss is multiplied by the world size and then averaged, so the batches' losses add up."""
+    model, reference = Model(divides), Model(divides)
+    (loss := summed_loss(reference, torch.tensor(6))).backward()
+    trainer = make_trainer(manager, tmp_path, model)
+    if compiled:
+        model.forward = torch.compile(model.forward, backend="eager")
+    assert trainer.train().training_loss == pytest.approx(loss.item())
+    torch.testing.assert_close(model.weight, reference.weight - 0.01 * reference.weight.grad)
+
+
+def test_a_training_step_that_changes_gradients_keeps_the_flat_loop_with_a_warning(manager, tmp_path, caplog):
+    class Clipping(Trainer):
+        def training_step(self, model, *args):
+            loss = super().training_step(model, *args)
+            if self.accelerator.sync_gradients:
+                nn.utils.clip_grad_value_(model.parameters(), 1.0)
+            return loss
+
+    make_trainer(manager, tmp_path, model := Model(), Clipping).train()
+    assert "Clipping.training_step()" in caplog.text and 'this run uses batch="elastic"' in caplog.text
+    torch.testing.assert_close(model.weight.detach(), torch.full((2,), 0.99))
+
+
+def test_trainer_refuses_a_loader_that_gives_every_rank_the_same_batches(manager, tmp_path):
+    class Unsplit(Trainer):
+        def get_train_dataloader(self):
+            return DataLoader(DATA, batch_sampler=[[0, 1], [2, 3]])
+
+    with pytest.raises(SettingsError, match="not split among the ranks"):
+        make_trainer(manager, tmp_path, Model(), Unsplit).train()
+
+
+def test_trainer_refuses_a_stream_that_cannot_be_copied(manager, tmp_path):
+    with pytest.raises(SettingsError, match="cannot be copied"):
+        make_trainer(manager, tmp_path, Model(), data=Locked()).train()
+
+
+def prepared(manager, model, **options):
+    accelerator = Accelerator(cpu=True, manager=manager, gradient_accumulation_steps=2, **options)
+    return accelerator, *accelerator.prepare(
+        model, torch.optim.SGD(model.parameters(), 0.01), DataLoader(DATA)
+    )
+
+
+def test_accelerate_weighs_batches_by_their_tokens(manager):
+    reference = copy.deepcopy(inner := Model())
+    summed_loss(reference, torch.tensor(6)).backward()
+    accelerator, model, _, loader = prepared(manager, inner, batch="constant")
+    for step in loader.steps():
+        for batch in step:
+            step.weigh(tokens := (batch["labels"] != -100).sum())
+            accelerator.backward(model(**batch, num_items_in_batch=tokens.clamp(min=1))["loss"])
+    torch.testing.assert_close(inner.weight.grad, reference.weight.grad)
+
+
+def test_accelerate_refuses_a_flat_loop_and_an_update_within_the_step(manager):
+    accelerator, model, optimizer, loader = prepared(manager, Model(divides=False), batch="constant")
+    with pytest.raises(DataLoopError, match=r"loader.steps\(\)"):
+        next(iter(loader))
+    batch = next(next(steps := loader.steps()))
+    with pytest.raises(UnsupportedLoopError), accelerator.accumulate(model):
+        accelerator.backward(model(**batch)["loss"])
+        optimizer.step()
+    steps.close()
+
+
+def test_accelerate_has_steps_only_if_the_script_asks(manager):
+    *_, loader = prepared(manager, Model())
+    with pytest.raises(SettingsError, match='batch="constant"'):
+        loader.steps()
