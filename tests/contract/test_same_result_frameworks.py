@@ -20,7 +20,7 @@ __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
 long = pytest.mark.long
 
-FRAMEWORKS = ("trainer", "accelerate")
+FRAMEWORKS = ("trainer", "accelerate", "lightning")
 each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
 OF_THE_RUN = {"faults", "expected", "slow", "batch", "save_at", "resume", "resume_at"}
 """The options that the stock job does not get."""
@@ -83,6 +83,10 @@ def case(framework, name, marks=long, **options):
         case("accelerate", "map", marks=()),
         case("accelerate", "dealt_stream", data="running"),
         case("accelerate", "own_batch_sampler", data="buckets"),
+        case("lightning", "map_and_buffers", marks=(), model="classifier"),
+        case("lightning", "stream_without_set_epoch", data="stream"),
+        case("lightning", "hub_stream", data="hub"),
+        case("lightning", "weighted", data="weighted"),
     ],
 )
 def test_two_kills_change_nothing(tmp_path, stock, framework, options):

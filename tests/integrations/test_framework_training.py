@@ -15,7 +15,7 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.parametrize("framework", ["trainer", "accelerate", "lightning"]),
 ]
-CONSTANT = ("trainer",)
+CONSTANT = ("trainer", "lightning")
 """The frameworks whose default is a constant batch."""
 TOLERANCE = 1e-5
 """For each weight. The gradients are summed in another order than in the reference."""

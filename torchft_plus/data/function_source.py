@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sized
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SequentialSampler
 
 from torchft_plus.config import DEFAULT_READER_STATE_EVERY
@@ -48,6 +49,7 @@ class FunctionSource(EpochSource):
         ranks: the number of virtual ranks.
         name: the loader's name.
         seed: all seeds are derived from this.
+        sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset that all loaders share to the script.
 
     Raises:
         TypeError: ``function`` does not return a loader that can be iterated more than once.
@@ -56,10 +58,16 @@ class FunctionSource(EpochSource):
     period = 1 << 32
 
     def __init__(
-        self, manager: FollowedManager, function: LoaderFunction, ranks: int, name: str, seed: int
+        self,
+        manager: FollowedManager,
+        function: LoaderFunction,
+        ranks: int,
+        name: str,
+        seed: int,
+        sets_dataset_epoch: bool = True,
     ) -> None:
         self._manager, self._function, self._seed, self._loader_name = manager, function, seed, name
-        self.ranks = ranks
+        self.ranks, self._sets_dataset_epoch = ranks, sets_dataset_epoch
         self._ended = f"{NOT_DATA}{name}: epochs ended"
         """Any virtual rank can end an epoch, so that has a name of its own, which the others do not overwrite."""
         self._shares: dict[int, _Share] = {}
@@ -70,9 +78,7 @@ class FunctionSource(EpochSource):
                 "can be iterated in every epoch, such as a DataLoader"
             )
         # Groups whose seeds differ would repeat and omit samples. With other names they refuse each other's position.
-        self.name = (
-            f"{name}: batches of each virtual rank, {'in order' if _is_in_order(first) else f'seed {seed}'}"
-        )
+        self.name = f"{name}: batches of each virtual rank, {_order_of(first, seed)}"
         self.dataset, self.batch_size = getattr(first, "dataset", None), getattr(first, "batch_size", None)
         self.is_stream = not _has_indices(first)
         self._needs_history = self.is_stream and not epoch_takers(first)
@@ -132,12 +138,19 @@ class FunctionSource(EpochSource):
 
     def _by_index(self, share: int, own: _Share, epoch: int, start: int) -> Iterator[Any]:
         loader, order = own.loader, list[Any]()
+        left = [] if self._sets_dataset_epoch else [*map(id, epoch_takers(self.dataset))]
+        takers = [one for one in epoch_takers(loader) if id(one) not in left]
         with generators_kept():
             # A sampler may keep a generator from epoch to epoch, so earlier epochs are sampled too. No data is read.
             for sampled in range(own.epoch + 1, epoch + 1):
                 seed_all(seed_of(self._seed, "order", sampled))
-                set_epoch(loader, sampled)
-                order = [list(indices) for indices in loader.batch_sampler]
+                for taker in takers:
+                    taker.set_epoch(sampled)
+                batches = iter(loader.batch_sampler)
+                if loader.generator is not None and not (sampled and loader.persistent_workers):
+                    # torch's loader draws its workers' seed here, from a generator that the sampler may share.
+                    torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
+                order = [list(indices) for indices in batches]
         own.epoch = epoch
         own.by_index = own.by_index or IndexLoader(loader.dataset, options_of(loader))
         return own.by_index.load_seeded(
@@ -201,10 +214,12 @@ class FunctionSource(EpochSource):
         return positions.get(self._length_name(epoch), last if last_epoch == epoch else 0)
 
 
-def _is_in_order(loader: Any) -> bool:
-    """Return whether ``loader`` is known not to shuffle."""
+def _order_of(loader: Any, seed: int) -> str:
+    """Return what decides the order of ``loader``. That is ``seed``, unless its sampler is known not to use it."""
     sampler: Any = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
-    return type(sampler) is SequentialSampler or (type(sampler) is DistributedSampler and not sampler.shuffle)
+    if type(sampler) is DistributedSampler:
+        return f"seed {sampler.seed}" if sampler.shuffle else "in order"
+    return "in order" if type(sampler) is SequentialSampler else f"seed {seed}"
 
 
 def _has_indices(loader: Any) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Generator
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import torch
@@ -27,15 +28,26 @@ def seed_all(seed: int) -> None:
 @contextmanager
 def generators_kept() -> Generator[None]:
     """Restore the generators that ``seed_all`` seeds when the block ends. Only for a thread that owns them."""
-    python, numpy = random.getstate(), np.random.get_state()
-    states = [(generator, generator.get_state()) for generator in _torch_generators()]
+    states = generator_states()
     try:
         yield
     finally:
-        random.setstate(python)
-        np.random.set_state(numpy)
-        for generator, state in states:
-            generator.set_state(state)
+        restore_generators(states)
+
+
+def generator_states() -> tuple[Any, ...]:
+    """Return the states of the generators that ``seed_all`` seeds."""
+    of_torch = [(generator, generator.get_state()) for generator in _torch_generators()]
+    return random.getstate(), np.random.get_state(), of_torch
+
+
+def restore_generators(states: tuple[Any, ...]) -> None:
+    """Restore the result of ``generator_states``."""
+    python, numpy, of_torch = states
+    random.setstate(python)
+    np.random.set_state(numpy)
+    for generator, state in of_torch:
+        generator.set_state(state)
 
 
 def _torch_generators() -> list[torch.Generator]:

@@ -71,6 +71,9 @@ class StepLoader(EpochLoop):
         TypeError: it is unknown how ``data`` splits by rank, or it is a stream under "elastic".
     """
 
+    _sets_dataset_epoch = True
+    """See ``FunctionSource``."""
+
     def __init__(
         self,
         manager: Manager,
@@ -270,7 +273,7 @@ class StepLoader(EpochLoop):
         ranks = self._groups * self._ranks
         if isinstance(data, Split):
             return SplitSource(data, ranks, self._name, None if self.batch == "elastic" else self._seed)
-        return FunctionSource(self._manager, data, ranks, self._name, self._seed)
+        return FunctionSource(self._manager, data, ranks, self._name, self._seed, self._sets_dataset_epoch)
 
     def _adopt_checkpoint(self) -> None:
         positions, data, groups = self._stored_positions(), self._data, self._groups

@@ -121,6 +121,8 @@ class Job:
         batch: BatchMode | None = None,
         default_batch: BatchMode = "elastic",
         obstacle: str = "",
+        doubt: str = "",
+        sets_dataset_epoch: bool = True,
     ) -> StepLoader:
         """Convert the training loader.
 
@@ -134,6 +136,8 @@ class Job:
             batch: the mode, if the script names one.
             default_batch: the mode if neither the script nor the run file names one.
             obstacle: what makes "constant" impossible in this script, if anything.
+            doubt: like ``obstacle``, but it only changes the default.
+            sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset of ``build`` to the script.
 
         Raises:
             SettingsError: the data cannot be read in the chosen mode, or a checkpoint has other steps.
@@ -146,7 +150,10 @@ class Job:
             found = split_of(loader)[0]
             return found if seed is None else replace(found, seed=seed)
 
-        mode = self._mode(batch, default_batch, obstacle, streams=build is not None and not _works(split))
+        obstacle = obstacle or ("" if _is_chosen(batch) else doubt)
+        mode = self._mode(
+            batch, default_batch, obstacle, streams=build is not None and not can_be_split(loader)
+        )
         try:
             if mode == "elastic":
                 split()
@@ -159,6 +166,7 @@ class Job:
                     manager,
                     build or split(),
                     LoaderHooks(split, lambda: self._expected, self.before_backward, self.after_backward),
+                    sets_dataset_epoch,
                     batch=mode,
                     accumulate=accumulate,
                     seed=seed if random_seed is None else random_seed,
@@ -181,7 +189,7 @@ class Job:
             obstacle = obstacle or "a Manager with FIXED_WITH_SPARES"
         if mode != "constant" or not obstacle:
             return mode
-        if batch or os.environ.get(variable_of("batch")):
+        if _is_chosen(batch):
             raise SettingsError(
                 f'batch="constant" is not possible with {obstacle}: change that, or use batch="wait", which also '
                 "trains on every batch"
@@ -377,9 +385,14 @@ class Job:
             self.save_on_stop()
 
 
-def _works(split: Callable[[], Split]) -> bool:
+def _is_chosen(batch: BatchMode | None) -> bool:
+    """Return whether the script or the run file names the mode."""
+    return bool(batch or os.environ.get(variable_of("batch")))
+
+
+def can_be_split(loader: object) -> bool:
+    """Return whether ``loader`` is a ``DataLoader`` whose dataset can be split as ``DistributedSampler`` does."""
     try:
-        split()
+        return isinstance(loader, DataLoader) and bool(split_of(loader))
     except TypeError:
         return False
-    return True

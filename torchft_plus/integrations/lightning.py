@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import math
 import os
 import re
 import signal
@@ -16,6 +17,7 @@ from typing import Any
 import torch
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
+from lightning.fabric.utilities.data import sized_len
 from lightning.fabric.utilities.rank_zero import rank_zero_only
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, Timer
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
@@ -23,10 +25,16 @@ from lightning.pytorch.loggers.utilities import _log_hyperparams  # pyright: ign
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from lightning.pytorch.trainer import call
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
-from torchft_plus.data.epoch_loader import EpochDataLoader
-from torchft_plus.integrations.job import Job
+from torchft_plus.config.batch import BatchMode
+from torchft_plus.data.function_source import LoaderFunction
+from torchft_plus.data.seeding import generators_kept
+from torchft_plus.data.step_loader import StepLoader
+from torchft_plus.integrations.job import Job, can_be_split
+from torchft_plus.integrations.lightning_loaders import VirtualLoaders
+from torchft_plus.integrations.lightning_turns import Turns, doubt_about, obstacle_in
 from torchft_plus.integrations.staging import local_path
 from torchft_plus.integrations.storage import unchanged
 from torchft_plus.integrations.support import check_version, refuse
@@ -48,6 +56,7 @@ _UNSUPPORTED_CALLBACKS = {
 }
 """These callbacks change weights or steps outside the optimizer, or save in the middle of a step."""
 
+_call: Any = call
 _DDPStrategy: Any = DDPStrategy
 _ModelParallelStrategy: Any = ModelParallelStrategy
 _Base: Any = object
@@ -57,8 +66,12 @@ _Base: Any = object
 class _FaultTolerant(_Base):
     """What the strategies have in common. A subclass wraps the model."""
 
-    def __init__(self, manager: Manager | None, **kwargs: Any) -> None:
+    def __init__(self, manager: Manager | None, batch: BatchMode | None, **kwargs: Any) -> None:
         check_version("lightning")
+        self._batch: BatchMode | None = batch
+        self._virtual: VirtualLoaders | None = None
+        self._turns: Turns | None = None
+        """None unless the batch is constant."""
         super().__init__(**kwargs)
         # Under SLURM, Lightning would count the ranks of all groups.
         self.cluster_environment = kwargs.get("cluster_environment") or TorchElasticEnvironment()
@@ -66,6 +79,8 @@ class _FaultTolerant(_Base):
         self._job: Any = None
         self._loader: _TrainingLoader | None = None
         self._writing = self._has_logged = False
+        self._trusts_stop = False
+        """This group held the state before the running step, so its ``should_stop`` follows from the run's weights."""
         self._wants_last = False
         """``fit`` was called with ``ckpt_path="last"``."""
         self._last_written = False
@@ -84,6 +99,25 @@ class _FaultTolerant(_Base):
         return super().is_global_zero if self._job is None else self.manager.is_writer()
 
     @property
+    def global_rank(self) -> int:
+        """The rank within this group. In ``train_dataloader()`` it is the virtual rank whose loader is built."""
+        place = self._virtual and self._virtual.place
+        return place.rank() if place else super().global_rank
+
+    @property
+    def world_size(self) -> int:
+        """The size of this group. In ``train_dataloader()`` it is the number of virtual ranks."""
+        place = self._virtual and self._virtual.place
+        return place.world_size() if place else super().world_size
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        """The arguments of the sampler that Lightning adds."""
+        if self._virtual and self._virtual.place:
+            return {"num_replicas": self.world_size, "rank": self.global_rank}
+        return super().distributed_sampler_kwargs
+
+    @property
     def _trainer(self) -> Any:
         return self.lightning_module.trainer
 
@@ -98,7 +132,8 @@ class _FaultTolerant(_Base):
         self._launcher = _Launcher(self._launcher, self._connect_trainer)
 
     def _connect_trainer(self, trainer: Any) -> None:
-        """Take over the choice of the checkpoint and the order of ``prepare_data``, which strategies have no hooks for."""
+        """Take over the choice of the checkpoint and the requests for data, which strategies have no hooks for."""
+        self._virtual = VirtualLoaders(trainer, lambda: self._job.storage.within_group())
         checkpoints, data = trainer._checkpoint_connector, trainer._data_connector
         checkpoints._select_ckpt_path = partial(
             self._select, type(checkpoints)._select_ckpt_path, checkpoints
@@ -164,20 +199,43 @@ class _FaultTolerant(_Base):
         if not trainer.training:
             return dataloader
         refuse({"several training DataLoaders": self._loader is not None})
-        loader = self._job.wrap_loader(dataloader, accumulate=trainer.accumulate_grad_batches)
-        self._loader = _TrainingLoader(trainer, self._job, loader)
+        loader = self._job.wrap_loader(
+            dataloader,
+            self._loader_function(dataloader),
+            accumulate=trainer.accumulate_grad_batches,
+            random_seed=int(os.environ.get("PL_GLOBAL_SEED", "0")),
+            batch=self._batch,
+            default_batch="constant",
+            obstacle=obstacle_in(self.lightning_module),
+            doubt=doubt_about(self.lightning_module),
+            sets_dataset_epoch=False,
+        )
+        if loader.batch == "constant":
+            self._turns = Turns(trainer, self._job.storage.warn)
+        self._loader = _TrainingLoader(trainer, self._job, loader, self._turns)
         return self._loader
+
+    def _loader_function(self, dataloader: Any) -> LoaderFunction | None:
+        """Return None for a map-style loader that cannot be built for each rank. Its whole dataset is split instead."""
+        assert self._virtual is not None
+        try:
+            with generators_kept():
+                self._virtual.build(0, self.manager.data_world_size())
+        except Exception as error:
+            if not can_be_split(dataloader):
+                raise
+            self._job.storage.warn(
+                f"the training data is split as by DistributedSampler, which may differ from Lightning's DDP: {error}"
+            )
+            return None
+        return self._virtual.build
 
     def on_train_start(self) -> None:
         trainer, job, loader = self._trainer, self._job, self._loader
         assert loader is not None
         batches, accumulate = trainer.num_training_batches, trainer.accumulate_grad_batches
-        refuse(
-            {
-                "a limit_train_batches that is no multiple of accumulate_grad_batches": batches < len(loader)
-                and batches % accumulate
-            }
-        )
+        is_cut = batches < (sized_len(loader) or math.inf) and batches % accumulate
+        refuse({"a limit_train_batches that is no multiple of accumulate_grad_batches": is_cut})
         if self._on_sigterm is not None:
             signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would not leave gracefully.
         job.share_decisions(self._get_decisions, self._set_decisions)
@@ -213,7 +271,23 @@ class _FaultTolerant(_Base):
 
     # --- the step ---
 
+    def batch_to_device(self, *args: Any, **kwargs: Any) -> Any:
+        batch = super().batch_to_device(*args, **kwargs)
+        if self._turns is not None and self._trainer.training:
+            self._turns.batch_moved(batch)
+        return batch
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        assert self._loader is not None
+        self._loader.batch_begins()
+        if self._turns is not None:
+            self._turns.batch_begins(batch)
+
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        run = partial(self._training_step, *args, **kwargs)
+        return run() if self._turns is None else self._turns.training_step(run, args[0])
+
+    def _training_step(self, *args: Any, **kwargs: Any) -> Any:
         with self.precision_plugin.train_step_context():
             output = self._forward_redirection(
                 self._job.models[0], self.lightning_module, "training_step", *args, **kwargs
@@ -232,19 +306,36 @@ class _FaultTolerant(_Base):
         enough = trainer.global_step >= self._min_steps and trainer.current_epoch >= (trainer.min_epochs or 0)
         if trainer.should_stop and enough:
             self._job.request_stop()
-        self._job.before_backward()
+        self._trusts_stop = self._job.up_to_date
+        if self._turns is None:
+            self._job.before_backward()
+
+    def backward(self, closure_loss: torch.Tensor, optimizer: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
+        if self._turns is None:
+            return super().backward(closure_loss, optimizer, *args, **kwargs)
+        precision, module = self.precision_plugin, self.lightning_module
+
+        def run(loss: torch.Tensor) -> torch.Tensor:
+            loss = precision.pre_backward(loss, module)
+            precision.backward(loss, module, optimizer, *args, **kwargs)
+            return loss
+
+        self.pre_backward(closure_loss)
+        closure_loss = precision.post_backward(self._turns.backward(closure_loss, run), module)
+        self.post_backward(closure_loss)
+        return closure_loss
 
     def post_backward(self, closure_loss: torch.Tensor) -> None:
         trainer, job = self._trainer, self._job
         if not job.models[0].require_backward_grad_sync:
             return
-        trusted = job.up_to_date
-        job.after_backward()
-        trainer.should_stop = job.stopping or (trainer.should_stop and trusted)
+        if self._turns is None:
+            job.after_backward()
+        trainer.should_stop = job.stopping or (trainer.should_stop and self._trusts_stop)
         self._set_writing(self.is_global_zero)
         self._defer_stop()
-        if job.refused and self._loader is not None:
-            self._loader.undo_step()
+        assert self._loader is not None
+        self._loader.step_ended()
 
     def optimizer_step(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         return super().optimizer_step(self._optimizer, *args, **kwargs)
@@ -421,17 +512,21 @@ class FaultTolerantStrategy(_FaultTolerant, _DDPStrategy):
 
     Args:
         manager: this rank's Manager. Default: one that is configured by the environment.
+        batch: what happens to the batches of a group that is down. Default: ``fault_tolerance.batch`` of the run file,
+            else "constant", with which the other groups compute them.
         kwargs: passed to ``DDPStrategy``.
 
     Raises:
         SettingsError: a setting is not supported. The message names it. Most are checked when ``fit`` starts.
     """
 
-    def __init__(self, manager: Manager | None = None, **kwargs: Any) -> None:
+    def __init__(
+        self, manager: Manager | None = None, *, batch: BatchMode | None = None, **kwargs: Any
+    ) -> None:
         names = ("ddp_comm_hook", "ddp_comm_state", "ddp_comm_wrapper", "model_averaging_period")
         refuse({name: kwargs.get(name) for name in names})
         refuse({"start_method": kwargs.get("start_method", "popen") != "popen"})
-        super().__init__(manager, **kwargs)
+        super().__init__(manager, batch, **kwargs)
 
     def _setup_model(self, model: Any) -> Any:
         return self._job.wrap_model(model, **self._ddp_kwargs)
@@ -453,14 +548,17 @@ class FaultTolerantModelParallelStrategy(_FaultTolerant, _ModelParallelStrategy)
 
     Args:
         manager: this rank's Manager. Default: one that is configured by the environment.
+        batch: as in ``FaultTolerantStrategy``.
         kwargs: passed to ``ModelParallelStrategy``. ``tensor_parallel_size`` must be 1.
 
     Raises:
         SettingsError: a setting is not supported. The message names it. Most are checked when ``fit`` starts.
     """
 
-    def __init__(self, manager: Manager | None = None, **kwargs: Any) -> None:
-        super().__init__(manager, **kwargs)
+    def __init__(
+        self, manager: Manager | None = None, *, batch: BatchMode | None = None, **kwargs: Any
+    ) -> None:
+        super().__init__(manager, batch, **kwargs)
 
     def setup_optimizers(self, trainer: Any) -> None:
         refuse({"tensor_parallel_size above 1 (its default is devices)": self._tensor_parallel_size != 1})
@@ -503,26 +601,51 @@ class _Launcher:
 
 
 class _TrainingLoader:
-    """Yields the batches of an ``EpochDataLoader``, and keeps Lightning's counters at the run's position.
+    """Yields the batches of a ``StepLoader``, and keeps Lightning's counters at the run's position.
 
     It does not end when the position jumps to a later epoch, so Lightning runs no hooks for the epochs in between.
     """
 
-    def __init__(self, trainer: Any, job: Job, loader: EpochDataLoader) -> None:
-        self._trainer, self._job, self._loader = trainer, job, loader
+    def __init__(self, trainer: Any, job: Job, loader: StepLoader, turns: Turns | None) -> None:
+        self._trainer, self._job, self._loader, self._turns = trainer, job, loader, turns
         self.dataset, self.batch_size, self.sampler = loader.dataset, loader.batch_size, loader
 
     def __len__(self) -> int:
         return len(self._loader)
 
+    def __bool__(self) -> bool:
+        return True
+
     def __iter__(self) -> Iterator[Any]:
-        job, loader = self._job, self._loader
+        if fetcher := self._trainer.fit_loop._data_fetcher:
+            fetcher.prefetch_batches = 0  # Reading ahead in a stream would begin the next step.
+        return self._batches()
+
+    def _batches(self) -> Iterator[Any]:
+        trainer, job = self._trainer, self._job
+        epoch = trainer.current_epoch
         while self.locate():
-            for batch in job.batches():
-                self._count(loader.batches_done - 1)
+            if epoch != (epoch := trainer.current_epoch):  # The hooks may set what depends on the epoch.
+                _call._call_callback_hooks(trainer, "on_train_epoch_start")
+                _call._call_lightning_module_hook(trainer, "on_train_epoch_start")
+            for batch, index in self._own_batches():
+                self._count(index)
                 yield batch
                 if job.refused and not job.manager.in_step:
                     break
+
+    def _own_batches(self) -> Iterator[tuple[Any, int]]:
+        """Yield the batches that Lightning's loop gets in the rest of the epoch, each with its index."""
+        if self._turns is None:
+            yield from ((batch, self._loader.batches_done - 1) for batch in self._job.batches())
+            return
+        for step in self._job.steps():
+            self._turns.step = step
+            next(step)
+            for index, batch in enumerate(step.turn):  # Each backward advances the step.
+                refuse({"a batch that is None": batch is None})
+                step.seed()
+                yield batch, step.first_batch + index
 
     def locate(self) -> bool:
         """Move Lightning's counters to the run's position, and return whether steps are left."""
@@ -533,13 +656,21 @@ class _TrainingLoader:
         self._count(loader.batches_done)
         return not self.is_over()
 
-    def undo_step(self) -> None:
-        """Undo the count of a refused step, which Lightning is about to add."""
-        self._count(self._loader.batches_done)
+    def batch_begins(self) -> None:
+        """Make Lightning step after a turn that is short. It does not know where a stream ends."""
         loop = self._trainer.fit_loop.epoch_loop
-        loop.batch_progress.is_last_batch = False
-        loop.automatic_optimization.optim_progress.optimizer.step.total.completed -= 1
-        self._trainer.fit_loop._data_fetcher.done = False
+        ends_turn = self._loader.ends_step if self._turns is None else self._turns.step.ends_turn
+        loop.batch_progress.is_last_batch |= ends_turn and loop._should_accumulate()
+
+    def step_ended(self) -> None:
+        """Tell Lightning if any virtual rank has ended the epoch, or undo the count of a refused step, which it is about to add."""
+        fit_loop, refused = self._trainer.fit_loop, self._job.refused
+        loop = fit_loop.epoch_loop
+        if refused:
+            self._count(self._loader.batches_done)
+            loop.automatic_optimization.optim_progress.optimizer.step.total.completed -= 1
+        if refused or self._loader.epoch > self._trainer.current_epoch:
+            loop.batch_progress.is_last_batch = fit_loop._data_fetcher.done = not refused
 
     def _epoch(self) -> int:
         """Return the epoch of the next batch. With ``limit_train_batches``, an epoch ends before the data does."""
@@ -561,7 +692,8 @@ class _TrainingLoader:
             jump = epoch - tracker.processed
             tracker.ready, tracker.started = tracker.ready + jump, tracker.started + jump
             tracker.processed = tracker.completed = epoch
-        total = epoch * self._trainer.num_training_batches + batches
+        length, accumulate = self._trainer.num_training_batches, self._loader.accumulate
+        total = steps * accumulate + batches % accumulate if length == math.inf else epoch * length + batches
         for tracker, count in (
             (loop.batch_progress.current, batches),
             (loop.batch_progress.total, total),

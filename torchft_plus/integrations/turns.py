@@ -14,6 +14,7 @@ import torch
 
 from torchft_plus.data.epoch_source import Split
 from torchft_plus.data.function_source import LoaderFunction
+from torchft_plus.data.seeding import seed_all, seed_of
 from torchft_plus.data.step import Step, Turns
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.manager.manager import Manager
@@ -75,6 +76,18 @@ class FrameworkStep(Step):
         """Say that the losses of this turn add up to a mean over ``tokens`` tokens. Call it before every backward."""
         self._weigh(float(tokens), whole_turn=True)
 
+    def seed(self, *purpose: str) -> None:
+        """Seed the global generators for the running batch again, after code that does not run in every turn."""
+        seed_all(
+            seed_of(
+                self._turns.seed, self._virtual_rank, self.epoch, self._first_batch + self._index, *purpose
+            )
+        )
+
+    def gradients_were_cleared(self) -> None:
+        """Call before the step's first backward if the framework has called ``zero_grad``, which does no harm there."""
+        self._turns.sums.batch_begins()
+
     def advance(self, compute: Callable[[Any], object]) -> bool:
         """Call after each backward of the first turn. Return whether the step has ended.
 
@@ -101,9 +114,15 @@ class FrameworkLoader(StepLoader):
     """A ``StepLoader`` of ``FrameworkStep`` objects. ``options`` are those of ``StepLoader``."""
 
     def __init__(
-        self, manager: Manager, data: LoaderFunction | Split, hooks: LoaderHooks, **options: Any
+        self,
+        manager: Manager,
+        data: LoaderFunction | Split,
+        hooks: LoaderHooks,
+        sets_dataset_epoch: bool,
+        **options: Any,
     ) -> None:
-        self._hooks = hooks
+        self._hooks, self._sets_dataset_epoch = hooks, sets_dataset_epoch
+        self._filler_epoch = -1
         super().__init__(manager, data, **options)
 
     def close_readers(self) -> None:
@@ -122,6 +141,9 @@ class FrameworkLoader(StepLoader):
 
     def _fill(self) -> list[Any]:
         """Return as many batches as a turn that counts has, because the framework counts them."""
+        if self._filler_epoch != self.epoch and not self._source.is_stream:
+            # The script's hooks may change the dataset in each epoch, and an audit needs the same batch in all groups.
+            self._filler, self._filler_epoch = [], self.epoch
         [batch], count, batches = super()._fill(), self.accumulate, self._source.batches
         if batches is not None:
             count = min(count, batches - self.batches_done)

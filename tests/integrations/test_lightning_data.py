@@ -1,0 +1,128 @@
+"""One group that computes for three virtual ranks trains and logs what Lightning's DDP does with three ranks."""
+
+import lightning_recipes as recipes
+import pytest
+import torch
+from framework_runs import HERE, run
+from ports import free_port
+from torch.utils.data import DataLoader
+
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import Manager, SettingsError
+from torchft_plus.integrations.lightning import FaultTolerantStrategy
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("lightning_data")]
+IN_CI = ["weighted", "stream", "teacher"]
+OTHERS = [name for name in recipes.RECIPES if name not in IN_CI]
+
+
+@pytest.fixture(scope="module")
+def stock(tmp_path_factory):
+    """``stock(name)`` returns the result of a recipe under DDP."""
+    results = {}
+
+    def result(name):
+        if name not in results:
+            folder, names = tmp_path_factory.mktemp("stock"), IN_CI if name in IN_CI else OTHERS
+            run(folder, "lightning", 1, 3, HERE / "lightning_recipes.py", stock=True, names=names)
+            results.update(torch.load(folder / "results.pt"))
+        return results[name]
+
+    return result
+
+
+@pytest.fixture
+def train(monkeypatch):
+    """``train(name, ...)`` runs a recipe in this process, as the only running one of ``groups`` groups."""
+    place = {"RANK": 0, "LOCAL_RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1"}
+    for variable, value in (place | {"PL_GLOBAL_SEED": 0, "PL_SEED_WORKERS": 0}).items():
+        monkeypatch.setenv(variable, str(value))
+
+    def train(name, groups=3, batch=None, **options):
+        monkeypatch.setenv("NUM_REPLICA_GROUPS", str(groups))
+        monkeypatch.setenv("MASTER_PORT", str(free_port()))
+        with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+            manager = Manager(
+                lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False
+            )
+            try:
+                return recipes.train(name, FaultTolerantStrategy(manager, batch=batch), **options)
+            finally:
+                manager.shutdown()
+                if torch.distributed.is_initialized():
+                    torch.distributed.destroy_process_group()
+
+    return train
+
+
+def assert_same_weights(trainer, expected):
+    torch.testing.assert_close(recipes.result_of(trainer)["weights"], expected["weights"], rtol=0, atol=1e-5)
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("name", IN_CI + [pytest.param(name, marks=pytest.mark.long) for name in OTHERS])
+def test_weights_and_logged_values_are_those_of_ddp(stock, train, name):
+    trainer = train(name)
+    assert_same_weights(trainer, stock(name))
+    assert trainer.logger.rows == [pytest.approx(row, rel=1e-4) for row in stock(name)["rows"]]
+
+
+def saving_at(step, folder):
+    saver = recipes.lightning.pytorch.callbacks.ModelCheckpoint(folder, "saved", every_n_train_steps=step)
+    return {"enable_checkpointing": True, "callbacks": [saver], "max_steps": step}
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(
+    ("name", "step"),
+    [
+        ("weighted", 3),
+        pytest.param("stream", 3, marks=pytest.mark.long),
+        pytest.param("stateful_stream", 4, marks=pytest.mark.long),
+    ],
+)
+def test_a_resume_with_another_number_of_groups_continues_the_same_run(stock, train, name, step, tmp_path):
+    train(name, **saving_at(step, tmp_path))
+    assert_same_weights(train(name, groups=2, checkpoint=tmp_path / "saved.ckpt"), stock(name))
+
+
+@pytest.mark.long
+def test_a_checkpoint_with_the_position_of_an_epoch_loader_keeps_its_order(train, tmp_path):
+    """That loader seeds the sampler's generator in each epoch, so its order is not Lightning's."""
+    options = {"groups": 1, "use_distributed_sampler": False}
+    whole = train("weighted", batch="elastic", **options)
+    train("weighted", batch="elastic", **options, **saving_at(8, tmp_path))
+    resumed = train("weighted", checkpoint=tmp_path / "saved.ckpt", **options)
+    assert_same_weights(resumed, recipes.result_of(whole))
+
+
+@pytest.mark.long
+def test_wait_reads_a_stream_as_constant_does(train):
+    expected = recipes.result_of(train("stream", groups=1))
+    assert_same_weights(train("stream", groups=1, batch="wait"), expected)
+
+
+def test_a_stream_that_is_not_split_by_rank_is_refused(train, monkeypatch):
+    unsplit = recipes.Module, lambda _: DataLoader(recipes.Stream(0, 1), 4), {}
+    monkeypatch.setitem(recipes.RECIPES, "unsplit", unsplit)
+    with pytest.raises(SettingsError, match=r"split it there by trainer\.global_rank"):
+        train("unsplit")
+
+
+@pytest.mark.long
+def test_a_map_style_loader_that_is_not_split_by_rank_is_split_with_a_warning(train, caplog):
+    trainer = train("shuffled", use_distributed_sampler=False)
+    assert "split as by DistributedSampler" in caplog.text
+    assert trainer.num_training_batches == 5
+
+
+class Weighing(recipes.Module):
+    def training_step(self, batch, batch_idx):
+        self.trainer.strategy.manager.set_weight(len(batch[0]))
+        return super().training_step(batch, batch_idx)
+
+
+def test_a_script_that_sets_its_groups_weight_keeps_the_elastic_batch(train, monkeypatch, caplog):
+    monkeypatch.setitem(recipes.RECIPES, "weighing", (Weighing, recipes.shuffled, {}))
+    assert train("weighing").global_step == 9
+    assert 'training_step that uses set_weight, so this run uses batch="elastic"' in caplog.text

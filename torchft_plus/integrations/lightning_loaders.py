@@ -1,0 +1,148 @@
+"""Builds the training loader that Lightning would give one rank of a DDP job."""
+
+from __future__ import annotations
+
+import copy
+import threading
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from typing import Any
+from unittest import mock
+
+import torch.distributed as dist
+from lightning.fabric.utilities.data import _auto_add_worker_init_fn  # pyright: ignore[reportPrivateUsage]
+from lightning.pytorch.trainer.connectors.data_connector import (
+    _request_dataloader,  # pyright: ignore[reportPrivateUsage]
+)
+from lightning.pytorch.trainer.states import RunningStage
+from lightning.pytorch.utilities.combined_loader import CombinedLoader
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+
+from torchft_plus.data.seeding import generator_states, restore_generators
+from torchft_plus.manager.settings import SettingsError
+
+_KNOWN_ORDERS = ("DistributedSampler.__iter__", "StatefulDistributedSampler.__iter__")
+
+
+@dataclass(slots=True)
+class Place:
+    """The rank and the world size that the script sees while it builds a loader, and whether it has asked for them."""
+
+    _rank: int
+    _world_size: int
+    rank_is_read: bool = False
+    is_read: bool = False
+
+    def rank(self) -> int:
+        """Return the rank."""
+        self.rank_is_read = self.is_read = True
+        return self._rank
+
+    def world_size(self) -> int:
+        """Return the world size."""
+        self.is_read = True
+        return self._world_size
+
+
+class VirtualLoaders:
+    """The training loaders of one trainer's virtual ranks.
+
+    The script's loader is copied, unless ``train_dataloader()`` has asked for the rank or the world size. Then that
+    hook is called again for each virtual rank.
+
+    Args:
+        trainer: Lightning's trainer, before it requests the training data.
+        within_group: returns a block in which barriers do not wait for other groups.
+    """
+
+    def __init__(self, trainer: Any, within_group: Callable[[], AbstractContextManager[None]]) -> None:
+        self._trainer, self._within_group = trainer, within_group
+        self.place: Place | None = None
+        """What the strategy must report while a loader is built. Otherwise None."""
+        self._given: Any = None
+        """The script's loader, before Lightning has added its sampler."""
+        self._depends_on_place = False
+        self._generators: Any = None
+        """The global generators before the first call of the hook, so that later calls make the same random split."""
+        source = trainer.fit_loop._data_source
+        request = type(source).dataloader
+        source.dataloader = lambda: request(source) if self.place else self._first(lambda: request(source))
+
+    def build(self, rank: int, world_size: int) -> Any:
+        """Return a new loader for ``rank``. This changes the global generators.
+
+        Raises:
+            SettingsError: nothing shows that the loader is split by rank.
+        """
+        trainer, loader = self._trainer, self._given
+        with self._within_group(), self._at(rank, world_size) as place:
+            if self._depends_on_place:
+                restore_generators(self._generators)
+                loader = _only(_request_dataloader(trainer.fit_loop._data_source))
+            is_split = place.rank_is_read or world_size == 1
+            if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
+                own = self._copy(loader)
+                is_split |= _move_sampler(own, rank, world_size)
+                loader = trainer._data_connector._prepare_dataloader(own, True, RunningStage.TRAINING)
+                is_split |= loader is not own and not hasattr(own.sampler, "num_replicas")
+        if not is_split:
+            raise SettingsError(
+                f"it is unknown how the training data, a {type(getattr(loader, 'dataset', loader)).__name__}, is split by "
+                "rank: build its loader in train_dataloader(), and split it there by trainer.global_rank and "
+                "trainer.world_size"
+            )
+        _auto_add_worker_init_fn(loader, rank)
+        return loader
+
+    def _first(self, request: Callable[[], Any]) -> Any:
+        strategy, self._generators = self._trainer.strategy, generator_states()
+        with self._at(strategy.global_rank, strategy.world_size) as place:
+            given = request()
+        self._given, self._depends_on_place = _only(given), place.is_read
+        return given
+
+    @contextmanager
+    def _at(self, rank: int, world_size: int) -> Generator[Place]:
+        """Make the strategy and torch's default process group report a place, to this thread."""
+        place, thread = Place(rank, world_size), threading.get_ident()
+
+        def virtual(own: Callable[[], int], real: Callable[..., int]) -> Callable[..., int]:
+            return lambda group=None: (
+                own() if group is None and threading.get_ident() == thread else real(group)
+            )
+
+        get_rank = virtual(place.rank, dist.get_rank)
+        get_world_size = virtual(place.world_size, dist.get_world_size)
+        self.place = place
+        try:
+            with mock.patch.multiple(dist, get_rank=get_rank, get_world_size=get_world_size):
+                yield place
+        finally:
+            self.place = None
+
+    def _copy(self, loader: Any) -> Any:
+        """Copy the samplers and generators of a map-style loader, which advance when it is read. All else is shared."""
+        trainer = self._trainer
+        shared = [trainer, trainer.lightning_module, trainer.datamodule, loader.dataset]
+        shared += [loader.collate_fn, loader.worker_init_fn, loader.multiprocessing_context]
+        return copy.deepcopy(loader, {id(one): one for one in shared} | {id(loader._iterator): None})
+
+
+def _only(given: Any) -> Any:
+    """Return the loader in what ``train_dataloader()`` has returned, which may be a collection."""
+    return next(iter((given if isinstance(given, CombinedLoader) else CombinedLoader(given)).flattened), None)
+
+
+def _move_sampler(loader: Any, rank: int, world_size: int) -> bool:
+    """If torch's ``DistributedSampler`` alone chooses the batches, give it another rank, and return True."""
+    sampler, batches = loader.sampler, loader.batch_sampler
+    if batches is not None:
+        is_plain = type(batches) is BatchSampler or type(batches).__module__.startswith("torchdata.")
+        sampler = batches.sampler if is_plain else None
+    if not isinstance(sampler, DistributedSampler) or sampler.__iter__.__qualname__ not in _KNOWN_ORDERS:
+        return False
+    DistributedSampler.__init__(
+        sampler, sampler.dataset, world_size, rank, sampler.shuffle, sampler.seed, sampler.drop_last
+    )
+    return True

@@ -1,0 +1,137 @@
+"""Gives what ``training_step`` logs the values that it has in the stock job, whichever groups compute the batches.
+
+Those are virtual rank 0's values, or with ``sync_dist`` the reduction over all virtual ranks. They travel with the step's
+vote, and reach Lightning's results when the step has ended.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from lightning.pytorch.utilities.data import extract_batch_size
+
+from torchft_plus.integrations.turns import FrameworkStep
+
+_NEUTRAL = {"mean": 0.0, "sum": 0.0, "max": -math.inf, "min": math.inf}
+
+
+@dataclass(slots=True)
+class _Logged:
+    """One name that the script logs."""
+
+    fx: str
+    name: str
+    options: dict[str, Any]
+    """The arguments of ``_ResultCollection.log``, without the batch size."""
+    calls: list[tuple[torch.Tensor, int]] = field(default_factory=list[tuple[torch.Tensor, int]])
+    """The values and batch sizes in the running turn."""
+    own: dict[str, torch.Tensor | float] | None = None
+    """The ``parts`` of the first turn of this step that counts and has logged the name."""
+
+    @property
+    def reduction(self) -> str:
+        """One of the keys of ``_NEUTRAL``."""
+        given = self.options["reduce_fx"]
+        return (given if isinstance(given, str) else given.__name__).lower().replace("avg", "mean")
+
+    def parts(self, rank: int) -> dict[str, torch.Tensor | float]:
+        """Return the running turn as numbers whose sums over the virtual ranks ``result`` can read."""
+        values, reduction = torch.stack([value for value, _ in self.calls]), self.reduction
+        parts: dict[str, torch.Tensor | float]
+        if reduction in ("max", "min"):
+            return {f"last{rank}": values[-1], f"total{rank}": getattr(values, reduction)()}
+        parts = {"last": values[-1], "ranks": 1.0} if self.options["on_step"] else {}
+        if self.options["on_epoch"]:
+            total = sum(value * size if reduction == "mean" else value for value, size in self.calls)
+            parts |= {"total": total, "size": float(sum(size for _, size in self.calls))}
+        return parts
+
+    def result(self, sums: Mapping[str, float]) -> tuple[float, float, int]:
+        """Return the value of the step's last batch, and the value and batch size that the step adds to the epoch."""
+        if (reduction := self.reduction) in ("max", "min"):
+            best = max if reduction == "max" else min
+            last, total = (
+                best(value for part, value in sums.items() if part.startswith(kind))
+                for kind in ("last", "total")
+            )
+            return last, total, 1
+        last, total, size = (sums.get(part, 0.0) for part in ("last", "total", "size"))
+        if reduction == "sum":
+            return last, total, 1
+        return last / sums.get("ranks", 1.0), total / (size or 1), round(size)
+
+
+class JobLogs:
+    """Stands between ``LightningModule.log`` and the results of the training loop."""
+
+    def __init__(self, results: Any, device: torch.device) -> None:
+        self._results, self._device = results, device
+        self._logged: dict[str, _Logged] = {}
+
+    @contextmanager
+    def recording(self, step: FrameworkStep, batch: Any) -> Generator[None]:
+        """Run a ``training_step`` within the block. ``torchmetrics`` objects have their own state, and pass through."""
+        results = self._results
+
+        def record(fx: str, name: str, value: Any, **options: Any) -> None:
+            if not isinstance(value, torch.Tensor) or options["enable_graph"]:
+                type(results).log(results, fx, name, value, **options)
+                return
+            size = options.pop("batch_size")
+            logged = self._logged.setdefault(name, _Logged(fx, name, options))
+            if logged.reduction not in _NEUTRAL or options != logged.options:
+                type(results).log(results, fx, name, value, **options)  # Lightning explains the mistake.
+            if size is None:
+                size = extract_batch_size(batch) if options["on_epoch"] and logged.reduction == "mean" else 1
+            value = value.detach().to(torch.promote_types(value.dtype, torch.float32))
+            logged.calls.append((value, size))
+            if step.is_first_turn and options["on_step"]:  # Hooks may read it before the step has ended.
+                self._log(logged, value, _NEUTRAL[logged.reduction], 0)
+
+        results.log = torch.compiler.disable(record)  # pyright: ignore[reportUnknownMemberType]
+        try:
+            yield
+        finally:
+            del results.log
+        if step.ends_turn:
+            self._send(step)
+
+    def step_ended(self, step: FrameworkStep) -> None:
+        """Log the job's values. A name that no virtual rank has sent, such as one that only the writer logs, stays local."""
+        assert step.outcome is not None
+        received: dict[str, dict[str, float]] = {}
+        for key, value in step.outcome.scalars.items():
+            part, _, name = key.partition(" ")
+            received.setdefault(name, {})[part] = value
+        for name, logged in self._logged.items():
+            own, logged.own = logged.own or {}, None
+            sums = received.get(name) or {part: float(value) for part, value in own.items()}
+            if sums and not step.outcome.refused:
+                self._log(logged, *logged.result(sums))
+
+    def _send(self, step: FrameworkStep) -> None:
+        for name, logged in self._logged.items():
+            if logged.calls and step.counts:
+                parts, options = logged.parts(step.virtual_rank), logged.options
+                logged.own = logged.own or parts
+                if step.virtual_rank == 0 or (options["sync_dist"] and not options["rank_zero_only"]):
+                    step.add(**{f"{part} {name}": value for part, value in parts.items()})
+            logged.calls = []
+
+    def _log(self, logged: _Logged, last: torch.Tensor | float, value: float, size: int) -> None:
+        """Add ``value`` to the epoch, and show ``last`` as the step's value. Both are reduced already."""
+        results, options = self._results, logged.options | {"sync_dist_fn": _unchanged, "batch_size": size}
+        last = torch.as_tensor(last, device=self._device)
+        added = torch.tensor(value, device=self._device) if options["on_epoch"] else last
+        type(results).log(results, logged.fx, logged.name, added, **options)
+        if options["on_step"]:
+            results[f"{logged.fx}.{logged.name}"]._forward_cache = last
+
+
+def _unchanged(value: Any, **_: Any) -> Any:
+    return value
