@@ -8,7 +8,6 @@ from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any
-from unittest import mock
 
 import torch.distributed as dist
 from lightning.fabric.utilities.data import _auto_add_worker_init_fn  # pyright: ignore[reportPrivateUsage]
@@ -21,6 +20,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from torchft_plus.data.seeding import generator_states, restore_generators
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.process.patching import replaced
 
 _KNOWN_ORDERS = ("DistributedSampler.__iter__", "StatefulDistributedSampler.__iter__")
 
@@ -116,7 +116,7 @@ class VirtualLoaders:
         get_world_size = virtual(place.world_size, dist.get_world_size)
         self.place = place
         try:
-            with mock.patch.multiple(dist, get_rank=get_rank, get_world_size=get_world_size):
+            with replaced(dist, get_rank=get_rank, get_world_size=get_world_size):
                 yield place
         finally:
             self.place = None

@@ -6,9 +6,9 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
-from unittest import mock
 
 from torchft_plus.integrations.storage import Storage
+from torchft_plus.process.patching import replaced
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.optim import Optimizer
 
@@ -32,7 +32,7 @@ def failing_together(storage: Storage, module: ModuleType) -> Generator[None]:
     Rank 0 alone writes a full state dict. If it fails, the other ranks would wait for it in the next collective.
     """
     names = ("save_fsdp_model", "save_fsdp_optimizer")
-    with mock.patch.multiple(module, **{name: storage.together()(getattr(module, name)) for name in names}):
+    with replaced(module, **{name: storage.together()(getattr(module, name)) for name in names}):
         yield
 
 

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any, ClassVar
-from unittest import mock
 
 import torch
 
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.process.patching import replaced
 from torchft_plus.reduce.backward import untraced
 
 _MOVES = {"to", "cpu", "cuda", "clone", "detach", "contiguous", "__deepcopy__"}
@@ -116,8 +116,6 @@ class TokenWeights:
                 (type(trainer.args), "world_size"),
             ):
                 watched = property(noting("world size", getattr(kind, name).fget))
-                stack.enter_context(mock.patch.object(kind, name, watched))
-            stack.enter_context(
-                mock.patch.object(trainer, "get_tp_size", noting("get_tp_size", trainer.get_tp_size))
-            )
+                stack.enter_context(replaced(kind, **{name: watched}))
+            stack.enter_context(replaced(trainer, get_tp_size=noting("get_tp_size", trainer.get_tp_size)))
             yield

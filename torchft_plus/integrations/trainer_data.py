@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
-from unittest import mock
 
 from torchft_plus.integrations.virtual_loaders import VirtualLoaders, can_split
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.process.patching import replaced
 
 
 class TrainerLoaders:
@@ -67,5 +67,5 @@ class TrainerLoaders:
                 (type(args), "process_index", property(process_index)),
                 (type(args), "world_size", ranks),
             ):
-                stack.enter_context(mock.patch.object(owner, name, value))
+                stack.enter_context(replaced(owner, **{name: value}))
             return self._own()
