@@ -1,5 +1,6 @@
 """Lightning's Trainer, with accumulation, clipping, schedules by step and by epoch, and validation."""
 
+import copy
 import math
 import os
 
@@ -54,6 +55,9 @@ class Module(lightning.LightningModule):
             nn.Dropout(0.2 * self.options.get("noise", 0)),
             nn.Linear(8, data.WORDS),
         )
+        self.teacher = (
+            copy.deepcopy(self.net[0]).requires_grad_(False) if self.options.get("teacher") else None
+        )
 
     def configure_model(self):
         if self.options.get("fsdp"):
@@ -91,6 +95,10 @@ class Module(lightning.LightningModule):
 
     def training_step(self, batch):
         loss = self.loss(batch)
+        if self.teacher:
+            self.teacher.weight.lerp_(self.net[0].weight.detach(), 0.2)
+            inputs = batch["input_ids"] / data.WORDS
+            loss = loss + F.mse_loss(self.net[0](inputs), self.teacher(inputs))
         self.log("first_rank", loss)
         self.log("mean", loss, sync_dist=True)
         self.probe.in_batch()

@@ -87,6 +87,7 @@ def case(framework, name, marks=long, **options):
         case("lightning", "stream_without_set_epoch", data="stream"),
         case("lightning", "hub_stream", data="hub"),
         case("lightning", "weighted", data="weighted"),
+        case("lightning", "teacher", teacher=1),
     ],
 )
 def test_two_kills_change_nothing(tmp_path, stock, framework, options):

@@ -29,6 +29,7 @@ from torchft_plus.integrations.turns import FrameworkLoader, FrameworkStep, Load
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.script.schedulers import schedulers_of
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
@@ -42,6 +43,10 @@ T = TypeVar("T")
 _STOP, _DECISIONS = "stop", "decisions"
 _trained: dict[tuple[str, str], object] = {}
 """For each Lighthouse and job id, the token of the ``Job`` that has trained there with a Manager of its own making."""
+
+
+class _LayoutError(SettingsError, RegistrationError):
+    """All ranks of a group raise this. As a ``RegistrationError``, the first to exit is not a lost rank to the others."""
 
 
 class Job:
@@ -220,7 +225,7 @@ class Job:
     def _refuse_other_layout(self) -> None:
         """A framework derives its epoch, its last step and its schedule from the step count and the loader's length."""
         if self.loader is not None and (change := self.loader._layout_change()):  # pyright: ignore[reportPrivateUsage]
-            raise SettingsError(
+            raise _LayoutError(
                 f"{change}, so the steps and the schedule would differ: resume with the same batch size, accumulation and "
                 'data, and with as many ranks or else batch="constant" and its virtual_groups. Or load only the weights, and '
                 "start a new run"
