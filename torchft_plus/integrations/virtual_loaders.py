@@ -109,7 +109,12 @@ class VirtualLoaders:
                     self._generator.manual_seed(self._seed.value or 0)
                 self._originals[key] = build(rank, ranks)
                 _refuse_other_split(self._originals[key], rank, ranks)
-            return self._copy(self._originals[key])
+            own = self._copy(self._originals[key])
+            if hasattr(
+                own, "lasts_one_epoch"
+            ):  # Only now: each call of prepare() replaces the script's sampler.
+                own.epoch_takers = _epoch_takers(own)
+            return own
 
         return open_rank
 
@@ -134,7 +139,6 @@ class VirtualLoaders:
             own = _Dispatched(own, rank, ranks, loader.drop_last, slice_fn or slice_tensors)
         elif is_stream and hasattr(own.dataset, "load_state_dict"):
             own = _with_state(own, loader, config.use_stateful_dataloader)
-        own.epoch_takers = _epoch_takers(prepared.base_dataloader, dispatches)
         # The script may change a sampler of its own between epochs, which only a new copy shows.
         own.lasts_one_epoch = not is_stream and not _is_standard(loader)
         return own
@@ -196,9 +200,10 @@ def _refuse_other_split(loader: Any, rank: int, ranks: int) -> None:
             )
 
 
-def _epoch_takers(loader: Any, dispatches: bool) -> list[Any]:
+def _epoch_takers(loader: Any) -> list[Any]:
     """Return the parts that learn the epoch. As under Accelerate, a sampler that does so hides the dataset."""
-    samplers, dataset = _samplers(loader), loader.dataset
+    dispatches = isinstance(loader, _Dispatched)
+    samplers, dataset = _samplers(loader.whole if dispatches else loader), loader.dataset
     takers = [one for one in samplers if hasattr(one, "set_epoch")]
     if any(hasattr(one, "set_epoch") for one in samplers[1 if dispatches else 2 :]):
         return takers
@@ -221,18 +226,17 @@ def _with_state(loader: Any, original: Any, wanted: bool) -> Any:
 class _Dispatched:
     """The batches of one rank under ``dispatch_batches``, where rank 0 reads for all. Here each rank reads everything."""
 
-    epoch_takers: list[Any]
     lasts_one_epoch: bool
 
     def __init__(self, loader: Any, rank: int, ranks: int, drop_last: bool, cut: Callable[..., Any]) -> None:
-        self._loader, self._rank, self._ranks, self._drop_last = loader, rank, ranks, drop_last
+        self.whole, self._rank, self._ranks, self._drop_last = loader, rank, ranks, drop_last
         self._cut, self.dataset, self.batch_size = cut, loader.dataset, loader.batch_size
 
     def __len__(self) -> int:
-        return (len(self._loader) + (0 if self._drop_last else self._ranks - 1)) // self._ranks
+        return (len(self.whole) + (0 if self._drop_last else self._ranks - 1)) // self._ranks
 
     def __iter__(self) -> Iterator[Any]:
-        rounds, padding = self._rounds(iter(self._loader)), None
+        rounds, padding = self._rounds(iter(self.whole)), None
         ahead = next(rounds, None)
         while (batch := ahead) is not None:
             padding = self._rows(batch, 0, self._ranks) if padding is None else padding
