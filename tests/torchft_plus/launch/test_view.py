@@ -146,3 +146,35 @@ def test_a_loss_that_a_script_tells_by_an_event_is_shown() -> None:
     with View(Console(file=output, width=160), steps=None) as view:
         view.refresh(history)
     assert "step 8, loss 1.5000" in output.getvalue()
+
+
+def slowdown_messages(*stages: tuple[int, int, float], **fields: Any) -> list[str]:
+    """Each stage is five steps with a quorum id, a number of contributors and a duration. Quorum 0 is a ``scale``."""
+    output, now, step = io.StringIO(), 0.0, 0
+    view = View(Console(file=output), None)
+    for quorum_id, groups, seconds in stages:
+        if not quorum_id:
+            view.see(event("launcher", "scale"))
+        for number in range(5):
+            now, step = now + seconds + 9 * (number == 0), step + 1
+            for group in range(groups):  # The clocks of the hosts differ.
+                own = {"step": step, "quorum_id": quorum_id, "contributors": groups} | fields
+                view.see(Event(f"replica_{group}", 0, now + 50 * group, "commit", fields=own))
+    return output.getvalue().splitlines()
+
+
+def test_each_absence_that_slows_a_constant_batch_is_reported_once_with_its_factor() -> None:
+    stages = [(1, 4, 0.3), (2, 3, 0.4), (3, 3, 0.4), (4, 2, 0.6), (5, 4, 0.3)]
+    first, second = slowdown_messages(*stages, micro_batches=12)
+    assert "3 of 4 groups" in first and "1.33 times as long (0.4 s instead of 0.3 s); a hot spare" in first
+    assert "2 of 4 groups" in second and "2.00 times" in second
+    assert not slowdown_messages(*stages)
+
+
+@pytest.mark.parametrize(
+    "stage",
+    [(2, 4, 0.6), (1, 3, 0.6), (0, 3, 0.6), (2, 3, 0.31)],
+    ids=["a spare took over", "a slow group stands by", "scaled down", "hardly slower"],
+)
+def test_other_changes_of_the_step_time_are_not_blamed_on_an_absence(stage: tuple[int, int, float]) -> None:
+    assert not slowdown_messages((1, 4, 0.3), stage, micro_batches=12)

@@ -1,0 +1,64 @@
+"""Measures how much longer the steps of a constant batch take while groups are absent. Pure and bounded."""
+
+from __future__ import annotations
+
+from collections import deque
+from statistics import median
+
+from lighthouse.history.event import Event
+
+_NORMAL_STEPS, _MEASURED_STEPS = 20, 3
+_LEAST_FACTOR = 1.1
+
+
+class Slowdown:
+    """Compares the steps after a quorum has lost contributors with those before. It reports each loss once."""
+
+    def __init__(self) -> None:
+        self._last: dict[str, Event] = {}
+        """Each group's last commit."""
+        self._step = self._quorum_id = 0
+        self._groups = 0
+        """The number of contributors in a normal step; 0 if none has been seen."""
+        self._present = 0
+        """The number of contributors in the last step."""
+        self._normal_s: deque[float] = deque(maxlen=_NORMAL_STEPS)
+        self._slow_s: list[float] | None = None
+        """The steps since the last loss, until they are reported. None at other times."""
+
+    def add(self, event: Event) -> str | None:
+        """Process one event, and return a message if it completes a measurement."""
+        if event.kind == "scale":
+            self._groups, self._slow_s = 0, None
+        if event.kind != "commit" or not event.integer("micro_batches"):
+            return None
+        before, self._last[event.replica_id] = self._last.get(event.replica_id), event
+        if before is None or not self._step <= before.integer("step") == event.integer("step") - 1:
+            return None
+        present, quorum_id = event.integer("contributors"), event.integer("quorum_id")
+        # Without a new quorum, fewer contributors mean that a slow group stands by.
+        is_loss = present < min(self._present, self._groups) and quorum_id != self._quorum_id
+        self._step, self._quorum_id, self._present = event.integer("step"), quorum_id, present
+        if present > self._groups:
+            self._groups = present
+            self._normal_s.clear()
+        if present == self._groups:
+            self._normal_s.append(event.time - before.time)
+            self._slow_s = None
+        elif is_loss:
+            self._slow_s = []  # This step includes the failure, so it is not measured.
+        elif self._slow_s is not None:
+            self._slow_s.append(event.time - before.time)
+            if len(self._slow_s) == _MEASURED_STEPS:
+                slow_s, self._slow_s = median(self._slow_s), None
+                return self._message(median(self._normal_s), slow_s)
+        return None
+
+    def _message(self, normal_s: float, slow_s: float) -> str | None:
+        if not 0 < _LEAST_FACTOR * normal_s <= slow_s:
+            return None
+        return (
+            f"with {self._present} of {self._groups} groups computing the whole batch, a step takes {slow_s / normal_s:.2f} times "
+            f"as long ({slow_s:.3g} s instead of {normal_s:.3g} s); a hot spare avoids that: see active_groups in "
+            "docs/constant-batch.md"
+        )
