@@ -34,12 +34,12 @@ class Run:
 
     def steps(self, steps: int, *factors: float) -> float:
         """Return the throughput as a share of that of equally fast groups with even shares."""
-        took = 0.0
+        took, has_spares = 0.0, len(self.shares) > (self.policy.active_groups or self.policy.shards)
         for _ in range(steps):
             work, times = [], []
             for (rank, share), estimate in zip(self.shares.items(), self.estimates, strict=True):
                 factor = (factors[rank] if rank < len(factors) else 1.0) * self.noise()
-                estimate.add(round(COST_US * factor)) if share else estimate.idle()
+                estimate.add(round(COST_US * factor)) if share else estimate.idle(has_spares)
                 opened = [move.shard for move in self.announced if move.target == rank and self.opens]
                 work.append(pb.ShardWork(replica_rank=rank, shards=share, opened=opened))
                 estimate.fill(work[-1])
@@ -134,6 +134,20 @@ def test_trials_of_a_group_without_shards_are_rare_and_end_with_its_recovery() -
     assert run.steps(1_000, 10) > 0.97 * 2 / 3
     run.steps(LAST_RETRY_STEPS + 6)
     assert run.counts == [2, 2, 2]
+
+
+@pytest.mark.parametrize("before", [0, 30], ids=["a new process", "a donor"])
+@pytest.mark.parametrize("slow_steps", [4, 5, 8, 12])
+def test_a_group_that_a_recovery_has_slowed_stands_by_no_longer_than_it_was_slow(
+    before: int, slow_steps: int
+) -> None:
+    run, idle = Run(3, 3), []
+    if before:
+        run.steps(before)
+    for step in range(60):
+        run.steps(1, 5 if step < slow_steps else 1)
+        idle += [step] * (run.counts[0] == 0)
+    assert idle and max(idle) <= 2 * slow_steps and run.counts == [1, 1, 1]
 
 
 @pytest.mark.parametrize(("active", "counts"), [(2, [0, 3, 3]), (1, [0, 6, 0])])

@@ -70,7 +70,7 @@ def test_a_death_changes_nothing_and_neither_do_audits(runs: Runs) -> None:
 
 @pytest.mark.long
 def test_a_slow_groups_shards_move_and_nothing_changes(runs: Runs) -> None:
-    """By then the readers have shared a state to open from. The slow group's trial follows 16 steps later."""
+    """By then the readers have shared a state to open from. The slow group's trials follow within the run."""
     slow_from, steps = 50, 75
     options = (*CONSTANT, "--fault_tolerance.reader_state_every=2", "--optimizer.lr=1e-4")
     train(runs, "calm", steps, *options)

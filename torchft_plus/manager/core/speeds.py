@@ -21,8 +21,15 @@ _CHANGES = ((2, 1.6), (4, 1.25))
 """The speed has changed if this many consecutive steps differ from the usual time by this factor."""
 _SETTLED = 6
 """After this many such steps, the earlier ones are forgotten."""
-FIRST_RETRY_STEPS, LAST_RETRY_STEPS = 16, 256
-"""An idle group asks to be measured again after this many steps. The wait doubles while the group stays slow."""
+FIRST_RETRY_STEPS, LAST_RETRY_STEPS = 2, 256
+"""An idle group asks to be measured again after this many steps. The wait doubles while the group stays slow.
+
+An idle group is not measured, and two slow steps can make it idle. Recoveries cause such steps, so the first wait is short.
+"""
+_SPARE_RETRY_STEPS = 16
+"""The first wait of a spare. The run loses nothing while it waits, and its trial moves all shards of a group."""
+_RECOVERED_STEPS = 16
+"""A group that has kept shards for this many steps begins with the first wait again."""
 _MAX_US = 2**53
 
 
@@ -38,8 +45,10 @@ class CostEstimate:
         self._idle_steps = self._working_steps = 0
         self._retry_steps = FIRST_RETRY_STEPS
 
-    def idle(self) -> None:
-        """Record a step in which the group had no shards."""
+    def idle(self, is_spare: bool) -> None:
+        """Record a step in which the group had no shards. ``is_spare``: the quorum has more members than may compute."""
+        if is_spare:
+            self._retry_steps = max(self._retry_steps, _SPARE_RETRY_STEPS)
         self._idle_steps, self._working_steps = self._idle_steps + 1, 0
 
     def add(self, cost_us: int) -> None:
@@ -48,7 +57,7 @@ class CostEstimate:
             self._retry_steps = min(2 * self._retry_steps, LAST_RETRY_STEPS)
             self._best_us = 0  # If the group is still slow, its former speed is no reason for further trials.
         self._idle_steps, self._working_steps = 0, self._working_steps + 1
-        if self._working_steps == FIRST_RETRY_STEPS:
+        if self._working_steps == _RECOVERED_STEPS:
             self._retry_steps = FIRST_RETRY_STEPS
         if not self._warm:
             self._warm = True  # The first micro-batches include compilation.
@@ -96,11 +105,11 @@ class Speedometer:
         self.fields: dict[str, float] = {}
         """The measurements of the running step, for its commit event."""
 
-    def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted]) -> None:
-        """Add the group's speed to its ``block``. Only the first attempt at a step is measured."""
+    def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], members: int) -> None:
+        """Add the group's speed to its ``block``, in a quorum of ``members``. Only the first attempt at a step is measured."""
         if block.step != self._step:
             self._step, self._report, self.fields = block.step, None, {}
-            self._measure(block, reports)
+            self._measure(block, reports, members)
         if self._report is not None:
             block.speeds.append(self._report)
         if self._group.batch.balance:
@@ -110,7 +119,7 @@ class Speedometer:
                 if opened := reports[0].opened:
                     work.opened.extend(sorted(set(opened).intersection(*(one.opened for one in reports))))
 
-    def _measure(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted]) -> None:
+    def _measure(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], members: int) -> None:
         group, first = self._group, reports[0]
         if not first.own_us:
             return
@@ -119,7 +128,7 @@ class Speedometer:
         if group.batch.shards or group.windowed:
             self.fields["units"] = units = first.inner_steps or len(first.shards)
         if group.batch.balance and not units:
-            self._cost.idle()
+            self._cost.idle(members > (group.batch.active_groups or group.batch.shards))
         elif group.batch.balance and (compute_us := max(report.compute_us for report in reports)):
             self._cost.add(max(1, compute_us // units))
         if units:

@@ -249,7 +249,7 @@ class Voting:
                 dropped=not finite,
                 fingerprints=[report.fingerprint for report in reports if report.HasField("fingerprint")],
             )
-        self._speed.fill(block, reports)
+        self._speed.fill(block, reports, member.topology.members)
         attempt.phase, attempt.since_ms = Phase.POSTED, now_ms
         attempt.heard.add_block(member.rank, block, member.topology.members)
         member.send(pb.PeerFrame(block=block))
