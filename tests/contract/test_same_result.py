@@ -150,7 +150,8 @@ def test_two_kills_change_nothing(tmp_path, stock, options):
     run = Run(tmp_path, prepare=CONSTANT, faults=faults, **options)
     run.assert_equals(stock)
     run.assert_recovered()
-    assert {row["shards"] for row in run.steps} == {3}
+    # Without buffers, the two batches of a map-style turn are dealt one by one.
+    assert {row["shards"] for row in run.steps} == {6 if options.get("data") == "buckets" else 3}
 
 
 @pytest.mark.parametrize(
@@ -165,6 +166,16 @@ def test_two_ranks_in_a_group(tmp_path, stock, options):
     run = Run(tmp_path, groups=2, ranks=2, keys=keys, faults=[("kill", 0, 4, 2)], **options)
     run.assert_equals(stock)
     run.assert_recovered()
+
+
+@long
+def test_the_survivors_split_the_turn_of_a_group_that_is_down(tmp_path, stock):
+    """The last step of an epoch has one batch in place of two, so some parts are empty."""
+    run = Run(tmp_path, prepare=CONSTANT | {"balance": False}, faults=TWO_KILLS[:1], tokens=1, float64=1)
+    run.assert_equals(stock)
+    run.assert_recovered()
+    absent = [row["batches"] for row in run.steps if row["groups"] == 2 and row["contributed"]]
+    assert max(absent) == 3, run
 
 
 def test_elastic_fails_the_comparison_and_says_so(tmp_path, stock):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -55,8 +55,17 @@ class Turns:
     """Returns this rank's batches of a shard in the running step. The list is empty if the shard has ended."""
     filler: Callable[[], list[Any]]
     """Returns copies of one batch, which is the same in all groups."""
+    parts: int = 1
+    """The quorum deals each turn in this many parts. Its number n stands for part ``n % parts`` of shard ``n // parts``."""
     weighed: bool | None = None
     """Whether the script calls ``Step.weigh``. None until a batch has had a backward."""
+
+    def by_shard(self, dealt: Sequence[int]) -> dict[int, set[int]]:
+        """Return the parts of each shard's turn that the quorum's numbers stand for. Batch i is in part ``i % parts``."""
+        shards: dict[int, set[int]] = {}
+        for number in dealt:
+            shards.setdefault(number // self.parts, set()).add(number % self.parts)
+        return shards
 
 
 class Step:
@@ -144,14 +153,14 @@ class Step:
         turns.sums.step_begins()
         if turns.calls.audit_is_due:
             yield from self._play(None, turns.filler(), is_last=False)
-        for shards in rounds:
+        for shards in map(turns.by_shard, rounds):
             for shard in shards:
                 turns.open(shard)
             with turns.calls.computing():
-                for shard in shards:
+                for done, (shard, parts) in enumerate(shards.items(), 1):
                     if not self._counts and self._turn:
                         turns.sums.clear()
-                    yield from self._play(shard, turns.read(shard), is_last=shard == shards[-1])
+                    yield from self._play(shard, turns.read(shard), done == len(shards), parts)
                 if shards and turns.calls.balances and torch.cuda.is_initialized():
                     torch.cuda.current_stream().synchronize()
             if not self._turn:
@@ -164,10 +173,12 @@ class Step:
         assert outcome is not None
         self.sums = dict.fromkeys(self._added, math.nan) | (outcome.scalars if outcome.applied else {})
 
-    def _play(self, shard: int | None, batches: list[Any], is_last: bool) -> Iterator[Any]:
-        """Yield one turn. Without ``shard`` it does not count."""
+    def _play(
+        self, shard: int | None, batches: list[Any], is_last: bool, parts: Collection[int] = (0,)
+    ) -> Iterator[Any]:
+        """Yield these parts of one turn. Without ``shard`` it does not count."""
         turns, sums = self._turns, self._turns.sums
-        if not batches:
+        if not (own := [index for index in range(len(batches)) if index % turns.parts in parts]):
             return
         self._turn, self._counts, self._virtual_rank = (
             batches,
@@ -177,18 +188,18 @@ class Step:
         self._before_turn = self._weight
         sums.turn_begins()
         with generators_kept():
-            for self._index, batch in enumerate(batches):
+            for done, self._index in enumerate(own, 1):
                 seed_all(seed_of(turns.seed, self._virtual_rank, self.epoch, self._first_batch + self._index))
                 self._before_batch, self._is_weighed = self._weight, False
-                self._is_last = is_last and self._index == len(batches) - 1
+                self._is_last = is_last and done == len(own)
                 if not self._counts:
                     turns.calls.micro_batch_begins(0.0, last=False)
                 elif turns.weighed:
                     self._set_weight(sums.unit, self._weight)
                 else:
-                    self._set_weight(1.0, self._before_turn + (self._index + 1) / len(batches))
+                    self._set_weight(1.0, self._before_turn + done / len(batches))
                 sums.batch_begins()
-                yield batch
+                yield batches[self._index]
                 self._check_batch()
             if shard is not None:
                 sums.turn_ended(shard)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -11,7 +12,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from torchft_plus.config.batch import BatchMode, resolve_batch
+from torchft_plus.config.batch import MAX_SHARDS, BatchMode, resolve_batch
 from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Split, SplitSource, split_of
 from torchft_plus.data.epochs import DataLoopError, Draw, EpochLoop
 from torchft_plus.data.function_source import FunctionSource, LoaderFunction
@@ -33,6 +34,9 @@ from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.turn_sums import TurnSums
 
 logger = logging.getLogger(__name__)
+
+_MAX_PARTS = 16
+"""A turn is dealt in at most this many parts, because each adds to the messages of every step."""
 
 
 class StepLoader(EpochLoop):
@@ -126,6 +130,8 @@ class StepLoader(EpochLoop):
         self._length_is_known = False
         """The script has asked for the length, so its schedule may depend on the layout."""
         self._is_settled = False
+        self._parts = 1
+        """See ``Turns.parts``. It is fixed at the first step."""
         self._calls = TurnCalls(manager._loop, manager._runtime.touch)  # pyright: ignore[reportPrivateUsage]
         self._turns: Turns | None = None
         self._filler: list[Read] = []
@@ -136,7 +142,7 @@ class StepLoader(EpochLoop):
         manager._observe(follower)  # pyright: ignore[reportPrivateUsage]
         if self._chosen.is_stream:
             manager.add_reader(follower)
-        self._absent = 0
+        self._absent: float = 0
         self._has_drawn = False
         """The last step began with a draw, and was not a further step for the same batch."""
 
@@ -319,13 +325,36 @@ class StepLoader(EpochLoop):
                 f"{change}: the samples continue, but in other steps than they would have had"
             )
         if self.batch == "constant":
-            self._calls.use(batch_policy(self._options, self._groups), None)
+            self._parts = self._count_parts()
+            policy = batch_policy(self._options, self._groups * self._parts)
+            if self._parts > 1:  # Further groups remain spares.
+                policy.active_groups = min(policy.active_groups or self._groups, self._groups)
+            self._calls.use(policy, None)
         elif self.batch == "wait":
             self._calls.use(pb.BatchPolicy(shards=self._groups, wait=True), self._group)
         for reducer in self._reducers() if self.batch == "wait" else ():
             reducer.sends_buffers = self._group == 0
         if self.batch == "constant":
             self._begin_turns()
+
+    def _count_parts(self) -> int:
+        """Return into how many parts the groups may split a turn without changing the result."""
+        options = self._options
+        if (
+            self._needs_whole_turns()
+            or self._calls.exact  # A turn's batches are added in floating point.
+            or options.max_micro_batches  # These two count whole turns.
+            or options.on_death != "top_up"
+        ):
+            return 1
+        if shards := self._calls.policy.shards:  # Another loader of this Manager has decided.
+            return max(1, shards // self._groups)
+        # Every group with a part opens the virtual rank's loader, which can take long for a stream.
+        return 1 if self._chosen.is_stream else min(self.accumulate, _MAX_PARTS, MAX_SHARDS // self._groups)
+
+    def _needs_whole_turns(self) -> bool:
+        """Return whether a batch can depend on those before it in its turn, as it does through BatchNorm's buffers."""
+        return any(reducer.kept_buffers() for reducer in self._reducers())
 
     # --- steps ---
 
@@ -339,7 +368,7 @@ class StepLoader(EpochLoop):
             turns, draw.count = self._turns or self._begin_turns(), self.accumulate
             pinned = () if self._group is None or not manager.is_participating() else (self._group,)
             shards = self._calls.shards if self._group is None else pinned
-            self._keep([self._share(shard) for shard in shards])
+            self._keep([self._share(shard) for shard in turns.by_shard(shards)])
             step = self._new_step(turns, shards, self._source.batches_before(draw.start))
             yield step
             if step.outcome is None:
@@ -357,7 +386,15 @@ class StepLoader(EpochLoop):
         first_buffers = self.batch != "elastic" and not self._options.max_micro_batches
         sums = TurnSums(self._reducers(), first_buffers, UnsupportedLoopError)
         self._turns = Turns(
-            self._manager, self._calls, sums, self._seed, self._share, self._open, self._read, self._fill
+            self._manager,
+            self._calls,
+            sums,
+            self._seed,
+            self._share,
+            self._open,
+            self._read,
+            self._fill,
+            self._parts,
         )
         return self._turns
 
@@ -414,10 +451,10 @@ class StepLoader(EpochLoop):
                 ):  # The turn of virtual rank 0 may be the one that is missing.
                     reducer.restore_buffers()
         if self._has_drawn and self._ended is not None and outcome.contributed and not self._rank:
-            present = outcome.contributors if self.batch == "elastic" else outcome.micro_batches
+            present = outcome.contributors if self.batch == "elastic" else outcome.micro_batches / self._parts
             self._report_absent(max(0, self._groups - present), outcome.head.step, self._ended)
 
-    def _report_absent(self, absent: int, step: int, draw: Draw) -> None:
+    def _report_absent(self, absent: float, step: int, draw: Draw) -> None:
         if absent != self._absent and self.batch == "elastic":
             text = f"from step {step} on, " + (
                 f"the batches of {absent} of {self._groups} groups are skipped because those groups do not contribute. "
@@ -427,8 +464,8 @@ class StepLoader(EpochLoop):
             )
             logger.log(logging.WARNING if absent else logging.INFO, "%s", text)
         if absent:
-            samples = absent * self._ranks * self._source.samples_in(draw.start, draw.count)
-            self._manager.events.emit("batches_skipped", step=step, groups=absent, samples=samples)
+            samples = round(absent * self._ranks * self._source.samples_in(draw.start, draw.count))
+            self._manager.events.emit("batches_skipped", step=step, groups=math.ceil(absent), samples=samples)
         self._absent = absent
 
 

@@ -136,6 +136,10 @@ class FrameworkLoader(StepLoader):
     def _as_split(self, function: LoaderFunction) -> Split:
         return self._hooks.split()
 
+    def _needs_whole_turns(self) -> bool:
+        """The framework counts the batches of a turn, and may divide their losses by its tokens."""
+        return True
+
     def _new_step(self, turns: Turns, shards: Sequence[int], first_batch: int) -> FrameworkStep:
         return FrameworkStep(turns, shards, self.epoch, first_batch, self._hooks)
 

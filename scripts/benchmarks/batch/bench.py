@@ -18,14 +18,19 @@ def add_options(parser: ArgumentParser) -> None:
 
 
 def measure(options: Namespace) -> Result:
-    return {"rows": [_kill_one(options, spares) for spares in counted((0, 1), "row")]}
+    return {
+        "rows": [_kill_one(options, spares) for spares in counted((0, 1), "row")],
+        "steps": [_kill_one(options, 0, SHARDS // GROUPS)],
+    }
 
 
-def _kill_one(options: Namespace, spares: int) -> Result:
-    with Stage(options, f"spares-{spares}") as stage:
+def _kill_one(options: Namespace, spares: int, accumulate: int = 0) -> Result:
+    """With ``accumulate``, the loop is ``loader.steps()`` with one virtual group for each group, and else ``ConstantBatch``."""
+    with Stage(options, f"spares-{spares}-{accumulate}") as stage:
         _, address = stage.lighthouse(1, GROUPS + spares)
         workers = [stage.worker(f"replica_{index}", "batch.worker") for index in range(GROUPS + spares)]
-        batch = {"shards": SHARDS, "active_groups": GROUPS, "audit_every": AUDIT_EVERY}
+        batch = {"virtual_groups": GROUPS, "accumulate": accumulate} if accumulate else {"shards": SHARDS}
+        batch |= {"active_groups": GROUPS, "audit_every": AUDIT_EVERY}
         for index, worker in enumerate(workers):
             worker.send(
                 lighthouse=address, replica_id=f"replica_{index}", compute_s=MICRO_BATCH_S, batch=batch
@@ -45,13 +50,21 @@ def _kill_one(options: Namespace, spares: int) -> Result:
 
 
 def tables(result: Result) -> list[Table]:
-    rows = [{name: round(value, 3) for name, value in row.items()} for row in result["rows"]]
-    return [table_of("Step times, as multiples of a normal step", rows)]
+    titles = {"rows": "ConstantBatch", "steps": f"loader.steps() with accumulate={SHARDS // GROUPS}"}
+    return [
+        table_of(
+            f"{title}: step times, as multiples of a normal step",
+            [{name: round(value, 3) for name, value in row.items()} for row in result[key]],
+        )
+        for key, title in titles.items()
+        if key in result
+    ]
 
 
 def failures(result: Result) -> list[str]:
     """Every step has the whole batch."""
-    return [f"{row['short steps']} steps were short" for row in result["rows"] if row["short steps"]]
+    rows = result["rows"] + result.get("steps", [])
+    return [f"{row['short steps']} steps were short" for row in rows if row["short steps"]]
 
 
 NOTES = [

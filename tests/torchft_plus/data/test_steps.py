@@ -226,3 +226,34 @@ def test_wait_refuses_two_steps_for_a_batch(manager, monkeypatch):
 def test_bad_settings_name_the_fix(manager, data, options, message):
     with pytest.raises((TypeError, ValueError), match=message):
         prepare(manager, data, **options)
+
+
+@pytest.mark.parametrize(
+    ("layer", "data", "options", "dealt"),
+    [
+        (nn.Identity(), DataLoader(Numbers(36), 2), {}, 12),
+        (nn.BatchNorm1d(1), DataLoader(Numbers(36), 2), {}, 3),
+        (nn.Identity(), lambda *_: DataLoader(Range(12), 2), {}, 3),
+        (nn.Identity(), DataLoader(Numbers(36), 2), {"on_death": "skip"}, 3),
+    ],
+    ids=["map-style", "buffers", "stream", "short steps"],
+)
+def test_batches_are_dealt_one_by_one_where_the_result_allows(manager, layer, data, options, dealt):
+    model = nn.Sequential(nn.Linear(1, 1), layer)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    model, optimizer, loader = prepare(
+        manager, model, optimizer, data, batch="constant", accumulate=4, **options
+    )
+    assert list(map(len, batches_by_step(model, optimizer, loader.steps()))) == [12, 6]
+    assert manager.last_outcome.micro_batches == dealt
+
+
+def test_loaders_with_different_accumulation_share_a_manager(manager):
+    model, optimizer, first = training(manager, DataLoader(Numbers(6)), accumulate=2)
+    second = EpochDataLoader(
+        manager, Numbers(9), shuffle=False, batch="constant", accumulate=3, name="second"
+    )
+    assert batches_by_step(model, optimizer, first.steps()) == [[[0], [3], [1], [4], [2], [5]]]
+    assert batches_by_step(model, optimizer, second.steps()) == [
+        [[0], [3], [6], [1], [4], [7], [2], [5], [8]]
+    ]

@@ -73,6 +73,11 @@ class TurnCalls(ShardStep):
         return self._loop.exact
 
     @property
+    def policy(self) -> pb.BatchPolicy:
+        """The policy in force. It has no shards before ``use``."""
+        return self._loop.core.batch
+
+    @property
     def shards(self) -> tuple[int, ...]:
         """The shards of the running step, without top-ups."""
         return self._loop.core.shards
