@@ -205,15 +205,17 @@ def test_a_run_resumes_with_another_number_of_groups(tmp_path, stock, framework,
 @long
 @each_framework
 def test_a_checkpoint_of_the_last_release_keeps_its_order(tmp_path, framework):
+    """That release did not call the dataset's ``set_epoch``, so these samples do not depend on it."""
     (old := tmp_path / "old").mkdir()
     options = {"framework": framework, "folder": str(old), "groups": 3, "save_at": 5, "release": 1}
+    options["data"] = data = "map" if framework == "lightning" else "fixed"
     command = json.dumps(["python", str(HERE / "same_result_job.py"), json.dumps(options)])
     (old / "run.toml").write_text(f'launch.replicas = 3\nlaunch.command = {command}\nlaunch.folder = "run"\n')
     variables = os.environ | {"PYTHONPATH": str(checkout("a05e62d"))}
     launcher = [sys.executable, "-m", "torchft_plus", "run", "run.toml"]
     subprocess.run(launcher, cwd=old, env=variables, check=True, timeout=400)
     checkpoint = {"resume": str(old / "checkpoints"), "resume_at": 5}
-    resumed = launch(tmp_path / "resumed", framework, faults=[("kill", 0, 8, 2)], **checkpoint)
+    resumed = launch(tmp_path / "resumed", framework, faults=[("kill", 0, 8, 2)], data=data, **checkpoint)
     weights = {name: one for name, one in torch.load(old / "result-0.pt").items() if "." in name}
     resumed.results = [{name: own[name] for name in weights} for own in resumed.results]
     assert resumed.difference(weights) < 1e-5 and resumed.steps[0]["step"] == 6

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import transformers
@@ -176,7 +176,7 @@ class FaultTolerantMixin(_Base):
             else self._loaders.function(loader),
             accumulate=args.gradient_accumulation_steps,
             seed=seed,
-            batch=self._given_batch,
+            batch=cast("BatchMode | None", self._given_batch),
             default_batch="elastic" if self._own_split else "constant",
             obstacle=self._own_split or obstacle_in(self),
         )
@@ -208,9 +208,13 @@ class FaultTolerantMixin(_Base):
 
         if loader.batch == "constant":
             self._turns = TrainerTurns(self, self._job, train_on, weights.scale)
-            vars(self).update(training_step=self._train_in_turns, get_batch_samples=self._draw_turn)
+            self._replace_methods(training_step=self._train_in_turns, get_batch_samples=self._draw_turn)
         else:
-            vars(self).update(training_step=train_on)
+            self._replace_methods(training_step=train_on)
+
+    def _replace_methods(self, **methods: Callable[..., Any]) -> None:
+        for name, method in methods.items():
+            setattr(self, name, method)
 
     def _prepare_job(self, *args: Any, **kwargs: Any) -> Any:
         job = self._job
@@ -261,7 +265,7 @@ class FaultTolerantMixin(_Base):
         if self._resume_from:  # Trainer derives its schedule from the loader before the progress is loaded.
             self._job.expect_progress(self._progress)
         loader = self._training_loader()
-        vars(self).update(get_train_dataloader=lambda: loader)
+        self._replace_methods(get_train_dataloader=lambda: loader)
         if self._resume_from:
             self._shuffle_seed.load(self._progress)
         return super()._inner_training_loop(*args, **(kwargs | {"resume_from_checkpoint": self._resume_from}))
