@@ -16,7 +16,7 @@ READS_URLS = versions.check_installed() >= (0, 3)
 
 
 @pytest.fixture
-def runs(tmp_path, bucket):
+def runs(tmp_path):
     runs = Runs(tmp_path)
     runs.text += (
         "[checkpoint]\nenable = true\ninterval = 2\nkeep_latest_k = 2\nlast_save_model_only = false\n"
@@ -39,7 +39,7 @@ if READS_URLS:
 
     @pytest.mark.long
     @pytest.mark.parametrize("mode", ["disabled", "async"])
-    def test_a_run_resumes_from_the_newest_intact_checkpoint_in_a_bucket(runs, bucket, tmp_path, mode):
+    def test_a_run_resumes_from_the_newest_intact_checkpoint_in_a_bucket(bucket, runs, tmp_path, mode):
         def train(name):
             options = ["--checkpoint.folder", f"{bucket.url}/run", "--checkpoint.async_mode", mode]
             assert runs.start(name, 6, *options).wait(180) == 0, runs.tails()
