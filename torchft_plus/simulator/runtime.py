@@ -92,7 +92,8 @@ class _WatchedLeader(LeaderAgent):
     def _on_lighthouse(self, message: Down | Order) -> None:
         if isinstance(message, Order) and self.core is not None and self.core.adopted is not None:
             self.cluster.world.hit("a group is drained")
-            self.group.drained_at = self.group.drained_at or self.core.head
+            if self.group.drained_at is None:
+                self.group.drained_at, self.group.drained_as_joiner = self.core.head, not self.core.in_sync
         super()._on_lighthouse(message)
 
     def _on_report(self, rank: int, frame: pb.RankFrame) -> None:

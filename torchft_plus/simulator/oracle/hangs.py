@@ -44,7 +44,7 @@ class HangOracle:
         if core is None or core.adopted is None or group.drained_at != core.head or group.preempted:
             return
         newest = core.in_sync and core.head.step >= self._quorums.lineage.last_step
-        if newest and core.fenced_id <= core.adopted.id:
+        if newest and not group.drained_as_joiner and core.fenced_id <= core.adopted.id:
             self._world.fail("M21", f"{group.process} leaves with the newest state, during a stall")
 
     def _check_exactly(self, writer: str, group: GroupView, kind: str, fields: Mapping[str, Any]) -> None:

@@ -45,6 +45,8 @@ class GroupView:
     """The ranks that hang at a place that ``Trainer.hangs_in`` has chosen."""
     drained_at: Head | None = None
     """The group's head when an operator's order to drain arrived; None if there was none, or it had no quorum yet."""
+    drained_as_joiner: bool = False
+    """The group did not hold the state when that order arrived. It then leaves, even if the state arrives meanwhile."""
     preempted: bool = False
     stranded: bool = False
     """True if the Lighthouse lost its store and started a second run without this group."""
