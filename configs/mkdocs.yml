@@ -15,7 +15,10 @@ nav:
       - Quickstart: quickstart.md
       - PyTorch: pytorch.md
       - Data: data.md
-      - Trainer, Accelerate, Lightning: frameworks.md
+      - Frameworks: frameworks.md
+      - Trainer: trainer.md
+      - Accelerate: accelerate.md
+      - Lightning: lightning.md
       - TorchTitan: torchtitan.md
       - From torchft: from-torchft.md
       - Checkpoints: checkpoints.md
