@@ -19,6 +19,13 @@ TESTED = {
     "torchrl": (0, 15),
     "deepspeed": (0, 19),
 }
+_INSTEAD = {
+    "FSDP1": "Use FSDP2",
+    "parallelism_config": "Use DDP or FSDP2, or train with TorchTitan for tensor and context parallelism",
+    "split_batches": "Turn it off, and divide the batch size by the number of ranks in all groups",
+    "SyncBatchNorm": "Use BatchNorm or GroupNorm",
+}
+"""The way forward for settings that several frameworks have."""
 
 
 def check_version(package: str) -> None:
@@ -33,9 +40,17 @@ def check_version(package: str) -> None:
         )
 
 
-def refuse(settings: Mapping[str, object]) -> None:
-    """Raise SettingsError with the names of all ``settings`` whose value is true."""
-    if used := [name for name, value in settings.items() if value]:
-        raise SettingsError(
-            f"torchft_plus does not support {', '.join(used)}. Remove it, or see docs/frameworks.md for alternatives"
-        )
+def refuse(settings: Mapping[str, object], instead: str | Mapping[str, str] = "") -> None:
+    """Raise SettingsError if one of ``settings`` is in use. The message names it, and says what to do.
+
+    Args:
+        settings: for each setting's name, whether the script uses it.
+        instead: the way forward, as a sentence without its period: one for all settings, or one for each name.
+    """
+    advice = dict.fromkeys(settings, instead) if isinstance(instead, str) else instead
+    if sentences := [
+        f"torchft_plus does not support {name}. {advice.get(name) or _INSTEAD.get(name, 'Train without it')}"
+        for name, is_used in settings.items()
+        if is_used
+    ]:
+        raise SettingsError(". ".join(sentences))
