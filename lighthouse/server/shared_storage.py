@@ -53,6 +53,7 @@ class SharedStorage:
         self._me = f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
         self._closing = threading.Event()
         self._renewer: threading.Thread | None = None
+        """None or started, because ``close`` may join it from another thread at any time."""
         self._quiet_until_s = 0.0
 
     def await_turn(self) -> None:
@@ -85,8 +86,9 @@ class SharedStorage:
 
     def hold(self, on_lost: Callable[[str], object]) -> None:
         """Renew the claim until ``close``. ``on_lost`` is called on another thread, with the name of a successor."""
-        self._renewer = threading.Thread(target=self._renew, args=(on_lost,), name="election", daemon=True)
-        self._renewer.start()
+        renewer = threading.Thread(target=self._renew, args=(on_lost,), name="election", daemon=True)
+        renewer.start()
+        self._renewer = renewer
 
     def load(self, job_id: str) -> Record | None:
         """See Storage."""
