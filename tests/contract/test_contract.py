@@ -21,6 +21,7 @@ def undisturbed_run(once, layout):
     return once(slow_end, layout)
 
 
+@pytest.mark.feature("A slow final save is waited for")
 def test_a_slow_final_save_is_waited_for(undisturbed_run):
     job, run = undisturbed_run
     assert run.status == 0 and NOT_WRITTEN not in run.verdict and not run.summary["failures"], run
@@ -65,6 +66,7 @@ def test_a_save_that_only_another_group_asks_for_is_not_missing(job):
     job.assert_right_output()
 
 
+@pytest.mark.feature("A second training in one script", refused=True)
 def test_a_second_training_in_one_script_is_refused_before_anything_is_trained_twice(job):
     run = job.launch(trainings=2)
     assert run.status == 2 and any("second" in log for log in run.logs.values()), run
@@ -85,6 +87,7 @@ def test_a_url_as_the_folder_works_or_is_refused(job):
 # --- periodic saves ---
 
 
+@pytest.mark.feature("Training continues after a failed save")
 def test_training_continues_after_a_failed_save(job):
     run = job.launch(Fault("full_disk", "write", 2 * SAVE_EVERY, rank=None, always=True))
     assert run.status == 0 and NOT_WRITTEN in run.verdict and not run.summary["failures"], run
@@ -92,6 +95,7 @@ def test_training_continues_after_a_failed_save(job):
     assert 2 * SAVE_EVERY not in job.checkpoints()
 
 
+@pytest.mark.feature("A killed group returns")
 def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_reported(job):
     step = 2 * SAVE_EVERY
     run = job.launch(Fault("kill", "write", step))
@@ -119,6 +123,7 @@ def test_a_failed_last_save_gives_status_8(job):
     assert run.summary["steps"] == STEPS and STEPS - SAVE_EVERY in job.checkpoints(), run
 
 
+@pytest.mark.feature("Another group takes over the final save")
 def test_another_group_takes_over_if_the_writer_dies_in_the_final_save(job):
     run = job.launch(Fault("kill", "write", STEPS))
     assert run.status == 0, run
@@ -157,6 +162,7 @@ def test_a_restarted_group_does_not_need_the_newest_checkpoint(job):
     job.assert_right_output()
 
 
+@pytest.mark.feature("Callbacks' state reaches a restarted group")
 @pytest.mark.front_ends("trainer", "lightning")
 def test_the_state_of_a_callback_reaches_a_restarted_group(job):
     run = job.launch(Fault("kill", "step", SAVE_EVERY + 1, group=1), counter=True)
@@ -165,6 +171,7 @@ def test_the_state_of_a_callback_reaches_a_restarted_group(job):
     job.assert_right_output()
 
 
+@pytest.mark.feature("Resuming skips a damaged checkpoint")
 def test_a_lost_job_falls_back_from_a_damaged_checkpoint(job, lost_run):
     damage(job.checkpoints()[3 * SAVE_EVERY])
     run = job.launch()

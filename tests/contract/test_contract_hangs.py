@@ -36,12 +36,14 @@ def check_hang(job, place, rank):
     assert len(re.findall(r"quorum \d+: .*(?:has stalled|was evicted)", run.console)) <= 1, run
 
 
+@pytest.mark.feature("A hang is named and repaired")
 @pytest.mark.long
 @pytest.mark.front_ends("plain", "diloco", "trainer", "accelerate", "lightning", ranks=(2,))
 def test_a_hang_is_named_and_repaired_and_the_output_is_right(job):
     check_hang(job, "forward", 1)
 
 
+@pytest.mark.feature("A hang is named and repaired")
 @pytest.mark.long
 @pytest.mark.front_ends("titan", ranks=(2,))
 @pytest.mark.parametrize("rank", [0, 1])

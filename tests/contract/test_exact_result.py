@@ -1,31 +1,19 @@
 """With ``exact_sums``, a plain loop saves the same bits under any schedule of faults."""
 
-import hashlib
 import os
 import random
 
 import pytest
 from contract_rig import ENVIRONMENT
+from exact_fuzz import KEYS, digest, draw_faults
 from test_same_result import Run, stock  # noqa: F401 - a fixture
 
 __test__ = ENVIRONMENT == "own"  # The folder runs in both environments.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
 long = pytest.mark.long
 
-KEYS = (
-    'launch.max_replicas = 3\nfault_tolerance = {batch = "constant", exact_sums = true, virtual_groups = 4}'
-)
 RECIPE = {"norm": 1, "noise": 1, "tokens": 1, "ema": 1, "scaler": 1, "epochs": 3}
 """21 steps, with buffers, dropout, unequal weights and overflows."""
-
-
-def digest(run):
-    """Return a digest of all that the groups have saved, and of the losses that they have logged."""
-    assert run.status == 0 and run.results, run
-    assert len(list(run.folder.glob("fault-*"))) == len(run.options.get("faults", [])), run
-    saved = {b"".join(one.numpy().tobytes() for one in result.values()) for result in run.results}
-    losses = sorted({(row["step"], row["loss"].hex()) for row in run.steps})
-    return hashlib.sha256(repr((sorted(saved), losses)).encode()).hexdigest()
 
 
 @pytest.fixture(scope="module")
@@ -33,6 +21,7 @@ def calm(tmp_path_factory):
     return digest(Run(tmp_path_factory.mktemp("calm"), groups=1, keys=KEYS, **RECIPE))
 
 
+@pytest.mark.feature("Bit for bit (`exact_sums`)", "plain")
 def test_three_groups_with_a_kill_save_the_bits_of_one_group(tmp_path, calm):
     run = Run(tmp_path, keys=KEYS, faults=[("kill", 0, 3, 2)], **RECIPE)
     assert digest(run) == calm
@@ -43,15 +32,8 @@ def test_three_groups_with_a_kill_save_the_bits_of_one_group(tmp_path, calm):
 @long
 @pytest.mark.parametrize("number", range(20))
 def test_random_schedules_of_kills_stragglers_and_scaling_give_one_digest(tmp_path, calm, number):
-    draw = random.Random(f"{os.environ.get('TEST_SEED')} {number}")
-    groups, survivor, scales = draw.choice([2, 3]), draw.randrange(2), draw.random() < 0.4
-    victims = [group for group in range(2 if scales else groups) if group != survivor]
-    actions = [("kill", group) for group in victims if draw.random() < 0.7]
-    actions += [(f"scale {5 - groups}", survivor)] if scales else []
-    actions += [("sleep 1", survivor)] if not actions or draw.random() < 0.3 else []
-    faults = [(*action, draw.randint(1, 4), draw.randint(1, 2)) for action in actions]
-    options = {"slow": draw.randrange(2)} if draw.random() < 0.3 else {}
-    assert digest(Run(tmp_path, groups=groups, keys=KEYS, faults=faults, **options, **RECIPE)) == calm, faults
+    disturbed = draw_faults(random.Random(f"{os.environ.get('TEST_SEED')} {number}"))
+    assert digest(Run(tmp_path, keys=KEYS, **disturbed, **RECIPE)) == calm, disturbed
 
 
 @long

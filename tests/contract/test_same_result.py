@@ -135,6 +135,8 @@ def read_lines(file):
     return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
 
 
+@pytest.mark.feature("Failures do not change the result", "plain")
+@pytest.mark.feature("Streams and batch samplers", "plain")
 @pytest.mark.parametrize(
     "options",
     [
@@ -154,6 +156,7 @@ def test_two_kills_change_nothing(tmp_path, stock, options):
     assert {row["shards"] for row in run.steps} == {6 if options.get("data") == "buckets" else 3}
 
 
+@pytest.mark.feature("FSDP2", "plain")
 @pytest.mark.parametrize(
     "options",
     [
@@ -188,6 +191,7 @@ def test_elastic_fails_the_comparison_and_says_so(tmp_path, stock):
     assert f"with {samples} samples were skipped" in run.console.splitlines()[-1], run
 
 
+@pytest.mark.feature('`batch = "wait"`', "plain")
 def test_wait_commits_no_short_step_after_a_failed_fetch(tmp_path, stock):
     options = {"flat": 1, "norm": 1, "float64": 1, "ema": 1}
     run = Run(tmp_path, prepare={"batch": "wait"}, faults=TWO_KILLS, fail_fetch=1, **options)
@@ -219,6 +223,7 @@ def test_an_evicted_group_returns(tmp_path, stock):
     assert run.events("top_up") and [row for row in run.steps if row["group"] == 1][-1]["contributed"], run
 
 
+@pytest.mark.feature("Spares and audits", "plain")
 @long
 def test_a_spare_takes_over_and_audits_pass(tmp_path, stock):
     prepare = CONSTANT | {"virtual_groups": 2, "audit_every": 5, "balance": False}
@@ -229,6 +234,7 @@ def test_a_spare_takes_over_and_audits_pass(tmp_path, stock):
     assert run.events("audit") and not any(event["distrusted"] for event in run.events("audit"))
 
 
+@pytest.mark.feature("Scaling without changing the result", "plain")
 def test_six_virtual_groups_on_one_then_three_then_two_groups(tmp_path, stock):
     keys = 'launch.max_replicas = 3\nfault_tolerance.batch = "constant"\nfault_tolerance.virtual_groups = 6'
     faults = [("scale 3", 0, 2, 1), ("scale 2", 0, 20, 1)]
@@ -238,6 +244,7 @@ def test_six_virtual_groups_on_one_then_three_then_two_groups(tmp_path, stock):
     assert (sizes[0], max(sizes), sizes[-1]) == (1, 3, 2), run
 
 
+@pytest.mark.feature("Work moves away from a slow group", "plain")
 @long
 def test_shards_leave_a_slow_group(tmp_path, stock):
     run = Run(tmp_path, prepare=CONSTANT | {"virtual_groups": 6}, slow=1, accumulate=1)
@@ -264,6 +271,7 @@ def test_a_shuffled_stream_in_a_stateful_loader_is_exact(tmp_path, stock):
     assert run.events("top_up") and not run.events("samples_lost"), run
 
 
+@pytest.mark.feature("Resuming with another number of groups", "plain")
 def test_a_run_resumes_with_another_number_of_groups_or_is_refused(tmp_path, stock):
     options = {"prepare": CONSTANT, "norm": 1, "float64": 1, "ema": 1}
     first = Run(tmp_path / "first", save_at=13, **options)

@@ -71,6 +71,8 @@ def case(framework, name, marks=long, **options):
     return pytest.param(framework, options, id=f"{framework}-{name}", marks=marks)
 
 
+@pytest.mark.feature("Failures do not change the result", *FRAMEWORKS)
+@pytest.mark.feature("Streams and batch samplers", *FRAMEWORKS)
 @pytest.mark.parametrize(
     ("framework", "options"),
     [
@@ -118,6 +120,7 @@ def test_one_group_trains_as_three_ranks(tmp_path, stock, framework, options):
     assert_equals(run, stock, world_size=3)
 
 
+@pytest.mark.feature("FSDP2", *FRAMEWORKS)
 @long
 @each_framework
 @pytest.mark.parametrize("options", [{}, {"fsdp": 1}], ids=["plain", "fsdp2"])
@@ -127,6 +130,7 @@ def test_two_ranks_in_a_group(tmp_path, stock, framework, options):
     run.assert_recovered()
 
 
+@pytest.mark.feature('`batch = "wait"`', *FRAMEWORKS)
 @long
 @each_framework
 def test_wait_gives_the_same_result_and_elastic_does_not(tmp_path, stock, framework):
@@ -151,6 +155,7 @@ def test_a_death_in_a_top_up_and_in_the_last_step_of_an_epoch(tmp_path, stock, f
     run.assert_recovered()
 
 
+@pytest.mark.feature("Spares and audits", *FRAMEWORKS)
 @long
 @each_framework
 def test_a_spare_takes_over_and_audits_pass(tmp_path, stock, framework):
@@ -162,6 +167,7 @@ def test_a_spare_takes_over_and_audits_pass(tmp_path, stock, framework):
     assert run.events("audit") and not any(event["distrusted"] for event in run.events("audit"))
 
 
+@pytest.mark.feature("Scaling without changing the result", *FRAMEWORKS)
 @long
 @each_framework
 def test_three_virtual_groups_on_one_then_three_then_two_groups(tmp_path, stock, framework):
@@ -174,6 +180,7 @@ def test_three_virtual_groups_on_one_then_three_then_two_groups(tmp_path, stock,
     assert (sizes[0], max(sizes), sizes[-1]) == (1, 3, 2), run
 
 
+@pytest.mark.feature("Work moves away from a slow group", *FRAMEWORKS)
 @long
 @each_framework
 def test_shards_leave_a_slow_group(tmp_path, stock, framework):
@@ -191,6 +198,7 @@ def test_dropout_does_not_depend_on_kills(tmp_path, stock, framework):
     assert calm.difference(stock(3, {"framework": framework})) > 1e-3
 
 
+@pytest.mark.feature("Resuming with another number of groups", *FRAMEWORKS)
 @long
 @each_framework
 @pytest.mark.parametrize("data", ["map", "stream"])

@@ -123,6 +123,7 @@ def test_a_joiner_is_in_sync_between_two_syncs_and_counts_from_its_first_full_wi
     end_together(cluster, TWO, ["replica_0"])
 
 
+@pytest.mark.feature("FSDP2", "diloco")
 def test_a_group_of_two_ranks_with_fsdp_dies_and_returns(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, TWO, ranks=2, script=SCRIPT, step_ms=5)
     cluster.kill("replica_1", rank=1)

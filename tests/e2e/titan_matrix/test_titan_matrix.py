@@ -216,6 +216,7 @@ def page_with(results: dict[str, str]) -> str:
     return text
 
 
+@pytest.mark.feature("FSDP2", "titan")
 @pytest.mark.parametrize(
     "row",
     [

@@ -57,6 +57,7 @@ def assert_same_training(runs: Runs, one: str, other: str) -> None:
     assert runs.result(one) | {"parameters": ""} == runs.result(other) | {"parameters": ""}
 
 
+@pytest.mark.feature("Failures do not change the result", "titan")
 @pytest.mark.e2e
 def test_a_death_changes_nothing_and_neither_do_audits(runs: Runs) -> None:
     train(runs, "calm", 6, *CONSTANT)
@@ -68,6 +69,7 @@ def test_a_death_changes_nothing_and_neither_do_audits(runs: Runs) -> None:
     assert_same_training(runs, "struck", "calm")
 
 
+@pytest.mark.feature("Work moves away from a slow group", "titan")
 @pytest.mark.long
 def test_a_slow_groups_shards_move_and_nothing_changes(runs: Runs) -> None:
     """By then the readers have shared a state to open from. The slow group's trials follow within the run."""
@@ -81,6 +83,8 @@ def test_a_slow_groups_shards_move_and_nothing_changes(runs: Runs) -> None:
     assert_same_training(runs, "slow", "calm")
 
 
+@pytest.mark.feature("Resuming with another number of groups", "titan")
+@pytest.mark.feature("Spares and audits", "titan")
 @pytest.mark.long
 def test_a_checkpoint_goes_on_with_any_number_of_groups_and_spares(runs: Runs) -> None:
     disk = ("--checkpoint.enable", "--checkpoint.interval=3", "--fault_tolerance.reader_state_every=2")
@@ -115,6 +119,7 @@ def test_half_batches_take_twice_the_steps_at_half_the_rate(runs: Runs) -> None:
     assert by_hand["rates"] == elastic["rates"] == [0.25e-3]
 
 
+@pytest.mark.feature("Bit for bit (`exact_sums`)", "titan")
 @pytest.mark.long
 def test_with_exact_sums_a_death_changes_no_bit(runs: Runs) -> None:
     exact = (*CONSTANT, "--fault_tolerance.exact_sums=true")
