@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import re
 import sys
 from collections.abc import Sequence
 
@@ -65,11 +64,12 @@ def _dispatch(words: list[str]) -> int:
     commands = _commands(until=name)
     if name in commands:
         parser = commands[name].parser()
-        takes_overrides = parser.get_default("overrides") is not None
-        own, overrides = _split(rest) if takes_overrides else (rest, [])
-        options = parser.read(own)
-        options.overrides = overrides
-        return commands[name].run(options)
+        if parser.get_default("overrides") is None:
+            return commands[name].run(parser.read(rest))
+        # Imported here, so that the commands that take no run start faster.
+        from torchft_plus.commands.run_arguments import read_run_arguments
+
+        return commands[name].run(read_run_arguments(parser, rest))
     if name in ("--help", "-h", "help"):
         print(_help(commands))
     else:
@@ -94,23 +94,6 @@ def _completions(words: list[str]) -> list[str]:
     else:
         choices = []
     return [choice for choice in choices if choice.startswith(begun)]
-
-
-def _split(words: list[str]) -> tuple[list[str], list[str]]:
-    """Separate the command's own arguments from the overrides ``--section.key [value]``, before or after the file."""
-    own: list[str] = []
-    overrides: list[str] = []
-    awaits_value = False
-    for place, word in enumerate(words):
-        is_override = re.match(r"--[\w-]+\.", word) is not None
-        # A .toml word after a flag is the run file, not the flag's value, unless there is another .toml word.
-        is_file = word.endswith(".toml") and not any(
-            one.endswith(".toml") for one in (*own, *words[place + 1 :])
-        )
-        is_value = awaits_value and not word.startswith("--") and not is_file
-        (overrides if is_override or is_value else own).append(word)
-        awaits_value = is_override and "=" not in word
-    return own, overrides
 
 
 def _help(commands: dict[str, Command]) -> str:

@@ -74,7 +74,7 @@ def closed_port() -> Iterator[int]:
         (GOOD, "--fault_tolerance.lighthouse host:70000", "port from 1 to 65535"),
         (GOOD, "--fault_tolerance.job_id 'a b'", "job_id is 'a b'"),
         (GOOD, "--fault_tolerance.timeout_ms 3000000000", "more than 7 days"),
-        (GOOD, "--replicas", "'--replicas' is not understood"),
+        (GOOD, "--groups", "'--groups' is not understood"),
     ],
     ids=lambda value: "" if "\n" in value else value,
 )

@@ -21,6 +21,7 @@ from lighthouse.common.command_line import GOOD, PROGRAM, Parser, whole
 from lighthouse.tools import Command
 from torchft_plus.commands.running import file_parser
 from torchft_plus.config import ConfigError, RunFile, read_document, toml_file
+from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.launch.check import check, check_for_elsewhere
 from torchft_plus.launch.host.main import longest_shutdown_s
 from torchft_plus.launch.lighthouse_keeper import quorum_arguments
@@ -65,7 +66,7 @@ def _print_yaml(*documents: object) -> int:
 
 def _parser(command: str, description: str) -> Parser:
     parser = file_parser(command, description)
-    parser.add_argument("--name", default="", help="the run's name (default: from the file name)")
+    parser.add_argument("--name", default="", help="the run's name (default: from the file or the command)")
     parser.add_argument(
         "--no-check",
         action="store_true",
@@ -83,12 +84,14 @@ def _load(options: argparse.Namespace, backend: str) -> tuple[RunFile, str]:
         raise ConfigError(
             f"{run.path} has no [launch] table: add one with the number of replica groups to start."
         )
-    name = options.name or re.sub("[^a-z0-9]+", "-", options.file.stem.lower()).strip("-")
+    name = options.name or re.sub("[^a-z0-9]+", "-", run.name.lower()).strip("-")
     if not re.fullmatch(rf"(?=[a-z]){_LABEL}", name) or len(name) > kubernetes.MAX_NAME_CHARS:
         raise ConfigError(
             f"the run's name {name!r} must be a lowercase letter and up to {kubernetes.MAX_NAME_CHARS - 1} lowercase"
             " letters, digits or dashes: choose another with --name."
         )
+    if run.path == NO_FILE and not run.worker_layout.most_gpus and options.gpus_per_rank is None:
+        _warn("the job requests no GPUs: add --gpus-per-rank 1 if it needs them.")
     if not options.no_check:
         check_for_elsewhere(as_read)
     return run, name
@@ -241,7 +244,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
     layout = run.worker_layout
     values = kubernetes.Values(
         name=name,
-        run_file=toml_file.read_text(run.path),
+        run_file="[launch]\n" if run.path == NO_FILE else toml_file.read_text(run.path),
         arguments=list(run.trainer_arguments),
         groups=-(-launch.host_count // size),
         max_groups=-(-launch.most_hosts // size) if launch.max_replicas else 0,
@@ -388,7 +391,7 @@ def _skypilot_parser() -> Parser:
 
 def _skypilot(options: argparse.Namespace) -> int:
     run, name = _load(options, "agents")
-    if run.path.is_absolute() or ".." in run.path.parts:
+    if run.path != NO_FILE and (run.path.is_absolute() or ".." in run.path.parts):
         raise ConfigError(
             f"only this directory is copied to the nodes: move {run.path} into it, and give a relative path."
         )

@@ -1,4 +1,4 @@
-"""``run``, ``check``, ``chaos`` and ``agent``: the commands that take a run file and its overrides."""
+"""``run``, ``check``, ``chaos`` and ``agent``: the commands that take a run."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from pathlib import Path
 from lighthouse.common.command_line import FAILED, GOOD, STATUSES, Parser, hint, seconds, whole
 from lighthouse.history.summary import Summary
 from lighthouse.tools import Command
+from torchft_plus.commands.run_arguments import add_run_flags
 from torchft_plus.config import ConfigError, RunFile, check_lighthouse
 from torchft_plus.config.chaos import selected
 from torchft_plus.config.paths import Expander
+from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.launch.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPlan, PlanOptions, Trial
 from torchft_plus.launch.check import check
 from torchft_plus.launch.host.main import serve
@@ -27,8 +29,8 @@ from torchft_plus.launch.watchdog import hang_limits
 from torchft_plus.process import fault_orders
 
 _RUN = """\
-Start a Lighthouse and the replica groups that the run file describes, on this machine or on the hosts of
-launch.backend. Restart groups that die, inject the file's [[chaos]] faults, and print a verdict at the end."""
+Start a Lighthouse and the replica groups that the run file or the flags describe, on this machine or on the
+hosts of launch.backend. Restart groups that die, inject the file's [[chaos]] faults, and print a verdict."""
 _RUN_EPILOG = """\
 The file's own tables are [fault_tolerance], [launch], [lighthouse], [security] and [[chaos]]; all others go to the
 trainer (docs/configuration.md). Any key can be overridden: --launch.replicas 2, --training.steps 100.
@@ -60,11 +62,15 @@ for you, unless launch.backend is "agents". The token comes from the environment
 
 
 def file_parser(command: str, description: str, epilog: str = STATUSES) -> Parser:
-    """Return a parser with the argument ``file``. Arguments of the form ``--section.key value`` end up in ``overrides``."""
+    """Return the parser of a command that takes a run, which ``file`` and ``overrides`` of its result describe."""
     parser = Parser(command, description, epilog)
-    parser.usage = f"{parser.prog} FILE [option ...] [--section.key value ...]"
-    parser.add_argument("file", type=Path, metavar="FILE", help="the run file (TOML)")
+    parser.usage = (
+        f"{parser.prog} FILE [option ...] [--section.key value ...]\n"
+        f"       {parser.prog} --replicas N [option ...] [--section.key value ...] -- COMMAND ..."
+    )
+    parser.add_argument("file", type=Path, nargs="?", metavar="FILE", help="the run file (TOML)")
     parser.set_defaults(overrides=())
+    add_run_flags(parser)
     return parser
 
 
@@ -92,7 +98,8 @@ def _check(options: argparse.Namespace) -> int:
             )
         )
     else:
-        print(f"{options.file} is good: {groups} groups, faults to inject: {len(checked.chaos)}.")
+        subject = "The run" if options.file == NO_FILE else options.file
+        print(f"{subject} is good: {groups} groups, faults to inject: {len(checked.chaos)}.")
         print(f"Not checked: {'; '.join(unchecked)}.")
     return GOOD
 
@@ -102,7 +109,12 @@ def _agent_parser() -> Parser:
         "exit status: 0 the run is over, 1 no launcher for outage_limit_ms, 2 usage error or wrong token,\n"
         "3 this host already has an agent"
     )
-    parser = file_parser("agent", _AGENT, statuses)
+    parser = Parser("agent", _AGENT, statuses)
+    parser.usage = f"{parser.prog} FILE [option ...] [--section.key value ...]"
+    parser.add_argument(
+        "file", type=Path, metavar="FILE", help=f"the run file, or {NO_FILE} for a run without one"
+    )
+    parser.set_defaults(overrides=())
     parser.add_argument("--host", required=True, help="this host's name in the run, such as host-0-0")
     parser.add_argument(
         "--launcher", required=True, help="host:port of the launcher (launch.bind), or file:PATH"

@@ -8,6 +8,7 @@ belongs to the trainer and passes through unchanged. Ours are strict: an unknown
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 
 import difflib
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -50,6 +51,8 @@ DEFAULT_READER_STATE_EVERY = 100
 MAX_REPLICAS = 10_000
 MAX_RANKS_PER_REPLICA = 100_000
 TITAN = "torchft_plus.titan"
+NO_FILE = Path(os.devnull)
+"""The run file of a run that its overrides describe completely. It is empty, and every host has it."""
 OWN_TABLES = ("fault_tolerance", "launch", "lighthouse", "security", "chaos")
 
 
@@ -105,6 +108,8 @@ class Launch(OldLaunch):
     """Run as ``python -m MODULE --job.config_file FILE [overrides]``."""
     command: tuple[str, ...] = ()
     """Instead of ``module``: program and arguments; "python" is the launcher's own interpreter."""
+    expand_command: bool = True
+    """Whether ``~`` and ``$VAR`` are expanded in the paths of ``command``."""
     env: dict[str, str] = field(default_factory=dict[str, str])
     folder: str = ""
     """The folder for logs, events and the summary. Defaults to a new folder under ``outputs/``."""
@@ -284,6 +289,14 @@ class RunFile:
     """The overrides as arguments for the trainer, which reads the same file."""
     warnings: tuple[str, ...] = ()
     """Warnings about deprecated keys and keys that have no effect. ``check`` and the trainer print them."""
+
+    @property
+    def name(self) -> str:
+        """The default name of the run's folder and job: that of its file, or else of its script or program."""
+        command = self.launch.command
+        if self.path != NO_FILE or not command:
+            return self.path.stem
+        return Path(next((word for word in command[:2] if word.endswith(".py")), command[0])).stem
 
     @property
     def steps(self) -> int | None:

@@ -16,6 +16,7 @@ from lighthouse.common.command_line import PROGRAM
 from torchft_plus.communicators.backends import BACKENDS
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.chaos import event_kinds
+from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.device.environment import VISIBLE, slice_devices
 from torchft_plus.launch.program import entry_point
 
@@ -47,6 +48,7 @@ def check(run: RunFile, *, thorough: bool, require_files: bool = True) -> list[s
         warnings += _missing_script(run) + _check_events(run)
         if run.launch.is_local:
             _check_visible_devices(run)
+            warnings += _shared_gpus(run)
         else:
             unchecked.append("the hosts, their GPUs and their files")
     else:
@@ -232,6 +234,14 @@ def _check_visible_devices(run: RunFile) -> None:
         slice_devices(os.environ | run.launch.env, 0, _gpu_count(run))
     except ValueError as error:
         raise ConfigError(f"{error}: make more GPUs visible, or lower {_gpus_wanted(run)}.") from error
+
+
+def _shared_gpus(run: RunFile) -> list[str]:
+    """Warn the user of flags that groups would choose the same GPUs. Without torch, only a device file shows any."""
+    has_gpus = any(map(os.path.exists, ("/dev/nvidiactl", "/dev/kfd")))
+    if run.path != NO_FILE or run.launch.gpus_per_rank or run.launch.most_replicas == 1 or not has_gpus:
+        return []
+    return ["all groups see the same GPUs: add --gpus-per-rank 1 to give each its own"]
 
 
 def _check_gpus(run: RunFile) -> None:

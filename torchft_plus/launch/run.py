@@ -54,7 +54,7 @@ def make_folder(run: RunFile) -> Path:
         ConfigError: ``launch.folder`` holds another run, is world-writable, or cannot be created.
     """
     stamp = time.strftime("%Y%m%d-%H%M%S")
-    folder = Path(run.launch.folder or f"outputs/{run.path.stem}-{stamp}-{os.getpid()}").resolve()
+    folder = Path(run.launch.folder or f"outputs/{run.name}-{stamp}-{os.getpid()}").resolve()
     try:
         folder.mkdir(mode=0o750, parents=True, exist_ok=True)
         if folder.stat().st_mode & stat.S_IWOTH:

@@ -39,6 +39,8 @@ def _expand(table: _Table, paths: Expander, where: str) -> _Table:
         for name, value in table.env.items()
     }
     paths.environment = {**paths.environment, **env}
+    if isinstance(table, Launch) and not table.expand_command:
+        return replace(table, env=env)
     return replace(table, env=env, command=_expand_command(table.command, paths, f"{where}.command"))
 
 
