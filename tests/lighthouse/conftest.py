@@ -8,7 +8,7 @@ from fake_member import FakeMember
 
 @pytest.fixture
 def members() -> Iterator[list[FakeMember]]:
-    """Members put here are closed at the end."""
+    """A list of members that are closed at teardown."""
     started: list[FakeMember] = []
     yield started
     for member in started:

@@ -64,9 +64,9 @@ class Driver:
         self.closed: list[tuple[Process, int]] = []
         self.sessions: dict[Process, int] = defaultdict(int)
         self.steps: dict[Process, int] = defaultdict(int)
-        """What heartbeats say."""
+        """The step that each process reports in its heartbeats."""
         self.hellos: dict[str, dict[str, int]] = defaultdict(dict)
-        """By name: further fields of its hello."""
+        """Extra fields of each process's hello, by name."""
         self.cut: set[frozenset[str]] = set()
         """Pairs of replica_ids whose probes fail. Probes are answered at once."""
         self.probes = 0
@@ -75,7 +75,7 @@ class Driver:
         self._ended: set[tuple[Process, int]] = set()
         self._carry_out(self.core.start())
 
-    # --- what happens -------------------------------------------------------------------------------------
+    # --- events -------------------------------------------------------------------------------------------
 
     def connect(
         self, name: str, quorum: Quorum | None = None, position: Position | None = None, session: int = 0
@@ -147,7 +147,7 @@ class Driver:
         return self.quorum
 
     def ask_fenced(self, names: str, head: Head | None = None, voted: Vote | None = None) -> None:
-        """These left the last quorum; by default they are at its base."""
+        """Request a quorum after fencing the last one. The head defaults to that quorum's base."""
         for name in names.split():
             self.ask(name, Position(self.quorum.id, head or self.quorum.base, voted, in_sync=True))
 
@@ -186,7 +186,7 @@ class Driver:
         return view.state if (view := self.view(name)) else "unknown"
 
     def until(self, condition: Callable[[], object], ms: int, beats: str = "") -> None:
-        """``condition`` comes true after exactly ``ms``."""
+        """Assert that ``condition`` becomes true after exactly ``ms``."""
         self.wait(ms - 1, beats)
         assert not condition(), "too early"
         self.wait(1)

@@ -30,7 +30,7 @@ from lighthouse.pb import lighthouse_pb2 as pb
 
 START = Head(0, 0, "d0")
 QUIET_HOST = "127.0.0.77"
-"""For a Lighthouse that comes back on its port: on 127.0.0.1, any connection could take that port meanwhile."""
+"""For a Lighthouse that restarts on the same port. On 127.0.0.1, any connection could take that port meanwhile."""
 
 
 class FakeMember:
@@ -143,7 +143,7 @@ class FakeMember:
 
 
 def start(members: list[FakeMember], address: str, names: str, job_id: str = "job") -> list[FakeMember]:
-    """Members of these names, in a quorum."""
+    """Start members with these names, and wait for their quorum."""
     new = [FakeMember(address, name, job_id=job_id) for name in names]
     members.extend(new)
     for member in new:

@@ -1,6 +1,6 @@
-"""A small world around the quorum core: members that follow rules M1-M7, streams that break, crashes, a store.
+"""A model of the quorum core's environment: members that follow rules M1-M7, broken streams, crashes and a store.
 
-Promises are checked on every event; a broken one raises AssertionError.
+The protocol's promises are checked on every event, and a violation raises AssertionError.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def initial_head(name: str) -> Head:
 
 @dataclass(eq=False)
 class Node:
-    """One process of a replica group; its whole group is one thread here."""
+    """One process of a replica group. The whole group is modelled as one thread."""
 
     who: Process
     head: Head
@@ -125,7 +125,7 @@ class World:
         self.effects_until_crash = None
         self._boot(self.record if keep_store else None)
         if self.record is None or self.record.q_last is None:
-            # Left over by design: a Lighthouse that knows nothing must not see newcomers or old members only.
+            # Known limit of the design: a Lighthouse without its store must not see only newcomers or only old members.
             for node in self.nodes:
                 if node.alive and node.quorum is not None:
                     self.connect(node)
@@ -183,7 +183,7 @@ class World:
         assert any(m.contributor for m in quorum.members), "somebody holds the base"
 
     def _back_to(self, quorum: Quorum) -> None:
-        """A lost store and no living member of the newest quorums: a total loss that is announced (R2)."""
+        """Handle an announced total loss: the store is lost and no member of the newest quorums is alive (R2)."""
         alive = [n for n in self.nodes if n.alive]
         assert all(n.quorum is None or n.quorum.id <= quorum.id for n in alive), "the newest report counts"
         if quorum.id < max(self.quorums):
@@ -255,7 +255,7 @@ class World:
             case _:
                 pass
 
-    # --- life -------------------------------------------------------------------------------------------------
+    # --- process life -----------------------------------------------------------------------------------------
 
     def start(self, name: str) -> None:
         self.incarnations += 1
@@ -274,7 +274,7 @@ class World:
         self.break_stream(node, keep=True)
 
     def report_exit(self, node: Node, by_name: bool) -> None:
-        """A launcher reports late; an operator vouches for a replica with no live process."""
+        """Report an exit late, as a launcher does, or by name, as an operator does for a replica without a live process."""
         replica_id = node.who.replica_id
         if by_name and not any(n.alive for n in self.nodes if n.who.replica_id == replica_id):
             self.handle(ExitSeen(Process(replica_id, "")))
@@ -413,7 +413,7 @@ class World:
         assert parent == node.head, f"equal heads have equal histories (P1): {parent} and {node.head}"
         node.head = head
 
-    # --- the calm at the end --------------------------------------------------------------------------------------
+    # --- final convergence ----------------------------------------------------------------------------------------
 
     def calm_down(self) -> None:
         """Faults stop: all live members must soon form one quorum, be in sync and commit a step together."""

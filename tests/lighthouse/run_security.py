@@ -1,4 +1,4 @@
-"""Certificates and tokens for tests: a run's authority, and a stranger's."""
+"""Certificates and tokens for tests, from the run's certificate authority and from an unrelated one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ OTHER_TOKEN = "another-token-for-tests-0123"
 
 
 def make_tls(folder: Path, name: str = DEFAULT_NAME) -> Tls:
-    """A new authority and one certificate signed by it."""
+    """Create a certificate authority and one certificate signed by it."""
     folder.mkdir(parents=True, exist_ok=True)
     authority = trustme.CA()
     certificate = authority.issue_cert(name)
@@ -26,7 +26,7 @@ def make_tls(folder: Path, name: str = DEFAULT_NAME) -> Tls:
 
 
 def mixed(certificate_of: Tls, authority_of: Tls) -> Tls:
-    """Trusts one authority, shows a certificate of another."""
+    """Return TLS settings that trust one authority and present a certificate from another."""
     return Tls(certificate_of.certificate, certificate_of.key, authority_of.authority, authority_of.name)
 
 

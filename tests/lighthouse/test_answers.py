@@ -1,4 +1,4 @@
-"""What a member and the Lighthouse conclude from answers, and from streams that end before one was read. Over real gRPC."""
+"""How members and the Lighthouse treat heartbeat answers, and streams that end before the first one. Uses real gRPC."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ POSITION = Position(0, START, in_sync=True)
 
 
 class RawStream:
-    """A stream of replica ``name`` that says and reads only what the test wants."""
+    """A stream of replica ``name`` that sends and reads only when the test tells it to."""
 
     def __init__(self, channel: grpc.Channel, name: str, session: int, quorum: Quorum | None = None) -> None:
         self._messages: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
@@ -62,8 +62,8 @@ class RawStream:
         self._messages.put(None)
 
 
-def test_a_stream_that_ends_before_its_process_has_read_anything_is_no_death() -> None:
-    """After an outage a connection may come about just when its process has given up waiting for it."""
+def test_a_stream_that_ends_before_its_first_read_does_not_evict_the_member() -> None:
+    """After an outage, a connection may be established just after its process has stopped waiting for it."""
     with (
         LighthouseServer(LOOPBACK, expected_replicas=2) as server,
         grpc.insecure_channel(target_of(server.address())) as channel,
@@ -89,7 +89,7 @@ def test_a_stream_that_ends_before_its_process_has_read_anything_is_no_death() -
 
 
 class SilentLighthouse:
-    """Takes streams and hands over what comes, but answers when the test says so."""
+    """Accepts streams and records their messages, but answers only when the test allows it."""
 
     def __init__(self) -> None:
         self.heard: queue.SimpleQueue[wire.SessionUp] = queue.SimpleQueue()
@@ -123,7 +123,7 @@ class SilentLighthouse:
                 self.heard.put(wire.decode_up(data))
 
 
-def test_a_member_is_silent_until_it_was_answered_and_then_beats_at_once(
+def test_a_member_sends_its_first_heartbeat_only_after_the_first_answer(
     members: list[FakeMember], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("lighthouse.client.MIN_SILENCE_MS", 60_000)  # The member must not reconnect.
@@ -143,12 +143,12 @@ def test_a_member_is_silent_until_it_was_answered_and_then_beats_at_once(
         lighthouse.close()
 
 
-def test_a_quiet_heartbeat_gets_no_answer_and_an_answer_tells_when_it_was_asked_for() -> None:
+def test_only_the_hello_and_heartbeats_that_are_not_quiet_are_answered() -> None:
     with LighthouseServer(LOOPBACK) as server, grpc.insecure_channel(target_of(server.address())) as channel:
         stream = RawStream(channel, "a", session=1)
         for counter, quiet in enumerate((True, False, True, False)):
             stream.send(Heartbeat(Progress(counter=counter), quiet))
-        answers = [stream.read() for _ in range(3)]  # to open and to two of the four heartbeats
+        answers = [stream.read() for _ in range(3)]  # for the hello and two of the four heartbeats
         report_exit(server.address(), "job", Process("a", "1"))
         after = stream.read()
         stream.close()
@@ -156,7 +156,7 @@ def test_a_quiet_heartbeat_gets_no_answer_and_an_answer_tells_when_it_was_asked_
     assert isinstance(after, Retired)
 
 
-def test_the_client_knows_until_when_it_was_heard(members: list[FakeMember]) -> None:
+def test_last_answered_is_the_send_time_of_the_newest_answered_heartbeat(members: list[FakeMember]) -> None:
     with LighthouseServer(LOOPBACK, expected_replicas=1) as server:
         started_at = time.monotonic()
         [a] = start(members, server.address(), "a")

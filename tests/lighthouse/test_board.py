@@ -115,7 +115,7 @@ def test_a_restarted_writer_that_trains_again_from_a_checkpoint_is_not_awaited()
     assert groups.save("b").verdict is Verdict.WRITE
 
 
-def test_a_group_that_leaves_early_does_not_wait_for_a_writer_that_trains_on():
+def test_a_group_that_leaves_early_does_not_wait_for_a_writer_that_keeps_training():
     groups = Groups()
     groups.training("a", step=HEAD.step + 1)
     assert groups.save("b").verdict is Verdict.CONTINUE
@@ -163,7 +163,7 @@ def test_a_barrier_after_the_last_step_waits_for_all_live_groups():
 
 
 @pytest.mark.parametrize(("passed", "writer"), [(0, "b"), (1, "a")])
-def test_the_role_moves_in_a_barrier_unless_the_writer_has_passed_it(passed, writer):
+def test_the_writer_role_moves_in_a_barrier_unless_the_writer_has_passed_it(passed, writer):
     groups = Groups()
     groups.barrier("a", passed)
     groups.board.closed("a")

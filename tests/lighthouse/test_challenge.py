@@ -25,7 +25,7 @@ from lighthouse.common.security import Security
 from lighthouse.rpc import SERVICE
 
 
-def test_a_response_opens_once_one_service_of_one_server_for_a_time() -> None:
+def test_a_response_is_single_use_expires_and_is_bound_to_one_server_and_service() -> None:
     now = [0.0]
     server = Challenger(TOKEN, "a", lambda: now[0])
     response, late = (respond(TOKEN, "a", server.challenge()) for _ in range(2))
@@ -39,7 +39,7 @@ def test_a_response_opens_once_one_service_of_one_server_for_a_time() -> None:
 
 
 @pytest.mark.parametrize("token", ["", OTHER_TOKEN, TOKEN[:-1], TOKEN + "x"])
-def test_no_other_token_fits(token: str) -> None:
+def test_a_response_made_with_another_token_is_rejected(token: str) -> None:
     server = Challenger(TOKEN, "a")
     assert server.verify(respond(token, "a", server.challenge()).text) is None
 
@@ -52,7 +52,7 @@ def test_garbage_is_refused_without_an_exception(text: str, challenge: bytes) ->
     assert server.verify(respond(TOKEN, "a", challenge).text) is None
 
 
-def test_a_false_lighthouse_is_not_believed_and_gets_no_token() -> None:
+def test_an_impostor_lighthouse_is_refused_and_never_sees_the_token() -> None:
     seen: list[object] = []
 
     def answer(request: object, context: Any) -> bytes:
@@ -78,7 +78,9 @@ def test_a_false_lighthouse_is_not_believed_and_gets_no_token() -> None:
 
 
 @pytest.mark.parametrize("bind", ["[::]:0", "0.0.0.0:0"])
-def test_no_open_lighthouse_beyond_loopback(bind: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_binding_beyond_loopback_without_security_is_refused(
+    bind: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert cli.main(["--bind", bind]) == 2
     assert "--insecure" in capsys.readouterr().err
 
@@ -87,7 +89,7 @@ def test_no_open_lighthouse_beyond_loopback(bind: str, capsys: pytest.CaptureFix
     ("address", "words"),
     [("127.0.0.1:9", "nothing listens on port 9"), ("nobody.invalid:9", "cannot be resolved")],
 )
-def test_an_unreachable_lighthouse_reads_as_it_is(address: str, words: str) -> None:
+def test_an_unreachable_lighthouse_is_reported_with_the_cause(address: str, words: str) -> None:
     with pytest.raises(LighthouseUnreachable, match=words):
         fetch_status(address, timeout_s=0.5)
 

@@ -14,7 +14,7 @@ from lighthouse.common.security import Security
 
 def test_a_close_that_is_cancelled_still_ends_the_reader(monkeypatch: pytest.MonkeyPatch) -> None:
     def slow_login(*_: object, **__: object) -> None:
-        time.sleep(0.3)  # This stands for a thread that gets no core.
+        time.sleep(0.3)  # Simulates a thread that is not scheduled.
         raise ValueError("the channel was closed")
 
     async def cancel_the_close() -> None:

@@ -1,4 +1,4 @@
-"""The guard of a real Lighthouse lets in only those that prove the whole token."""
+"""The guard of a real Lighthouse admits only callers that prove they have the whole token."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from lighthouse.server.threaded import LighthouseServer
 
 
 @pytest.mark.parametrize("token", ["", TOKEN])
-def test_the_same_token_gets_in(token: str) -> None:
+def test_a_matching_token_is_accepted(token: str) -> None:
     with LighthouseServer("127.0.0.1:0", security=Security(token)) as server:
         assert fetch_status(server.address(), security=Security(token)).jobs == []
 
 
 @pytest.mark.parametrize(("wanted", "shown"), [(TOKEN, ""), (TOKEN, TOKEN[:16]), ("", TOKEN)])
-def test_any_other_is_refused_and_logged(wanted: str, shown: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_different_token_is_refused_and_logged(
+    wanted: str, shown: str, caplog: pytest.LogCaptureFixture
+) -> None:
     with (
         LighthouseServer("127.0.0.1:0", security=Security(wanted)) as server,
         pytest.raises(LighthouseRefused),

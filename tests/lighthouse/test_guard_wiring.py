@@ -199,7 +199,7 @@ def test_every_route_needs_its_token() -> None:
     with dashboard(SECURITY) as port:
         for token in ("", TOKEN, page_token(Security(OTHER_TOKEN), write=True)):
             assert [status_of(port, route, token) for route in ROUTES] == [401] * 4
-        # There is no job, so a request that is let in finds no report and no target for its action.
+        # There is no job, so a request that is admitted finds no report and no target for its action.
         assert [status_of(port, route, read) for route in ROUTES] == [404, 200, 200, 403]
         assert [status_of(port, route, write) for route in ROUTES] == [404, 200, 200, 400]
         assert status_of(port, ROUTES[-1], write, json.dumps({"job": "x" * 5_000})) == 413

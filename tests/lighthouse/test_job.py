@@ -44,7 +44,7 @@ def written(session: Session) -> list[wire.SessionDown]:
     return asyncio.run(read())
 
 
-def test_a_superseded_job_notices_it_and_tells_nobody_of_its_quorum() -> None:
+def test_a_superseded_job_raises_and_does_not_send_its_quorum() -> None:
     storage = MemoryStorage()
     job, session = start(storage)
     job.check_owner()
@@ -56,7 +56,7 @@ def test_a_superseded_job_notices_it_and_tells_nobody_of_its_quorum() -> None:
     assert written(session) == []
 
 
-def test_each_heartbeat_is_answered_once_and_after_what_was_still_to_be_decided() -> None:
+def test_each_heartbeat_is_answered_once_after_pending_decisions() -> None:
     job, session = start(MemoryStorage())
     job.note(Received(B, 1, REQUEST.message), 0)
     job.answer(session)
@@ -97,7 +97,7 @@ def test_effects_reach_open_sessions_and_the_event_log(
     assert [event["kind"] for event in logged] == ["connected", "decided"]
 
 
-def test_a_member_that_does_not_read_is_cut_off() -> None:
+def test_a_member_that_does_not_read_is_disconnected() -> None:
     session = Session(A, 1)
     for _ in range(4_097):
         assert not session.end_reason

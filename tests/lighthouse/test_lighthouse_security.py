@@ -30,7 +30,7 @@ MEND = "TORCHFT_PLUS_TOKEN_FILE"
 
 
 def session_ends(address: str, security: Security) -> Exception | None:
-    """How a member's client ends that never gets in; None: it goes on trying."""
+    """Return the error that ends a refused member's client, or None if the client keeps retrying."""
     client = LighthouseClient(
         address,
         job_id="job",
@@ -58,7 +58,9 @@ def session_ends(address: str, security: Security) -> Exception | None:
 
 
 @pytest.mark.parametrize("token", ["", OTHER_TOKEN])
-def test_a_wrong_token_is_final_and_told_on_both_sides(token: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_wrong_token_is_fatal_and_reported_on_both_sides(
+    token: str, caplog: pytest.LogCaptureFixture
+) -> None:
     with LighthouseServer(LOOPBACK, security=Security(TOKEN)) as server, caplog.at_level(logging.INFO):
         started = time.monotonic()
         for ask in (
@@ -80,7 +82,7 @@ def test_a_wrong_token_is_final_and_told_on_both_sides(token: str, caplog: pytes
     )
 
 
-def test_with_the_token_members_get_in(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_member_with_the_token_is_admitted(caplog: pytest.LogCaptureFixture) -> None:
     with LighthouseServer(LOOPBACK, expected_replicas=1, security=Security(TOKEN)) as server:
         member = FakeMember(server.address(), "a", security=Security(TOKEN))
         try:
@@ -107,7 +109,7 @@ def test_another_lighthouse_at_the_address_does_not_end_training(tmp_path: Path)
         first.shutdown()
         with LighthouseServer(address, security=Security(OTHER_TOKEN)):
             member.wait_for(lambda m: False in m.connections)
-            time.sleep(0.5)  # it is refused again and again meanwhile
+            time.sleep(0.5)  # The member is refused repeatedly meanwhile.
         with LighthouseServer(address, expected_replicas=1, security=Security(TOKEN)):
             member.wait_for(lambda m: m.connections[-1])
     finally:
@@ -118,7 +120,7 @@ def test_another_lighthouse_at_the_address_does_not_end_training(tmp_path: Path)
 # --- TLS ----------------------------------------------------------------------------------------------------------
 
 
-def test_tls_and_token_let_members_in(tmp_path: Path) -> None:
+def test_members_with_tls_and_the_token_are_admitted(tmp_path: Path) -> None:
     security = make_security(tmp_path)
     with LighthouseServer(LOOPBACK, expected_replicas=2, security=security) as server:
         members = [FakeMember(server.address(), name, security=security) for name in "ab"]
@@ -132,7 +134,7 @@ def test_tls_and_token_let_members_in(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_every_mismatch_of_tls_is_final_and_named(tmp_path: Path) -> None:
+def test_every_tls_mismatch_is_fatal_and_names_the_setting(tmp_path: Path) -> None:
     ours, theirs = make_tls(tmp_path / "ours"), make_tls(tmp_path / "theirs")
     odd = make_tls(tmp_path / "odd", name="something-else")
     cases = [
@@ -152,13 +154,13 @@ def test_every_mismatch_of_tls_is_final_and_named(tmp_path: Path) -> None:
             assert words in str(error)
 
 
-def test_a_lighthouse_that_is_not_there_is_no_mismatch(tmp_path: Path) -> None:
+def test_an_absent_lighthouse_is_reported_as_unreachable_not_as_a_tls_mismatch(tmp_path: Path) -> None:
     with pytest.raises(LighthouseUnreachable):
         fetch_status("127.0.0.1:1", timeout_s=0.3, security=make_security(tmp_path))
 
 
 @pytest.mark.slow
-def test_a_silent_caller_keeps_nobody_waiting(tmp_path: Path) -> None:
+def test_silent_connections_are_closed_and_do_not_block_other_callers(tmp_path: Path) -> None:
     security = make_security(tmp_path)
     with LighthouseServer(LOOPBACK, security=security) as server:
         host, port = target_of(server.address()).split(":")

@@ -23,14 +23,14 @@ from lighthouse.server import histories
 YEAR_S = 31_557_600
 
 
-def test_ids_follow_the_clock_for_a_century_and_fit_the_wire_for_ever() -> None:
+def test_epochs_follow_the_clock_for_a_century_and_ids_never_overflow() -> None:
     for year in range(2020, 2130):
         seconds = (year - 1970) * YEAR_S
         assert epoch_of(seconds + 1) >= epoch_of(seconds) + 64
     assert (epoch_of(10_000 * YEAR_S) + 10**9) << COUNTER_BITS < MAX_NUMBER
 
 
-def test_without_a_home_the_store_is_asked_for(
+def test_without_a_home_directory_the_error_asks_for_the_store_option(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("HOME", "XDG_STATE_HOME"):
@@ -41,7 +41,7 @@ def test_without_a_home_the_store_is_asked_for(
 
 
 @pytest.mark.slow
-def test_a_core_is_no_larger_after_a_month_of_deaths_than_after_two_weeks() -> None:
+def test_core_memory_does_not_grow_over_a_month_of_failures() -> None:
     core, sizes = QuorumCore(CoreConfig(min_replicas=2), None, 1.8e9, 0), []
     survivor, new = Process("a", "1"), Position(0, Head(0, 0, "00"), in_sync=True)
     core.handle(Connected(survivor, 1, Hello(new, "host:1", 1)), 0)

@@ -13,7 +13,7 @@ from lighthouse.core.interface import CoreConfig, Record
 # --- R3: the first quorum -------------------------------------------------------------------------------------
 
 
-def test_first_quorum_forms_at_once_when_the_expected_number_has_asked() -> None:
+def test_first_quorum_forms_as_soon_as_the_expected_replicas_have_requested_it() -> None:
     driver = Driver(expected_replicas=2)
     driver.connect("a")
     driver.ask("a")
@@ -25,7 +25,7 @@ def test_first_quorum_forms_at_once_when_the_expected_number_has_asked() -> None
     assert [type(w) for w in driver.messages("a")] == [QuorumFormed]
 
 
-def test_first_quorum_forms_after_join_timeout_with_whom_is_there() -> None:
+def test_first_quorum_forms_with_the_present_replicas_after_the_join_timeout() -> None:
     driver = Driver(expected_replicas=3, join_timeout_ms=2_000)
     driver.connect("a")
     driver.ask("a")
@@ -36,7 +36,7 @@ def test_first_quorum_forms_after_join_timeout_with_whom_is_there() -> None:
     assert driver.members == "a"
 
 
-def test_without_expected_number_min_replicas_says_what_is_enough_but_who_is_there_is_awaited() -> None:
+def test_without_expected_replicas_the_first_quorum_waits_for_every_connected_replica() -> None:
     driver = Driver(min_replicas=2)
     for name in "abc":
         driver.connect(name)
@@ -47,7 +47,7 @@ def test_without_expected_number_min_replicas_says_what_is_enough_but_who_is_the
     assert driver.members == "a b c"
 
 
-def test_the_first_to_arrive_does_not_train_alone_from_its_own_seed() -> None:
+def test_the_first_replica_does_not_form_a_quorum_alone_before_the_join_timeout() -> None:
     driver = Driver(min_replicas=1, join_timeout_ms=5_000)
     driver.connect("a")
     driver.ask("a")
@@ -55,7 +55,7 @@ def test_the_first_to_arrive_does_not_train_alone_from_its_own_seed() -> None:
     assert driver.core.q_last is None
 
 
-def test_of_different_initial_states_that_of_the_first_member_counts() -> None:
+def test_the_first_members_initial_state_wins_when_initial_states_differ() -> None:
     driver = Driver(expected_replicas=3)
     for name, digest in (("c", "other"), ("a", "d0"), ("b", "d0")):
         driver.connect(name, position=Position(0, Head(0, 0, digest), in_sync=True))
@@ -64,7 +64,7 @@ def test_of_different_initial_states_that_of_the_first_member_counts() -> None:
     assert driver.quorum.base == START
 
 
-def test_replica_ranks_follow_numbers_in_names() -> None:
+def test_replica_ranks_follow_the_numeric_order_of_names() -> None:
     driver = Driver(expected_replicas=3)
     for name in ("r_10x", "r_9x", "r_1x"):
         driver.connect(name)
@@ -72,7 +72,7 @@ def test_replica_ranks_follow_numbers_in_names() -> None:
     assert [m.process.replica_id for m in driver.quorum.members] == ["r_1x", "r_9x", "r_10x"]
 
 
-def test_a_job_that_restarts_from_checkpoints_goes_on_from_the_newest() -> None:
+def test_a_job_that_restarts_from_checkpoints_resumes_from_the_newest() -> None:
     driver = Driver(expected_replicas=2)
     old, new = Head(10, 7), Head(12, 7)
     driver.connect("a", position=Position(0, old, in_sync=True, disk_head=old))
@@ -97,8 +97,8 @@ def test_the_epoch_is_claimed_at_start_and_ids_grow_across_restarts() -> None:
     assert second.record.q_last == first.quorum
 
 
-def test_many_starts_within_a_second_do_not_outrun_the_clock_that_replaces_a_lost_store() -> None:
-    """A start takes 100 ms at least; the disk is lost, and nobody reports what the last one had formed."""
+def test_ids_increase_across_rapid_restarts_that_lose_the_store() -> None:
+    """Each start takes at least 100 ms. Sometimes the store is lost, and no member reports the last quorum."""
     clock_seconds, record, ids = float(CLOCK_SECONDS), None, list[int]()
     for number in range(30):
         driver = Driver(record if number % 5 else None, clock_seconds, min_replicas=1, expected_replicas=1)
@@ -111,7 +111,7 @@ def test_many_starts_within_a_second_do_not_outrun_the_clock_that_replaces_a_los
     assert ids == sorted(set(ids))
 
 
-def test_ids_go_on_from_those_whose_epochs_were_seconds_and_stay_below_the_limit_of_the_wire() -> None:
+def test_ids_continue_from_legacy_epochs_in_seconds_and_fit_in_63_bits() -> None:
     seconds = 1_796_000_000
     old = Quorum((seconds << 32) | 7, (Member(process("a"), "h:1", True),), Head(5, (seconds << 32) | 6))
     driver = Driver(Record(seconds, old), seconds + 1)
@@ -124,7 +124,7 @@ def test_ids_go_on_from_those_whose_epochs_were_seconds_and_stay_below_the_limit
     assert much_later.quorum.id < 2**63
 
 
-def test_the_exit_of_a_member_is_still_known_after_a_restart_of_the_lighthouse() -> None:
+def test_the_exit_of_a_member_is_remembered_across_a_lighthouse_restart() -> None:
     before = trio(restart_timeout_ms=1_000)
     for name in "abc":
         before.exit_seen(name)
@@ -136,7 +136,7 @@ def test_the_exit_of_a_member_is_still_known_after_a_restart_of_the_lighthouse()
     assert "total loss" in driver.quorum.reason
 
 
-def test_a_new_id_is_above_every_id_that_anybody_reports() -> None:
+def test_a_new_id_is_above_every_reported_id() -> None:
     driver = Driver(expected_replicas=1)
     far = (CLOCK_SECONDS + 50) << 32
     assert far >> COUNTER_BITS > CLOCK_SECONDS * EPOCHS_PER_S
@@ -148,7 +148,7 @@ def test_a_new_id_is_above_every_id_that_anybody_reports() -> None:
 # --- L4: the base ----------------------------------------------------------------------------------------------
 
 
-def test_a_step_for_which_all_that_are_left_voted_is_rolled_forward() -> None:
+def test_a_step_is_rolled_forward_if_all_survivors_voted_for_it() -> None:
     driver = trio()
     vote = Vote(1, driver.quorum.id)
     head = Head(1, driver.quorum.id)
@@ -159,7 +159,7 @@ def test_a_step_for_which_all_that_are_left_voted_is_rolled_forward() -> None:
     assert "all remaining groups had voted" in driver.quorum.reason
 
 
-def test_one_that_did_not_vote_proves_that_nobody_committed() -> None:
+def test_a_step_is_not_rolled_forward_if_a_survivor_did_not_vote() -> None:
     driver = trio()
     driver.exit_seen("c")
     driver.ask_fenced("a", voted=Vote(1, driver.quorum.id))
@@ -167,7 +167,7 @@ def test_one_that_did_not_vote_proves_that_nobody_committed() -> None:
     assert driver.quorum.base == START
 
 
-def test_who_committed_is_followed_by_who_had_voted() -> None:
+def test_a_member_that_voted_stays_in_sync_with_one_that_committed() -> None:
     driver = trio()
     quorum = driver.quorum
     driver.exit_seen("c")
@@ -177,14 +177,14 @@ def test_who_committed_is_followed_by_who_had_voted() -> None:
     assert driver.members == "a b", "who voted holds the averages"
 
 
-def test_a_vote_of_another_quorum_is_no_evidence() -> None:
+def test_a_vote_from_another_quorum_does_not_roll_a_step_forward() -> None:
     driver = trio()
     driver.exit_seen("c")
     driver.ask_fenced("a b", voted=Vote(1, driver.quorum.id - 1))
     assert driver.quorum.base == START
 
 
-def test_same_step_of_another_quorum_is_not_the_same_head() -> None:
+def test_the_same_step_from_another_quorum_is_a_different_head() -> None:
     driver = trio()
     first = driver.quorum.id
     driver.exit_seen("c")
@@ -197,7 +197,7 @@ def test_same_step_of_another_quorum_is_not_the_same_head() -> None:
     assert driver.members == "a b (c2)"
 
 
-def test_a_request_without_the_echo_of_the_last_id_does_not_count() -> None:
+def test_a_request_that_has_not_fenced_the_last_quorum_is_ignored() -> None:
     driver = trio()
     quorum = driver.quorum
     driver.ask("a", Position(quorum.id - 1, START, in_sync=True))
@@ -208,7 +208,7 @@ def test_a_request_without_the_echo_of_the_last_id_does_not_count() -> None:
     assert driver.quorum == quorum
 
 
-def test_a_request_of_a_broken_session_does_not_count() -> None:
+def test_a_request_from_a_broken_session_is_ignored() -> None:
     driver = trio()
     driver.exit_seen("c")
     driver.ask_fenced("a")
@@ -230,7 +230,7 @@ def test_a_member_that_missed_the_quorum_gets_it_again() -> None:
     assert driver.messages("c") == []
 
 
-def test_a_member_that_comes_back_into_a_round_is_revoked() -> None:
+def test_a_member_that_reconnects_during_a_round_is_revoked() -> None:
     driver = trio()
     driver.exit_seen("b")
     driver.messages("c")
@@ -242,7 +242,7 @@ def test_a_member_that_comes_back_into_a_round_is_revoked() -> None:
 # --- joiners and leavers --------------------------------------------------------------------------------------
 
 
-def test_a_joiner_waits_for_the_boundary_and_the_rest_are_hurried_after_the_first_request() -> None:
+def test_a_join_revokes_at_the_step_boundary_and_becomes_urgent_after_the_first_request() -> None:
     driver = trio()
     driver.connect("d")
     driver.ask("d", Position(0, Head(0, 0, "other"), in_sync=True))
@@ -262,7 +262,7 @@ def test_a_joiner_waits_for_the_boundary_and_the_rest_are_hurried_after_the_firs
     assert driver.quorum.base == Head(1, first)
 
 
-def test_two_joiners_come_in_together() -> None:
+def test_two_joiners_join_the_same_quorum() -> None:
     driver = trio()
     for name in "de":
         driver.connect(name)
@@ -271,7 +271,7 @@ def test_two_joiners_come_in_together() -> None:
     assert driver.members == "a b c (d) (e)"
 
 
-def test_a_crash_turns_a_boundary_into_now() -> None:
+def test_a_crash_makes_a_boundary_revocation_immediate() -> None:
     driver = trio()
     driver.connect("d")
     driver.ask("d")
@@ -282,7 +282,7 @@ def test_a_crash_turns_a_boundary_into_now() -> None:
     assert driver.members == "a b d", "at step 0 an equal initial state is in sync"
 
 
-def test_a_leaver_goes_in_good_order() -> None:
+def test_a_leaving_member_is_retired_gracefully() -> None:
     driver = trio()
     quorum = driver.quorum
     driver.ask("c", Position(quorum.id, Head(1, quorum.id), in_sync=True), leaving=True)
@@ -293,7 +293,7 @@ def test_a_leaver_goes_in_good_order() -> None:
     assert driver.quorum.base == Head(1, quorum.id)
 
 
-def test_the_last_request_of_a_leaver_is_evidence() -> None:
+def test_a_leaver_that_did_not_vote_prevents_a_roll_forward() -> None:
     driver = trio()
     quorum = driver.quorum
     driver.ask("c", Position(quorum.id, START, None, in_sync=True), leaving=True)
@@ -301,7 +301,7 @@ def test_the_last_request_of_a_leaver_is_evidence() -> None:
     assert driver.quorum.base == START, "c did not vote, so nobody has committed"
 
 
-def test_the_only_one_that_is_in_sync_stays_until_another_is() -> None:
+def test_the_only_holder_cannot_leave_until_another_member_is_in_sync() -> None:
     driver = Driver(expected_replicas=2)
     driver.connect("a")
     driver.ask("a")
@@ -319,7 +319,7 @@ def test_the_only_one_that_is_in_sync_stays_until_another_is() -> None:
     assert [w.left for w in driver.retired("a")] == [True]
 
 
-def test_all_leave_at_the_end() -> None:
+def test_all_members_can_leave_without_forming_an_empty_quorum() -> None:
     driver = trio()
     quorum = driver.quorum
     for name in "abc":
@@ -329,7 +329,7 @@ def test_all_leave_at_the_end() -> None:
     assert driver.quorums == [quorum], "no quorum of nobody"
 
 
-def test_after_a_good_end_the_next_run_waits_for_nobody_of_the_last_one() -> None:
+def test_after_a_graceful_end_the_next_run_does_not_wait_for_the_old_members() -> None:
     driver = trio()
     quorum = driver.quorum
     for name in "abc":
@@ -347,7 +347,7 @@ def test_after_a_good_end_the_next_run_waits_for_nobody_of_the_last_one() -> Non
     assert not Driver(again.record).core.validate()
 
 
-def test_leavers_go_even_if_too_few_stay() -> None:
+def test_a_member_can_leave_even_if_fewer_than_min_replicas_remain() -> None:
     driver = Driver(min_replicas=2, expected_replicas=2)
     driver.form("a b")
     driver.ask("a", Position(driver.quorum.id, START, in_sync=True), leaving=True)
@@ -356,7 +356,7 @@ def test_leavers_go_even_if_too_few_stay() -> None:
     assert "min_replicas" in driver.waiting
 
 
-def test_one_that_was_never_in_a_quorum_leaves_at_once() -> None:
+def test_a_process_that_was_never_a_member_leaves_immediately() -> None:
     driver = trio()
     driver.connect("d")
     driver.ask("d", leaving=True)
@@ -375,7 +375,7 @@ def test_one_that_was_never_in_a_quorum_leaves_at_once() -> None:
         ({"join_timeout_ms": -1}, "join_timeout_ms is -1"),
     ],
 )
-def test_settings_that_make_no_sense_get_a_sentence(bad: dict[str, int], sentence: str) -> None:
+def test_invalid_settings_are_rejected_with_a_clear_error(bad: dict[str, int], sentence: str) -> None:
     with pytest.raises(ValueError, match=sentence):
         CoreConfig(**bad)  # type: ignore[arg-type]
 
@@ -387,7 +387,7 @@ def test_the_heartbeat_limit_may_be_set_on_its_own() -> None:
         Timeouts(heartbeat_override_ms=61_000)
 
 
-def test_the_story_and_the_view_explain() -> None:
+def test_the_status_and_the_decision_log_explain_an_open_round() -> None:
     driver = trio()
     driver.exit_seen("c")
     driver.ask_fenced("a")
@@ -401,7 +401,7 @@ def test_the_story_and_the_view_explain() -> None:
     assert any("formed" in line for line in driver.core.story())
 
 
-def test_a_record_that_names_a_member_twice_is_never_made() -> None:
+def test_a_new_incarnation_replaces_the_stored_member_instead_of_duplicating_it() -> None:
     quorum = Quorum(1, (Member(process("a"), "h:1", True),), START)
     driver = Driver(Record(1, quorum))
     driver.connect("a2")
@@ -410,7 +410,7 @@ def test_a_record_that_names_a_member_twice_is_never_made() -> None:
     assert driver.members == "a2"
 
 
-def test_a_total_loss_waits_for_the_request_of_whom_is_here_with_something_newer() -> None:
+def test_a_total_loss_waits_for_a_connected_process_with_newer_state() -> None:
     driver = Driver(expected_replicas=1, restart_timeout_ms=1_000)
     driver.form("a")
     driver.exit_seen("a")
@@ -426,7 +426,7 @@ def test_a_total_loss_waits_for_the_request_of_whom_is_here_with_something_newer
     assert driver.quorum.base == newer.head
 
 
-def test_for_whom_a_round_waits_is_said_as_it_is_now() -> None:
+def test_the_status_names_the_members_that_a_round_still_waits_for() -> None:
     driver = trio()
     driver.fault("a")
     assert driver.waiting == "for a, b, c to acknowledge the quorum change"

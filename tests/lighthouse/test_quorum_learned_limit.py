@@ -28,7 +28,7 @@ def _with_b_evicted() -> Driver:
     return driver
 
 
-def test_the_stuck_group_is_evicted_at_its_own_limit_until_it_moves() -> None:
+def test_a_stuck_group_is_evicted_at_its_learned_limit_until_it_makes_progress() -> None:
     driver = _with_b_evicted()
     (lost,) = [line.fields for line in driver.log if line.kind == "lost"]
     assert (lost["replica_id"], lost["stalled"], lost["ranks"]) == ("b", True, [1])
@@ -62,5 +62,5 @@ def test_an_evicted_group_leaves_gracefully_if_the_others_finish_meanwhile() -> 
     assert [one.left for name in "ab" for one in driver.retired(name)] == [True, True]
 
 
-def test_the_limit_and_the_ranks_cross_the_wire() -> None:
+def test_the_learned_limit_and_the_stuck_ranks_round_trip() -> None:
     assert wire.decode_up(wire.encode_up(Heartbeat(STUCK))) == Heartbeat(STUCK)

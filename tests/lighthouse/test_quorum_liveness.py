@@ -26,7 +26,7 @@ def lost_after(driver: Driver, name: str, ms: int, beats: str = "") -> None:
     driver.until(lambda: driver.logged(f"{process(name)} was evicted"), ms, beats)
 
 
-def test_silence_ends_the_stream_and_a_loss_is_logged_once() -> None:
+def test_silence_closes_the_stream_and_the_eviction_is_logged_once() -> None:
     driver = trio()
     lost_after(driver, "c", 5_001, "a b")
     assert driver.closed == [(process("c"), 1)] and driver.state("c") == "lost"
@@ -35,7 +35,7 @@ def test_silence_ends_the_stream_and_a_loss_is_logged_once() -> None:
     assert driver.logged("c/1 was evicted") == 1
 
 
-def test_the_grace_of_a_broken_stream_begins_when_it_breaks() -> None:
+def test_the_reconnect_grace_starts_when_the_stream_breaks() -> None:
     driver = trio()
     driver.wait(1_000)
     driver.disconnect("c")
@@ -43,12 +43,14 @@ def test_the_grace_of_a_broken_stream_begins_when_it_breaks() -> None:
     assert driver.round == "c was evicted: its process ended or has been unreachable for 100 ms"
 
 
-def test_a_member_of_the_stored_quorum_has_three_seconds() -> None:
+def test_a_member_of_the_stored_quorum_has_three_seconds_to_reconnect() -> None:
     lost_after(Driver(trio().record), "c", 3_000)
 
 
 @pytest.mark.parametrize(("limit_ms", "long_ms"), [(5_000, 3_000), (120, 60)])
-def test_a_stream_that_breaks_in_a_long_silence_of_all_is_no_loss(limit_ms: int, long_ms: int) -> None:
+def test_a_stream_that_breaks_after_all_members_were_long_silent_causes_no_eviction(
+    limit_ms: int, long_ms: int
+) -> None:
     driver = trio(timeouts=Timeouts(heartbeat_override_ms=limit_ms))
     driver.wait(long_ms - 1)
     driver.disconnect("a")
@@ -59,7 +61,7 @@ def test_a_stream_that_breaks_in_a_long_silence_of_all_is_no_loss(limit_ms: int,
     assert "b (all members are silent)" in driver.waiting
 
 
-def test_a_silence_of_all_protects_only_members_and_only_until_they_are_certainly_gone() -> None:
+def test_total_silence_protects_only_members_and_only_until_they_are_certainly_gone() -> None:
     driver = trio(timeouts=SHORT)
     driver.connect("d")
     driver.connect("e")
@@ -73,13 +75,13 @@ def test_a_silence_of_all_protects_only_members_and_only_until_they_are_certainl
 
 
 @pytest.mark.parametrize("end", [Driver.exit_seen, Driver.disconnect])
-def test_a_silence_does_not_protect_a_quorum_that_has_lost_a_member(end) -> None:
+def test_total_silence_does_not_protect_a_quorum_that_has_lost_a_member(end) -> None:
     driver = trio()
     end(driver, "c")
     lost_after(driver, "a", 5_001)
 
 
-def test_a_pause_restarts_the_silence_and_the_ping() -> None:
+def test_a_lighthouse_pause_resets_the_silence_and_ping_timers() -> None:
     driver = trio()
     driver.connect("a2")
     driver.disconnect("c")
@@ -92,14 +94,14 @@ def test_a_pause_restarts_the_silence_and_the_ping() -> None:
 
 
 @pytest.mark.parametrize("speak", [Driver.pong, Driver.fault, Driver.ask])
-def test_any_message_ends_a_silence(speak) -> None:
+def test_any_message_resets_the_silence_timer(speak) -> None:
     driver = trio()
     driver.wait(1_000)
     speak(driver, "a")
     assert driver.view("a").silent_ms == 0
 
 
-def test_a_handshake_clears_the_suspicion_and_the_longer_grace() -> None:
+def test_a_heartbeat_on_a_new_stream_clears_the_suspicion_and_the_extended_grace() -> None:
     driver = trio()
     driver.try_to_connect("c")
     driver.disconnect("c")
@@ -110,7 +112,7 @@ def test_a_handshake_clears_the_suspicion_and_the_longer_grace() -> None:
     lost_after(driver, "c", 100)
 
 
-def test_a_fault_makes_no_suspect_of_its_sender_of_a_stranger_or_in_the_next_quorum() -> None:
+def test_a_fault_casts_no_suspicion_if_stale_self_reported_or_involving_a_non_member() -> None:
     driver = trio()
     driver.fault("a", "b")
     driver.ask_fenced("a b c")
@@ -124,7 +126,7 @@ def test_a_fault_makes_no_suspect_of_its_sender_of_a_stranger_or_in_the_next_quo
     assert not driver.logged("was evicted")
 
 
-def test_overdue_counts_from_the_later_of_the_last_movement_and_the_longest_wait() -> None:
+def test_the_overdue_timer_starts_at_the_later_of_last_progress_and_longest_wait() -> None:
     driver = trio(timeouts=Timeouts(6_000, 6_000, 6_000))
     driver.connect("d")
     driver.form("e")
@@ -142,7 +144,7 @@ def test_overdue_counts_from_the_later_of_the_last_movement_and_the_longest_wait
     assert driver.logged("making progress again") == driver.logged("e/1 was evicted") == 1
 
 
-def test_a_wait_that_has_ended_or_whose_process_is_lost_makes_nobody_overdue() -> None:
+def test_a_wait_that_ended_or_whose_process_is_lost_makes_no_member_overdue() -> None:
     driver = trio(timeouts=SHORT)
     driver.heartbeat("a", 7, "reduce")
     driver.heartbeat("b", 7, "reduce")
@@ -160,7 +162,7 @@ def test_a_busy_member_is_not_overdue() -> None:
     assert not driver.round
 
 
-def test_a_session_is_opened_once_and_closes_the_one_before() -> None:
+def test_a_session_opens_only_once_and_closes_the_previous_one() -> None:
     driver = trio()
     driver.connect("a", session=2)
     driver.connect("a", session=2)
@@ -189,7 +191,7 @@ def test_an_incarnation_that_reconnects_as_its_predecessor_exits_does_not_wait_f
     assert driver.pings == [process("a")] and driver.state("a2") == "joiner"
 
 
-def test_a_pong_that_was_read_before_the_ping_refuses_nobody_and_a_pause_skips_no_ping() -> None:
+def test_a_stale_pong_rejects_no_incarnation_and_a_pause_does_not_skip_the_ping() -> None:
     driver = trio()
     driver.disconnect("a")
     driver.connect("a2")
@@ -204,7 +206,7 @@ def test_a_new_incarnation_does_not_wait_for_one_that_is_lost_or_has_left() -> N
     driver = trio()
     driver.disconnect("a")
     driver.wait(100)
-    driver.ask("a")  # This was still on its way on the broken stream.
+    driver.ask("a")  # This request was still in flight on the broken stream.
     assert not driver.view("a").asked
     driver.connect("a2")
     assert not driver.logged("waits")
@@ -213,7 +215,7 @@ def test_a_new_incarnation_does_not_wait_for_one_that_is_lost_or_has_left() -> N
     assert driver.state("a3") == "joiner"
 
 
-def test_the_end_of_a_silence_of_all_sets_the_timer_without_a_decision() -> None:
+def test_the_end_of_total_silence_sets_the_timer_without_a_decision() -> None:
     driver = trio(restart_grace_ms=1_000)
     driver.wait(3_000)
     driver.disconnect("c")
@@ -221,14 +223,14 @@ def test_the_end_of_a_silence_of_all_sets_the_timer_without_a_decision() -> None
     lost_after(driver, "c", 1_000)
 
 
-def test_the_beginning_of_a_wait_sets_the_timer_without_a_decision() -> None:
+def test_the_start_of_a_wait_sets_the_timer_without_a_decision() -> None:
     driver = trio(timeouts=Timeouts(1_000, 1_000, 1_000))
     driver.wait(200, "a b c")
     driver.heartbeat("a", 7, "reduce")
     lost_after(driver, "b", 1_000)
 
 
-def test_an_excuse_after_a_silence_of_all_outlasts_the_stream_and_is_not_spent_on_the_lost() -> None:
+def test_the_grace_after_total_silence_outlasts_the_stream_and_is_kept_for_lost_members() -> None:
     driver = trio()
     driver.disconnect("c")
     driver.wait(4_000)
@@ -239,7 +241,7 @@ def test_an_excuse_after_a_silence_of_all_outlasts_the_stream_and_is_not_spent_o
     driver.until(lambda: driver.state("c") == "lost", 3_000, "a")
 
 
-def test_the_silence_of_a_new_quorum_counts_from_its_most_recent_member() -> None:
+def test_the_silence_of_a_new_quorum_counts_from_its_most_recently_heard_member() -> None:
     driver = Driver(min_replicas=2)
     driver.connect("a")
     driver.ask("a")
@@ -250,7 +252,7 @@ def test_the_silence_of_a_new_quorum_counts_from_its_most_recent_member() -> Non
 
 
 @pytest.mark.parametrize("asks", [True, False])
-def test_for_torchft_a_newcomer_that_asks_shows_that_the_lighthouse_is_not_cut_off(asks: bool) -> None:
+def test_for_torchft_a_newcomers_request_shows_that_the_lighthouse_is_reachable(asks: bool) -> None:
     driver = trio(never_wait_for_lost=True)
     (driver.form if asks else driver.connect)("d")
     driver.wait(5_001, "d")

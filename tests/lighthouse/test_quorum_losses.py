@@ -10,7 +10,7 @@ from lighthouse.common.messages import Head, Position
 # --- L2, L4, L6: a crash ---------------------------------------------------------------------------------------
 
 
-def test_a_broken_stream_is_a_loss_after_the_grace_and_the_others_go_on() -> None:
+def test_a_broken_stream_evicts_the_member_after_the_grace_and_the_others_continue() -> None:
     driver = trio()
     driver.disconnect("c")
     driver.wait(99)
@@ -24,7 +24,7 @@ def test_a_broken_stream_is_a_loss_after_the_grace_and_the_others_go_on() -> Non
     assert "c was evicted" in driver.quorum.reason
 
 
-def test_a_heartbeat_that_was_on_its_way_does_not_take_a_fault_back() -> None:
+def test_a_heartbeat_in_flight_does_not_cancel_a_fault() -> None:
     driver = trio()
     driver.fault("a", "b")
     driver.heartbeat("b", 8)
@@ -33,7 +33,7 @@ def test_a_heartbeat_that_was_on_its_way_does_not_take_a_fault_back() -> None:
     assert driver.members == "a c"
 
 
-def test_a_loss_named_by_a_fault_costs_no_grace() -> None:
+def test_a_member_named_by_a_fault_is_evicted_without_grace_when_its_stream_breaks() -> None:
     driver = trio()
     driver.fault("a", "c")
     driver.ask_fenced("a")
@@ -44,14 +44,14 @@ def test_a_loss_named_by_a_fault_costs_no_grace() -> None:
     assert driver.members == "a b"
 
 
-def test_an_exit_that_the_launcher_saw_costs_no_grace_and_no_wait_for_sockets() -> None:
+def test_a_reported_exit_evicts_the_member_immediately() -> None:
     driver = trio()
     driver.exit_seen("c")
     driver.ask_fenced("a b")
     assert driver.members == "a b"
 
 
-def test_a_stream_that_is_back_within_the_grace_is_no_loss() -> None:
+def test_a_reconnect_within_the_grace_causes_no_eviction() -> None:
     driver = trio()
     quorum = driver.quorum
     driver.disconnect("c")
@@ -63,8 +63,8 @@ def test_a_stream_that_is_back_within_the_grace_is_no_loss() -> None:
 
 
 @pytest.mark.parametrize("greeting", ["hello", "hello, ask"])
-def test_a_connection_that_came_too_late_for_its_process_is_no_loss(greeting: str) -> None:
-    """After an outage: the process has given up waiting for it, and opens another one."""
+def test_an_abandoned_connection_attempt_causes_no_eviction(greeting: str) -> None:
+    """After an outage, the process stops waiting for one connection and opens another."""
     driver = trio()
     driver.disconnect("b")
     driver.try_to_connect("b", driver.quorum)
@@ -81,7 +81,7 @@ def test_a_connection_that_came_too_late_for_its_process_is_no_loss(greeting: st
     assert not [line for line in driver.core.story() if "b is lost" in line]
 
 
-def test_who_is_not_back_after_a_connection_that_came_too_late_is_lost() -> None:
+def test_a_member_that_does_not_return_after_an_abandoned_connection_is_evicted() -> None:
     driver = trio()
     driver.disconnect("b")
     driver.try_to_connect("b", driver.quorum)
@@ -92,8 +92,8 @@ def test_who_is_not_back_after_a_connection_that_came_too_late_is_lost() -> None
     assert "b was evicted: silent, and not reconnected within 3000 ms" in driver.quorum.reason
 
 
-def test_who_gives_up_one_stream_after_the_other_is_not_awaited_for_longer() -> None:
-    """It can speak and cannot read: each try would renew the grace."""
+def test_repeated_abandoned_connections_do_not_extend_the_grace() -> None:
+    """The member can send but not receive, so each attempt could otherwise renew the grace."""
     driver = trio()
     driver.disconnect("b")
     for _ in range(3):
@@ -105,7 +105,7 @@ def test_who_gives_up_one_stream_after_the_other_is_not_awaited_for_longer() -> 
     assert driver.members == "a c"
 
 
-def test_a_fault_that_names_a_dead_process_counts_though_its_last_stream_is_read_after_it() -> None:
+def test_a_fault_naming_a_dead_process_counts_even_if_its_last_stream_arrives_later() -> None:
     driver = trio()
     driver.disconnect("b")
     driver.fault("a", "b")
@@ -115,7 +115,7 @@ def test_a_fault_that_names_a_dead_process_counts_though_its_last_stream_is_read
     assert driver.members == "a c"
 
 
-def test_a_new_incarnation_that_waited_for_its_place_was_answered_meanwhile() -> None:
+def test_an_incarnation_that_waited_for_its_predecessor_gets_only_the_normal_grace() -> None:
     driver = trio()
     driver.connect("b2")
     driver.ask("b2")
@@ -128,7 +128,7 @@ def test_a_new_incarnation_that_waited_for_its_place_was_answered_meanwhile() ->
     assert driver.revocations("a") == [(driver.quorum.id, True)]
 
 
-def test_after_a_pause_of_the_lighthouse_a_stream_that_was_given_up_gets_the_time_anew() -> None:
+def test_a_lighthouse_pause_restarts_the_grace_of_an_abandoned_connection() -> None:
     driver = trio()
     driver.disconnect("b")
     driver.try_to_connect("b", driver.quorum)
@@ -142,7 +142,7 @@ def test_after_a_pause_of_the_lighthouse_a_stream_that_was_given_up_gets_the_tim
     assert driver.messages("a") == []
 
 
-def test_a_pong_shows_too_that_a_connection_is_in_use() -> None:
+def test_a_pong_marks_a_connection_as_established() -> None:
     driver = trio()
     driver.disconnect("b")
     driver.try_to_connect("b", driver.quorum)
@@ -153,7 +153,7 @@ def test_a_pong_shows_too_that_a_connection_is_in_use() -> None:
     assert driver.revocations("a") == [(driver.quorum.id, True)]
 
 
-def test_a_new_session_may_come_before_the_end_of_the_old_one() -> None:
+def test_a_new_session_may_open_before_the_old_one_ends() -> None:
     driver = trio()
     who = process("c")
     driver.connect("c", driver.quorum)
@@ -176,7 +176,7 @@ def test_an_older_session_is_refused() -> None:
     assert driver.messages("a") == [], "a word of an older session is ignored"
 
 
-def test_a_frozen_process_is_lost_after_the_heartbeat_limit_and_joins_again_when_it_wakes() -> None:
+def test_a_frozen_process_is_evicted_at_the_heartbeat_limit_and_rejoins_when_it_resumes() -> None:
     driver = trio()
     driver.wait(5_001, beats="a b")
     assert driver.revocations("a") == [(driver.quorum.id, True)]
@@ -195,7 +195,7 @@ def test_a_frozen_process_is_lost_after_the_heartbeat_limit_and_joins_again_when
     assert driver.revocations("a") == [(driver.quorum.id, False)]
 
 
-def test_join_timeout_does_not_delay_survivors_and_a_newcomer_that_has_not_asked_is_not_awaited() -> None:
+def test_survivors_wait_neither_for_the_join_timeout_nor_for_an_idle_newcomer() -> None:
     driver = trio()
     driver.connect("d")
     driver.exit_seen("c")
@@ -203,7 +203,7 @@ def test_join_timeout_does_not_delay_survivors_and_a_newcomer_that_has_not_asked
     assert driver.members == "a b"
 
 
-def test_a_member_that_never_asks_is_awaited_for_join_timeout_at_most() -> None:
+def test_a_member_that_sends_no_request_is_evicted_after_the_join_timeout() -> None:
     driver = trio(join_timeout_ms=3_000)
     driver.exit_seen("c")
     driver.ask_fenced("a")
@@ -214,7 +214,7 @@ def test_a_member_that_never_asks_is_awaited_for_join_timeout_at_most() -> None:
     assert (driver.quorum.id, True) in driver.revocations("b"), "who is evicted has to give up what it was in"
 
 
-def test_two_of_three_at_once() -> None:
+def test_one_member_continues_after_two_of_three_fail_together() -> None:
     driver = trio()
     driver.disconnect("a")
     driver.disconnect("c")
@@ -223,7 +223,7 @@ def test_two_of_three_at_once() -> None:
     assert driver.members == "b"
 
 
-def test_fewer_than_min_replicas_wait_and_say_so() -> None:
+def test_fewer_than_min_replicas_wait_and_the_wait_is_announced() -> None:
     driver = Driver(min_replicas=2, expected_replicas=2)
     driver.form("a b")
     driver.exit_seen("b")
@@ -239,7 +239,7 @@ def test_fewer_than_min_replicas_wait_and_say_so() -> None:
 # --- L5: total loss ---------------------------------------------------------------------------------------------
 
 
-def test_total_loss_goes_on_from_the_newest_checkpoint_and_is_announced_with_its_size() -> None:
+def test_a_total_loss_resumes_from_the_newest_checkpoint_and_announces_the_lost_steps() -> None:
     driver = trio()
     quorum = driver.quorum
     for name in "abc":
@@ -256,7 +256,7 @@ def test_total_loss_goes_on_from_the_newest_checkpoint_and_is_announced_with_its
     assert driver.quorum.id > quorum.id
 
 
-def test_after_restart_timeout_it_goes_on_with_whom_is_back() -> None:
+def test_after_the_restart_timeout_the_run_continues_with_the_restarted_groups() -> None:
     driver = trio(restart_timeout_ms=10_000)
     for name in "abc":
         driver.exit_seen(name)
@@ -269,7 +269,7 @@ def test_after_restart_timeout_it_goes_on_with_whom_is_back() -> None:
     assert driver.members == "a2"
 
 
-def test_while_one_may_hold_the_state_nobody_goes_on_without_it() -> None:
+def test_no_total_loss_is_declared_while_an_unreachable_member_may_hold_the_state() -> None:
     driver = trio(restart_timeout_ms=1_000)
     driver.exit_seen("a")
     driver.exit_seen("b")
@@ -284,7 +284,7 @@ def test_while_one_may_hold_the_state_nobody_goes_on_without_it() -> None:
     assert driver.members == "a2"
 
 
-def test_silence_beyond_the_outage_limit_is_certain_too() -> None:
+def test_silence_beyond_the_outage_limit_counts_as_certainly_gone() -> None:
     driver = Driver(expected_replicas=2, restart_timeout_ms=1_000)
     driver.form("a b")
     driver.exit_seen("a")
@@ -297,7 +297,7 @@ def test_silence_beyond_the_outage_limit_is_certain_too() -> None:
     assert driver.members == "a2"
 
 
-def test_a_joiner_is_evidence_but_does_not_hold_the_state() -> None:
+def test_a_joiner_does_not_count_as_a_holder_of_the_state() -> None:
     driver = Driver(expected_replicas=2, restart_timeout_ms=1_000)
     driver.connect("a")
     driver.ask("a")
@@ -317,7 +317,7 @@ def test_a_joiner_is_evidence_but_does_not_hold_the_state() -> None:
     assert driver.quorum.reload
 
 
-def test_nobody_starts_over_while_a_new_process_waits_for_the_place_of_its_predecessor() -> None:
+def test_no_restart_is_ordered_while_a_new_incarnation_waits_for_its_predecessor() -> None:
     driver = Driver(expected_replicas=2, restart_timeout_ms=50)
     other = Position(0, Head(0, 0, "other"), in_sync=True)
     driver.connect("a")
@@ -337,7 +337,7 @@ def test_nobody_starts_over_while_a_new_process_waits_for_the_place_of_its_prede
     assert driver.members == "a3 (j)"
 
 
-def test_the_steps_that_a_joiner_did_on_a_chain_that_was_given_up_are_not_lost_again() -> None:
+def test_a_joiners_steps_on_an_abandoned_chain_are_not_counted_as_lost_again() -> None:
     driver = Driver(expected_replicas=2, restart_timeout_ms=1_000)
     driver.form("a b")
     quorum, disk = driver.quorum, Head(9, driver.quorum.id)

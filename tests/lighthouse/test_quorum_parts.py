@@ -40,7 +40,7 @@ def test_the_clock_is_read_often_enough_to_tell_a_pause_from_a_late_tick() -> No
     ]
 
 
-def test_epochs_are_those_of_earlier_lighthouses_whose_ids_lie_in_checkpoints() -> None:
+def test_epochs_stay_compatible_with_ids_stored_by_earlier_lighthouses() -> None:
     assert epoch_of(1_900_000_000) == 1_900_000_000 * 1024
     assert epoch_of(1_900_000_001) == 1_900_000_000 * 1024 + 64
     assert epoch_of(1e12) == (MAX_NUMBER >> 22) - 2**32
@@ -57,7 +57,7 @@ def test_ids_count_within_an_epoch_until_a_higher_one_is_seen() -> None:
 @pytest.mark.parametrize(
     "name", ["join_timeout_ms", "restart_timeout_ms", "reconnect_grace_ms", "boundary_grace_ms"]
 )
-def test_a_time_may_be_zero_but_not_negative(name: str) -> None:
+def test_a_duration_may_be_zero_but_not_negative(name: str) -> None:
     CoreConfig(**{name: 0})
     with pytest.raises(ValueError, match=name):
         CoreConfig(**{name: -1})
@@ -68,14 +68,14 @@ def ended(blame: Blame, quorum_id: int, committed: bool) -> None:
 
 
 @pytest.mark.parametrize("name", ["a", EVERYBODY])
-def test_the_delay_doubles_up_to_ten_minutes_and_a_commit_resets_it(name: str) -> None:
+def test_the_eviction_delay_doubles_up_to_ten_minutes_and_a_commit_resets_it(name: str) -> None:
     blame = Blame(200_000)
     assert [blame.leave_out(name, 0) for _ in range(3)] == [200_000, 400_000, 600_000]
     ended(blame, 1, committed=True)
     assert blame.leave_out(name, 0) == 200_000
 
 
-def test_a_fault_counts_once_a_quorum_and_until_a_commit() -> None:
+def test_a_fault_counts_once_per_quorum_and_is_cleared_by_a_commit() -> None:
     blame = Blame(1_000)
     blame.fault(1, "a", "b")
     ended(blame, 1, committed=False)
@@ -91,7 +91,7 @@ def test_a_fault_counts_once_a_quorum_and_until_a_commit() -> None:
 @pytest.mark.parametrize(
     ("faults", "joiners", "expected"),
     [
-        ("xa ax", "", "d"),  # Only members count, so the youngest goes.
+        ("xa ax", "", "d"),  # Only members' faults count, so the youngest is evicted.
         ("", "b", "b"),
         ("ab", "", "b"),
         ("ab ab ba", "", "b"),
@@ -101,13 +101,13 @@ def test_a_fault_counts_once_a_quorum_and_until_a_commit() -> None:
         ("ab ac", "bc", "c"),  # The same faults, from a holder that waits for two slow joiners.
         ("ab ac", "", "a"),
         ("ab ac ad ba", "d", "d"),
-        ("ab ab", "a", "a"),  # Of the two ends of one link the joiner has nothing to lose.
+        ("ab ab", "a", "a"),  # Of the two ends of one link, the joiner is evicted: it holds no state.
         ("ab", "c", "c"),
         ("ab", "bc", "b"),
-        ("ab cb ca", "", "b"),  # Two name it, and one of them has seen the other fence.
+        ("ab cb ca", "", "b"),  # Two blame b, and one of them also saw the other one fence.
     ],
 )
-def test_who_explains_most_of_the_faults(faults: str, joiners: str, expected: str) -> None:
+def test_the_member_that_explains_most_faults_is_blamed(faults: str, joiners: str, expected: str) -> None:
     blame, members = Blame(1_000), [process(name) for name in "abcd"]
     holders = [member for member in members if member.replica_id not in joiners]
     for quorum_id in (1, 2):
@@ -118,7 +118,7 @@ def test_who_explains_most_of_the_faults(faults: str, joiners: str, expected: st
     assert blame.most_blamed(members, blame.candidates(members, holders)) == process(expected)
 
 
-def test_a_commit_between_two_failures_is_a_new_start() -> None:
+def test_a_commit_between_two_failures_resets_the_failure_count() -> None:
     blame = Blame(1_000)
     for quorum_id, committed in enumerate((False, True, False)):
         ended(blame, quorum_id, committed)

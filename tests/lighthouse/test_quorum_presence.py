@@ -10,7 +10,7 @@ from lighthouse.common.messages import Fault, Head, Position, Progress
 # --- L6: overdue ------------------------------------------------------------------------------------------------
 
 
-def test_a_member_that_stands_still_while_others_wait_is_overdue_until_it_moves() -> None:
+def test_a_member_that_stalls_while_others_wait_is_overdue_until_it_makes_progress() -> None:
     driver = trio()
     old = driver.quorum
     driver.heartbeat("a", 5, "reduce")
@@ -40,7 +40,7 @@ def test_a_member_that_stands_still_while_others_wait_is_overdue_until_it_moves(
     assert driver.revocations("a") == [(driver.quorum.id, False)], "it moves and may join"
 
 
-def test_nobody_is_overdue_while_nobody_waits() -> None:
+def test_no_member_is_overdue_while_none_is_waiting() -> None:
     driver = trio()
     for _ in range(100):
         driver.wait(1_000)
@@ -49,7 +49,7 @@ def test_nobody_is_overdue_while_nobody_waits() -> None:
     assert driver.messages("a") == []
 
 
-def test_who_waits_himself_is_not_overdue() -> None:
+def test_a_member_that_waits_for_a_quorum_is_not_overdue() -> None:
     driver = Driver(min_replicas=2, expected_replicas=2)
     driver.form("a b")
     driver.exit_seen("b")
@@ -62,10 +62,10 @@ def test_who_waits_himself_is_not_overdue() -> None:
     assert driver.members == "a b2"
 
 
-# --- F22: our own pause -----------------------------------------------------------------------------------------
+# --- F22: a Lighthouse pause ------------------------------------------------------------------------------------
 
 
-def test_after_a_pause_of_the_lighthouse_broken_streams_get_time() -> None:
+def test_broken_streams_get_a_longer_grace_after_a_lighthouse_pause() -> None:
     driver = trio()
     driver.resume()
     driver.disconnect("c")
@@ -76,10 +76,10 @@ def test_after_a_pause_of_the_lighthouse_broken_streams_get_time() -> None:
     assert driver.messages("a") == []
 
 
-# --- L6: nobody is heard -----------------------------------------------------------------------------------------
+# --- L6: all members are silent ----------------------------------------------------------------------------------
 
 
-def test_who_hears_nobody_doubts_itself_and_gives_all_the_time_to_come_back() -> None:
+def test_total_silence_evicts_no_member_and_all_get_time_to_reconnect() -> None:
     driver = trio()
     old = driver.quorum
     driver.wait(60_000)
@@ -92,7 +92,7 @@ def test_who_hears_nobody_doubts_itself_and_gives_all_the_time_to_come_back() ->
     assert all(driver.messages(name) == [] for name in "abc")
 
 
-def test_after_nobody_was_heard_who_does_not_come_back_is_lost() -> None:
+def test_a_member_that_does_not_reconnect_after_total_silence_is_evicted() -> None:
     driver = trio()
     driver.wait(10_000)
     driver.connect("a", driver.quorum)
@@ -105,7 +105,7 @@ def test_after_nobody_was_heard_who_does_not_come_back_is_lost() -> None:
     assert "silent, and not reconnected within 3000 ms" in driver.quorum.reason
 
 
-def test_the_grace_after_nobody_was_heard_is_given_once() -> None:
+def test_the_grace_after_total_silence_is_granted_once() -> None:
     driver = trio()
     driver.wait(10_000)
     driver.connect("a", driver.quorum)
@@ -118,8 +118,8 @@ def test_the_grace_after_nobody_was_heard_is_given_once() -> None:
     assert driver.revocations("a") == [(driver.quorum.id, True)]
 
 
-def test_a_message_on_an_old_stream_ends_the_silence_too() -> None:
-    """The cut was a little shorter than the limit; streams that members gave up meanwhile end only now."""
+def test_a_message_on_an_old_stream_also_ends_total_silence() -> None:
+    """The outage was slightly shorter than the limit. Streams that members abandoned during it close only now."""
     driver = trio()
     driver.wait(4_500)
     driver.heartbeat("a", 8)
@@ -132,7 +132,7 @@ def test_a_message_on_an_old_stream_ends_the_silence_too() -> None:
     assert driver.messages("a") == driver.messages("b") == driver.messages("c") == []
 
 
-def test_a_request_that_stood_before_nobody_was_heard_does_not_form_a_quorum() -> None:
+def test_a_request_from_before_total_silence_does_not_form_a_quorum() -> None:
     driver = trio(join_timeout_ms=6_000)
     driver.fault("a")
     driver.ask_fenced("a b")
@@ -140,7 +140,7 @@ def test_a_request_that_stood_before_nobody_was_heard_does_not_form_a_quorum() -
     assert len(driver.quorums) == 1
 
 
-def test_of_two_that_are_not_heard_only_the_frozen_one_is_lost() -> None:
+def test_a_silent_member_of_two_is_evicted_if_the_other_sends_heartbeats() -> None:
     driver = Driver(expected_replicas=2)
     driver.form("a b")
     driver.wait(5_001, beats="a")
@@ -148,7 +148,7 @@ def test_of_two_that_are_not_heard_only_the_frozen_one_is_lost() -> None:
     assert driver.members == "a"
 
 
-def test_after_all_hosts_lost_power_their_new_processes_wait_a_grace_only() -> None:
+def test_after_all_hosts_lose_power_new_incarnations_wait_only_for_the_grace() -> None:
     driver = trio()
     driver.wait(60_000)
     for name in ("a2", "b2", "c2"):
@@ -160,7 +160,7 @@ def test_after_all_hosts_lost_power_their_new_processes_wait_a_grace_only() -> N
     assert driver.members == "a2 b2 c2"
 
 
-def test_strangers_wait_until_members_that_nobody_hears_are_certainly_gone() -> None:
+def test_newcomers_wait_until_silent_members_are_certainly_gone() -> None:
     driver = Driver(expected_replicas=1, restart_timeout_ms=1_000)
     driver.form("a")
     driver.wait(60_000)
@@ -217,7 +217,7 @@ def test_a_duplicate_does_not_take_the_place_of_a_trainer_whose_stream_was_reset
     assert driver.messages("a") == driver.messages("c") == []
 
 
-def test_an_old_incarnation_that_does_not_answer_is_retired_and_the_request_of_the_new_one_stands() -> None:
+def test_an_unresponsive_old_incarnation_is_retired_and_the_new_ones_request_is_kept() -> None:
     driver = trio()
     driver.connect("c2")
     driver.ask("c2")
@@ -228,7 +228,7 @@ def test_an_old_incarnation_that_does_not_answer_is_retired_and_the_request_of_t
     assert driver.members == "a b c2"
 
 
-def test_a_new_incarnation_waits_no_longer_than_until_the_old_stream_breaks() -> None:
+def test_a_new_incarnation_takes_over_once_the_old_stream_breaks() -> None:
     driver = trio()
     driver.connect("c2")
     driver.ask("c2")
@@ -238,7 +238,7 @@ def test_a_new_incarnation_waits_no_longer_than_until_the_old_stream_breaks() ->
     assert driver.members == "a b c2"
 
 
-def test_after_a_start_of_the_lighthouse_the_old_incarnation_gets_time_to_reconnect() -> None:
+def test_after_a_lighthouse_restart_the_old_incarnation_gets_time_to_reconnect() -> None:
     before = trio()
     driver = Driver(before.record, expected_replicas=3)
     driver.connect("c2")
@@ -252,7 +252,7 @@ def test_after_a_start_of_the_lighthouse_the_old_incarnation_gets_time_to_reconn
     assert driver.quorum == before.quorum
 
 
-def test_who_is_in_a_later_quorum_has_replaced_the_other_and_a_third_process_is_answered() -> None:
+def test_an_incarnation_from_a_later_quorum_replaces_the_current_one_and_a_third_is_refused() -> None:
     before = trio()
     driver = Driver(None, clock_seconds=5)
     driver.connect("c2")
@@ -266,7 +266,7 @@ def test_who_is_in_a_later_quorum_has_replaced_the_other_and_a_third_process_is_
 # --- L8: members that cannot work together ------------------------------------------------------------------------
 
 
-def test_a_pair_that_fails_twice_is_parted_and_gets_another_chance() -> None:
+def test_one_end_of_a_link_that_fails_twice_is_evicted_and_later_readmitted() -> None:
     driver = trio()
     for _ in range(2):
         driver.fault("b", "c")
@@ -285,7 +285,7 @@ def test_a_pair_that_fails_twice_is_parted_and_gets_another_chance() -> None:
 
 
 def evicted_by_a_cut(**config: int) -> Driver:
-    """c cannot reach b, and has been left out."""
+    """Return a driver in which c was evicted because it cannot reach b."""
     driver = trio(**config)
     driver.cut.add(frozenset("bc"))
     for _ in range(2):
@@ -349,7 +349,7 @@ def test_a_readmitted_joiner_is_evicted_again_after_one_failure() -> None:
     assert driver.members == "a b" and driver.logged("c is evicted for at least 10000 ms")
 
 
-def test_a_readmitted_joiner_that_cannot_be_spared_gets_another_try() -> None:
+def test_a_readmitted_joiner_that_min_replicas_needs_is_retried_after_a_pause() -> None:
     driver = Driver(min_replicas=2, expected_replicas=3)
     driver.form("a b c")
     driver.ask_fenced("a b c a b c c")
@@ -394,7 +394,7 @@ def test_a_joiner_that_keeps_returning_does_not_hide_a_broken_link_between_holde
     assert seen == ["a b (c)", "a b (c)", "a b", "a b (c)", "a b"] and driver.members == "a (c)"
 
 
-def test_the_most_blamed_is_left_out() -> None:
+def test_the_most_blamed_member_is_evicted() -> None:
     driver = trio()
     for _ in range(2):
         driver.fault("b", "a")
@@ -405,8 +405,8 @@ def test_the_most_blamed_is_left_out() -> None:
 
 
 @pytest.mark.parametrize("named", ["ac", "ca", "aa", "cc"])
-def test_a_joiner_that_reaches_nobody_is_left_out_and_not_whom_it_names(named: str) -> None:
-    """F49. It happens after a cut has healed, while the kernel still holds the neighbours for unreachable."""
+def test_a_joiner_that_reaches_no_peer_is_evicted_instead_of_the_peers_it_blames(named: str) -> None:
+    """F49. This happens after a partition heals, while the kernel still considers the neighbours unreachable."""
     driver = trio()
     driver.fault("b", "a")
     head = Head(driver.quorum.base.step + 1, driver.quorum.id)
@@ -421,8 +421,8 @@ def test_a_joiner_that_reaches_nobody_is_left_out_and_not_whom_it_names(named: s
 
 
 @pytest.mark.parametrize("ends", ["ab", "bc", "ac"])
-def test_of_a_cut_link_one_of_the_ends_is_left_out_and_not_the_innocent_third(ends: str) -> None:
-    """The first fault of each quorum names nobody, and the third saw something break too; who knows more is late."""
+def test_a_cut_link_evicts_one_of_its_ends_and_not_the_third_member(ends: str) -> None:
+    """The first faults of each quorum are misleading and involve the third member. The accurate ones arrive late."""
     driver = trio()
     one, other = ends
     [third] = set("abc") - set(ends)
@@ -441,7 +441,7 @@ def test_of_a_cut_link_one_of_the_ends_is_left_out_and_not_the_innocent_third(en
     assert len(driver.members.split()) == 2
 
 
-def test_a_fault_of_a_quorum_before_the_previous_one_counts_for_nothing() -> None:
+def test_a_fault_older_than_the_previous_quorum_is_ignored() -> None:
     driver = trio()
     first = driver.quorum.id
     for _ in range(2):
@@ -458,7 +458,7 @@ def test_a_fault_of_a_quorum_before_the_previous_one_counts_for_nothing() -> Non
     assert driver.members == "a b", "nobody was named, so that the last is evicted"
 
 
-def test_a_commit_between_clears_the_blame() -> None:
+def test_a_commit_between_faults_clears_the_blame() -> None:
     driver = trio()
     for _ in range(3):
         driver.fault("b", "c")
@@ -467,7 +467,7 @@ def test_a_commit_between_clears_the_blame() -> None:
     assert driver.members == "a b c"
 
 
-def test_if_nobody_can_be_spared_the_link_is_named_and_the_next_try_waits() -> None:
+def test_if_min_replicas_allows_no_eviction_the_link_is_reported_and_the_retry_is_delayed() -> None:
     driver = Driver(min_replicas=2, expected_replicas=2)
     driver.form("a b")
     for _ in range(2):

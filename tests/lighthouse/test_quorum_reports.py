@@ -36,7 +36,7 @@ def test_the_event_log_has_connections_quorums_losses_revocations_and_announceme
     ]
 
 
-def test_the_story_tells_a_round_that_becomes_urgent() -> None:
+def test_the_decision_log_records_a_round_that_becomes_urgent() -> None:
     driver = trio()
     before = len(driver.core.story())
     driver.form("d")
@@ -54,7 +54,7 @@ def test_the_story_tells_a_round_that_becomes_urgent() -> None:
     assert (driver.round, driver.waiting) == ("", "")
 
 
-def test_the_story_is_bounded_and_not_all_of_it_is_for_the_event_log() -> None:
+def test_the_decision_log_is_bounded_and_not_every_line_is_an_event() -> None:
     driver = Driver()
     for _ in range(201):
         driver.resume()
@@ -76,7 +76,7 @@ def test_a_long_wait_is_announced_once() -> None:
     assert driver.logged("no new quorum yet") == 1
 
 
-def test_a_wait_that_is_over_is_not_announced_and_nor_is_the_time_between_two_runs() -> None:
+def test_neither_a_finished_wait_nor_the_time_between_two_runs_is_announced() -> None:
     driver = trio()
     driver.wait(6_000, "a b c")
     for name in "abc":
@@ -155,7 +155,7 @@ def test_only_the_last_exits_are_remembered() -> None:
     assert [core.gone_because(Process("a", number)) for number in "01"] == [None, "the process exited"]
 
 
-def test_the_log_says_what_a_run_waits_for_that_has_lost_everybody() -> None:
+def test_the_log_names_the_groups_awaited_after_all_members_exit() -> None:
     driver = trio()
     for name in "abc":
         driver.exit_seen(name)

@@ -23,7 +23,7 @@ from lighthouse.core.interface import (
 # --- R1, R2: restarts of the Lighthouse ----------------------------------------------------------------------------
 
 
-def test_with_its_store_the_running_quorum_is_in_force_and_nobody_is_disturbed() -> None:
+def test_a_restart_with_the_store_keeps_the_quorum_without_disturbing_its_members() -> None:
     before = trio()
     driver = Driver(before.record, clock_seconds=2_000)
     for name in "abc":
@@ -33,7 +33,7 @@ def test_with_its_store_the_running_quorum_is_in_force_and_nobody_is_disturbed()
     assert all(driver.messages(name) == [] for name in "abc")
 
 
-def test_with_its_store_a_member_that_does_not_come_back_is_lost() -> None:
+def test_after_a_restart_with_the_store_a_member_that_does_not_reconnect_is_evicted() -> None:
     before = trio()
     driver = Driver(before.record)
     driver.connect("a", before.quorum)
@@ -46,7 +46,7 @@ def test_with_its_store_a_member_that_does_not_come_back_is_lost() -> None:
     assert driver.quorum.id > before.quorum.id
 
 
-def test_newcomers_do_not_found_a_second_run_while_the_first_is_out_of_sight() -> None:
+def test_newcomers_do_not_start_a_second_run_while_the_first_is_unreachable() -> None:
     before = trio()
     driver = Driver(before.record, min_replicas=2)
     for name in "xy":
@@ -57,7 +57,7 @@ def test_newcomers_do_not_found_a_second_run_while_the_first_is_out_of_sight() -
     assert "a/1" in driver.waiting
 
 
-def test_without_store_the_reported_quorum_is_taken_up_when_all_are_there() -> None:
+def test_without_the_store_the_reported_quorum_is_restored_once_all_members_reconnect() -> None:
     before = trio()
     driver = Driver(None, clock_seconds=5, expected_replicas=3)
     driver.connect("d")
@@ -78,7 +78,7 @@ def test_without_store_the_reported_quorum_is_taken_up_when_all_are_there() -> N
 
 
 @pytest.mark.parametrize("how", ["exit", "incarnation"])
-def test_without_store_a_member_that_is_certainly_gone_is_not_awaited(how: str) -> None:
+def test_without_the_store_a_member_that_is_certainly_gone_is_not_awaited(how: str) -> None:
     before = trio()
     driver = Driver(None, clock_seconds=5)
     driver.connect("a", before.quorum)
@@ -94,7 +94,7 @@ def test_without_store_a_member_that_is_certainly_gone_is_not_awaited(how: str) 
     assert driver.members == "a b"
 
 
-def test_a_store_that_is_older_than_a_report_yields() -> None:
+def test_a_reported_quorum_overrides_an_older_stored_one() -> None:
     before = trio()
     stale = before.record
     before.exit_seen("c")
@@ -108,8 +108,8 @@ def test_a_store_that_is_older_than_a_report_yields() -> None:
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_a_checkpoint_of_a_quorum_that_only_a_lost_store_knew_is_told(when: str) -> None:
-    """a is in quorum 1; quorum 2 of b and c went on without it, they died, and b left a checkpoint."""
+def test_a_checkpoint_from_a_quorum_unknown_after_a_lost_store_is_announced(when: str) -> None:
+    """a is in quorum 1. b and c continued without it in quorum 2, then died, and b left a checkpoint."""
     before = trio()
     old = before.quorum
     before.exit_seen("a")
@@ -135,7 +135,7 @@ def test_a_checkpoint_of_a_quorum_that_only_a_lost_store_knew_is_told(when: str)
     assert "total loss" not in driver.announcements("a"), "it is said once"
 
 
-def test_a_round_that_was_open_goes_on_after_a_restart() -> None:
+def test_an_open_round_continues_after_a_restart() -> None:
     before = trio()
     driver = Driver(before.record)
     fenced = Position(before.quorum.id, START, Vote(1, before.quorum.id), in_sync=True)
@@ -162,14 +162,16 @@ def quorum_of(quorum_id: int, names: str) -> Quorum:
         ((7, "b"), (6, "a2"), True),
     ],
 )
-def test_only_membership_in_a_later_quorum_replaces_a_process_unasked(old, new, replaced: bool) -> None:
+def test_only_membership_in_a_later_quorum_replaces_a_process_without_a_ping(
+    old, new, replaced: bool
+) -> None:
     driver = Driver()
     driver.connect("a", quorum_of(*old))
     driver.connect("a2", quorum_of(*new))
     assert bool(driver.retired("a")) == replaced
 
 
-def test_the_newest_report_is_in_force_three_seconds_after_the_first_and_nothing_forms_before() -> None:
+def test_the_newest_reported_quorum_is_restored_three_seconds_after_the_first_report() -> None:
     driver = Driver(expected_replicas=1, restart_timeout_ms=0)
     for name, quorum_id in (("a", 5), ("b", 7), ("c", 6)):
         driver.wait(1_000)
@@ -223,5 +225,5 @@ def test_a_forgotten_quorum_is_announced_once_even_if_only_a_waiting_incarnation
     assert driver.logged("the store was lost") == 1
 
 
-def test_an_older_store_says_only_that_the_run_has_ended() -> None:
+def test_a_store_of_an_older_format_reports_only_that_the_run_has_ended() -> None:
     assert Driver(Record(1, quorum_of(5, "a"), ended=True)).round == "a left gracefully"

@@ -1,4 +1,4 @@
-"""Whose requests and faults count in a round, and who is in the quorum that ends it (rules L2 to L4, L8, R3)."""
+"""Which requests and faults count in a round, and which processes are in the resulting quorum (rules L2 to L4, L8, R3)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_the_base_is_the_greatest_head_of_the_last_quorum_and_its_holders_come_f
     assert (driver.quorum.base, driver.members) == (Head(5, last_id), "c (a) (b)")
 
 
-def test_the_first_quorum_waits_neither_for_a_broken_stream_nor_takes_a_busy_group() -> None:
+def test_the_first_quorum_does_not_wait_for_a_broken_stream_or_include_a_busy_group() -> None:
     driver = Driver(join_timeout_ms=50)
     driver.connect("a")
     driver.connect("b")
@@ -44,7 +44,7 @@ def test_the_first_quorum_waits_neither_for_a_broken_stream_nor_takes_a_busy_gro
     assert driver.members == "a d" and driver.quorum.reload
 
 
-def test_the_boundary_grace_runs_from_the_first_request_whatever_follows_it() -> None:
+def test_later_requests_do_not_extend_the_boundary_grace() -> None:
     driver = trio()
     driver.form("d")
     driver.ask_fenced("a")
@@ -54,21 +54,21 @@ def test_the_boundary_grace_runs_from_the_first_request_whatever_follows_it() ->
     assert driver.messages("d") == []
 
 
-def test_a_request_that_does_not_count_leaves_its_sender_awaited() -> None:
+def test_a_member_whose_request_is_ignored_is_still_awaited() -> None:
     driver = trio()
     driver.ask_fenced("a")
     driver.ask("b")
     assert driver.waiting == "for b, c to acknowledge the quorum change"
 
 
-def test_a_stranger_that_has_ever_fenced_must_fence_the_last_quorum_too() -> None:
+def test_a_non_member_that_has_fenced_any_quorum_must_also_fence_the_last_one() -> None:
     driver = trio()
     driver.connect("d", position=Position(1, START))
     driver.ask("d", Position(1, START))
     assert driver.revocations("d") == [(driver.quorum.id, True)] and not driver.round
 
 
-def test_a_member_that_comes_back_with_the_quorum_before_gets_the_last_one() -> None:
+def test_a_member_that_reconnects_with_the_previous_quorum_is_sent_the_current_one() -> None:
     driver = trio()
     before = driver.quorum
     driver.ask_fenced("a b c")
@@ -76,13 +76,13 @@ def test_a_member_that_comes_back_with_the_quorum_before_gets_the_last_one() -> 
     assert driver.messages("a") == [QuorumFormed(driver.quorum)] * 2
 
 
-def test_without_faults_that_count_the_youngest_member_is_left_out_whatever_its_rank() -> None:
+def test_without_valid_faults_the_youngest_member_is_evicted_regardless_of_rank() -> None:
     driver = trio()
     driver.form("d")
     driver.ask_fenced("a b")
     driver.ask("c", Position(driver.quorum.id, START))
     assert driver.members == "a b d (c)"
-    for reporter, named in ("da", "ad", "aa"):  # d was not in the quorum before.
+    for reporter, named in ("da", "ad", "aa"):  # d was not in the previous quorum.
         driver.up(reporter, Fault(driver.quorum.id - 1, named, "late"))
     driver.ask_fenced("a b c d a b c d")
     assert driver.members == "a b d c", "the first failure had other roles"

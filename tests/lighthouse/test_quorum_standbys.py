@@ -18,7 +18,7 @@ def driver() -> Driver:
     return made
 
 
-def test_a_standby_disturbs_nobody_and_goes_with_its_stream(driver: Driver) -> None:
+def test_a_standby_does_not_affect_the_quorum_and_is_forgotten_when_its_stream_ends(driver: Driver) -> None:
     driver.wait(100_000, "a b c")
     assert (driver.state("c"), driver.state("c2"), driver.round) == ("member", "standby", "")
     assert not (driver.pings or driver.messages("c2") or driver.closed) and driver.logged(
@@ -36,7 +36,7 @@ def test_a_standby_disturbs_nobody_and_goes_with_its_stream(driver: Driver) -> N
 
 @pytest.mark.parametrize("reported", [True, False])
 @pytest.mark.parametrize("order", ["standby first", "survivors first", "on a new stream"])
-def test_it_stands_in_the_quorum_that_drops_its_predecessor(
+def test_a_standby_joins_the_quorum_that_drops_its_predecessor(
     driver: Driver, reported: bool, order: str
 ) -> None:
     if order == "standby first":
@@ -56,7 +56,7 @@ def test_it_stands_in_the_quorum_that_drops_its_predecessor(
     assert driver.members == "a b (c2)" and len(driver.quorums) == 2 and driver.state("c2") == "member"
 
 
-def test_survivors_wait_only_briefly_for_one_that_does_not_come(driver: Driver) -> None:
+def test_survivors_wait_only_briefly_for_a_standby_that_sends_no_request(driver: Driver) -> None:
     driver.exit_seen("c")
     driver.ask_fenced("a b")
     driver.until(lambda: driver.members == "a b", 100)
@@ -65,19 +65,19 @@ def test_survivors_wait_only_briefly_for_one_that_does_not_come(driver: Driver) 
     assert driver.members == "a b (c2)"
 
 
-def test_nobody_waits_for_the_standby_of_a_group_that_lives(driver: Driver) -> None:
+def test_the_standby_of_a_live_group_is_not_awaited(driver: Driver) -> None:
     driver.exit_seen("b")
     driver.ask_fenced("a c")
     assert driver.members == "a c"
 
 
-def test_a_standby_does_not_push_out_a_predecessor_that_answers(driver: Driver) -> None:
+def test_a_standby_does_not_replace_a_responsive_predecessor(driver: Driver) -> None:
     driver.ask("c2", WITHOUT_STATE)
     driver.pong("c")
     assert "is in use" in driver.retired("c2")[0].reason and driver.state("c") == "member"
 
 
-def test_one_whose_exit_was_reported_gets_no_place(driver: Driver) -> None:
+def test_a_standby_whose_exit_was_reported_is_not_admitted(driver: Driver) -> None:
     driver.exit_seen("c2")
     driver.exit_seen("c")
     driver.ask("c2", WITHOUT_STATE)
@@ -91,7 +91,7 @@ def test_only_a_standby_claims_the_name_by_its_request(driver: Driver) -> None:
     assert driver.logged("until its predecessor") == 1
 
 
-def test_nobody_waits_for_the_standby_of_a_group_that_has_left_in_good_order() -> None:
+def test_the_standby_of_a_group_that_left_gracefully_is_not_awaited() -> None:
     driver = Driver(min_replicas=3, expected_replicas=3)
     driver.form("a b c")
     driver.connect("c2", position=STANDING_BY)
@@ -103,7 +103,7 @@ def test_nobody_waits_for_the_standby_of_a_group_that_has_left_in_good_order() -
     assert "c" not in driver.members and "d" in driver.members
 
 
-def test_a_total_loss_waits_for_no_standby() -> None:
+def test_a_total_loss_does_not_wait_for_standbys() -> None:
     driver = trio(restart_timeout_ms=10)
     driver.connect("c2", position=STANDING_BY)
     driver.connect("a", driver.quorum, Position(0, Head(40, driver.quorum.id), in_sync=True))

@@ -29,7 +29,7 @@ def dead_trio(**config: int) -> Driver:
     return driver
 
 
-def test_a_total_loss_is_announced_even_if_the_same_quorum_leaves_somebody_out() -> None:
+def test_a_total_loss_is_announced_even_if_the_same_quorum_evicts_a_member() -> None:
     driver = trio()
     driver.ask_fenced("a b c")
     for name in "abc":
@@ -50,7 +50,7 @@ def test_a_total_loss_is_announced_even_if_the_same_quorum_leaves_somebody_out()
         (0, 2, "at least 2 steps are lost"),
     ],
 )
-def test_a_first_quorum_that_is_no_fresh_start_says_so(saved: int, reached: int, ending: str) -> None:
+def test_a_first_quorum_that_is_not_a_fresh_start_is_announced(saved: int, reached: int, ending: str) -> None:
     driver = Driver(min_replicas=2)
     arrive(driver, "a", Position(0, Head(reached, 1)))
     arrive(driver, "b", Position(0, START, disk_head=Head(saved, 1)))
@@ -59,7 +59,9 @@ def test_a_first_quorum_that_is_no_fresh_start_says_so(saved: int, reached: int,
 
 
 @pytest.mark.parametrize(("saved", "lost"), [(4, 1), (5, 0), (6, 0)])
-def test_the_next_run_is_told_only_if_it_lacks_steps_of_the_last(saved: int, lost: int) -> None:
+def test_the_next_run_gets_an_announcement_only_if_it_lacks_steps_of_the_last_run(
+    saved: int, lost: int
+) -> None:
     driver = trio()
     last_id = driver.quorum.id
     for name in "abc":
@@ -72,7 +74,7 @@ def test_the_next_run_is_told_only_if_it_lacks_steps_of_the_last(saved: int, los
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_those_without_any_state_have_to_restart_unless_a_new_process_waits(first: bool) -> None:
+def test_groups_without_state_must_restart_unless_a_new_incarnation_is_waiting(first: bool) -> None:
     driver = Driver(expected_replicas=1) if first else dead_trio(restart_timeout_ms=0)
     driver.connect("e", position=Position(0, START))
     driver.connect("e2")
@@ -84,7 +86,7 @@ def test_those_without_any_state_have_to_restart_unless_a_new_process_waits(firs
 
 
 @pytest.mark.parametrize("obstacle", ["too few", "newer state", "no state"])
-def test_the_restart_timeout_runs_once_whatever_else_is_waited_for(obstacle: str) -> None:
+def test_the_restart_timeout_is_not_reset_by_other_waits(obstacle: str) -> None:
     driver = dead_trio(restart_timeout_ms=1_000)
     if obstacle != "too few":
         arrive(driver, "d", Position(0, START, in_sync=obstacle == "newer state"))
@@ -127,7 +129,7 @@ def with_joiner(min_replicas: int = 1, **config: int) -> Driver:
     return driver
 
 
-def test_a_holder_that_cannot_take_part_is_waited_for_and_the_status_says_why() -> None:
+def test_an_unavailable_holder_is_awaited_and_the_status_gives_the_reason() -> None:
     driver = with_joiner(2, join_timeout_ms=0, timeouts=Timeouts(1_000, 1_000, 1_000))
     driver.ask("b", Position(driver.quorum.id, START, progress=Progress(0, "start")))
     assert "a/1 (connected, but not ready)" in driver.waiting
@@ -156,7 +158,7 @@ def test_the_only_holder_is_kept_although_it_wants_to_leave_and_is_blamed() -> N
         assert (driver.members, driver.quorum.id, driver.quorum.reload) == (members, last_id + 1, False)
 
 
-def test_the_only_holder_is_kept_while_too_few_are_there() -> None:
+def test_the_only_holder_cannot_leave_while_fewer_than_min_replicas_are_present() -> None:
     driver = Driver(min_replicas=3)
     last_id = driver.form("a b c").id
     driver.exit_seen("c")
@@ -165,7 +167,7 @@ def test_the_only_holder_is_kept_while_too_few_are_there() -> None:
     assert "min_replicas" in driver.waiting and not driver.retired("a")
 
 
-def test_a_leaver_without_the_state_goes_while_too_few_are_there() -> None:
+def test_a_member_without_state_can_leave_while_fewer_than_min_replicas_are_present() -> None:
     driver = Driver(min_replicas=2, restart_timeout_ms=0)
     last_id = driver.form("a b").id
     driver.ask("a", Position(last_id, START))
@@ -182,7 +184,7 @@ def test_a_restart_does_not_wait_for_the_checkpoint_of_a_leaver() -> None:
 
 
 @pytest.mark.parametrize(("step", "text"), [(0, "with an initial state"), (1, "for d/2 to join")])
-def test_a_waiting_incarnation_brings_more_only_if_it_has_trained(step: int, text: str) -> None:
+def test_a_waiting_incarnation_counts_as_newer_state_only_if_it_has_trained(step: int, text: str) -> None:
     driver = dead_trio(restart_timeout_ms=0)
     driver.connect("d", position=Position(0, START))
     driver.connect("d2", position=Position(0, Head(step), in_sync=True))
@@ -202,7 +204,7 @@ def test_a_finished_holder_does_not_end_the_run_for_a_busy_member_or_a_newcomer(
     assert driver.quorum.id > last_id and not driver.retired("a")
 
 
-def test_the_size_of_a_loss_counts_no_steps_of_strangers_or_of_other_chains() -> None:
+def test_the_count_of_lost_steps_ignores_non_members_and_other_chains() -> None:
     driver = trio(restart_timeout_ms=0)
     driver.connect("d", position=Position(0, Head(7, driver.quorum.id)))
     driver.connect("a", position=Position(0, Head(9, 1), in_sync=True))
@@ -212,7 +214,7 @@ def test_the_size_of_a_loss_counts_no_steps_of_strangers_or_of_other_chains() ->
 
 
 @pytest.mark.parametrize("limit_ms", [2_000, 4_099, 4_150, 3_600_000])
-def test_certainly_gone_is_the_first_time_that_no_rounding_of_a_slow_clock_can_undercut(
+def test_certainly_gone_ms_is_the_smallest_limit_that_is_safe_under_clock_drift_and_rounding(
     limit_ms: int,
 ) -> None:
     """The difference of two rounded times may be a millisecond too great at the Lighthouse, and too small at the member."""
@@ -221,7 +223,7 @@ def test_certainly_gone_is_the_first_time_that_no_rounding_of_a_slow_clock_can_u
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_a_newer_state_that_is_between_two_streams_is_waited_for(returns: bool) -> None:
+def test_a_process_with_newer_state_is_awaited_while_it_reconnects(returns: bool) -> None:
     """Simulator, seed 363 of profile outage."""
     driver = Driver(min_replicas=1, expected_replicas=2, restart_timeout_ms=0)
     first = driver.form("a b")

@@ -29,7 +29,7 @@ def assert_refused(driver: Driver, name: str, *protocols: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["c", "a2"])
-def test_a_newcomer_of_another_protocol_is_refused_and_the_quorum_goes_on(name):
+def test_a_newcomer_of_another_protocol_is_refused_and_the_quorum_continues(name):
     driver = old_pair()
     driver.form(name)
     assert_refused(driver, name, 2, PROTOCOL)
@@ -95,7 +95,9 @@ def test_a_member_that_returns_after_a_new_version_has_taken_over_is_refused():
     ("lighthouse_ms", "trainer_ms", "limit_ms"),
     [(60_000, 600_000, 600_000), (60_000, 10_000, 60_000), (30_000, 600_000, 30_000), (60_000, 0, 60_000)],
 )
-def test_whose_timeout_makes_a_group_overdue(lighthouse_ms, trainer_ms, limit_ms):
+def test_the_longer_of_the_trainers_and_the_lighthouses_timeouts_decides_overdue(
+    lighthouse_ms, trainer_ms, limit_ms
+):
     driver = trio(timeouts=Timeouts(lighthouse_ms))
     driver.hellos["b"] = {"timeout_ms": trainer_ms}
     driver.connect("b", driver.quorum)

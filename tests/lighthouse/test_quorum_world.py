@@ -15,7 +15,7 @@ numbers = st.integers(0, 9)
 
 
 class Schedule(RuleBasedStateMachine):
-    """Each rule is one thing that may happen next; numbers choose to whom."""
+    """Each rule is a possible next event. The numbers select the process that it affects."""
 
     world: World
 
@@ -101,7 +101,7 @@ class Schedule(RuleBasedStateMachine):
 
     @rule(number=numbers, by_name=st.booleans())
     def report_exit(self, number: int, by_name: bool) -> None:
-        """Late, or again; of a living one it says nothing."""
+        """The report may be late or repeated. A live process is never reported."""
         self.world.report_exit(self.world.nodes[number % len(self.world.nodes)], by_name)
 
     @rule(number=numbers)
@@ -118,7 +118,7 @@ class Schedule(RuleBasedStateMachine):
 
     @rule(number=numbers)
     def start_again(self, number: int) -> None:
-        """Also while the old one lives: duplicates happen."""
+        """The old process may still be alive, which produces duplicates."""
         if len(self.world.nodes) < 12:
             self.world.start(self.world.nodes[number % len(self.world.nodes)].who.replica_id)
 
@@ -175,7 +175,7 @@ FAULTS: list[Callable[[Schedule, int, int, bool], None]] = [
 
 
 def run_schedule(seed: int, steps: int) -> None:
-    """The same machine under a plain random scheduler, biased towards getting work done between faults."""
+    """Run the same model under a plain random scheduler, biased towards progress between faults."""
     rng = random.Random(seed)
     machine = Schedule()
     machine.begin(names=rng.choice(["ab", "abc", "abcd"]), min_replicas=rng.choice([1, 1, 2]))

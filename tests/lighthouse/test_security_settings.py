@@ -26,7 +26,7 @@ from lighthouse.common.security import (
 )
 
 
-def test_settings_come_from_the_environment_before_the_table(tmp_path: Path) -> None:
+def test_the_environment_takes_precedence_over_the_security_table(tmp_path: Path) -> None:
     tls = make_tls(tmp_path)
     secret = tmp_path / "token"
     secret.write_text(TOKEN + "\n")
@@ -42,7 +42,7 @@ def test_settings_come_from_the_environment_before_the_table(tmp_path: Path) -> 
     assert TOKEN not in repr(security)
 
 
-def test_a_wrong_setting_gets_one_sentence(tmp_path: Path) -> None:
+def test_an_invalid_setting_gets_a_one_line_error_without_the_secret(tmp_path: Path) -> None:
     tls = make_tls(tmp_path / "tls")
     other = make_tls(tmp_path / "other")
     secret = tmp_path / "token"
@@ -102,7 +102,7 @@ def test_either_token_or_tls_guards_a_process(tmp_path: Path) -> None:
     ]
 
 
-def test_only_the_whole_token_is_a_bearer_and_only_under_tls(tmp_path: Path) -> None:
+def test_a_bearer_header_needs_the_whole_token_and_tls(tmp_path: Path) -> None:
     security = Security(TOKEN, make_tls(tmp_path))
     assert security.accepts_bearer(f"Bearer {TOKEN}")
     assert not any(
@@ -111,7 +111,7 @@ def test_only_the_whole_token_is_a_bearer_and_only_under_tls(tmp_path: Path) -> 
     assert not Security(TOKEN).accepts_bearer(f"Bearer {TOKEN}")
 
 
-def test_old_versions_of_tls_are_refused_whatever_the_default_is(tmp_path: Path) -> None:
+def test_old_tls_versions_are_refused_regardless_of_the_default(tmp_path: Path) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
     assert fill_context(context, make_tls(tmp_path)).minimum_version == ssl.TLSVersion.TLSv1_2
@@ -120,7 +120,7 @@ def test_old_versions_of_tls_are_refused_whatever_the_default_is(tmp_path: Path)
 def handshake(
     client: ssl.SSLContext, server: ssl.SSLContext, up: bytes = b"", down: bytes = b""
 ) -> list[str]:
-    """What the two sides complain of, in order. ``up`` and ``down`` arrive before anything else."""
+    """Return the errors of both sides, in order. ``up`` and ``down`` are delivered before the handshake."""
     to_server, to_client, complaints = ssl.MemoryBIO(), ssl.MemoryBIO(), []
     to_server.write(up)
     to_client.write(down)
@@ -147,17 +147,17 @@ def test_each_failed_handshake_is_explained(tmp_path: Path) -> None:
     assert handshake(client, server, down=NO_TLS_ALERT)[0] == SPEAKS_NO_TLS
 
 
-def test_the_bytes_of_tls_are_those_of_its_standard() -> None:
+def test_the_tls_byte_constants_match_the_standard() -> None:
     assert (NO_TLS_ALERT.hex(" "), TLS_ALERT, TLS_HANDSHAKE) == ("15 03 01 00 02 02 46", 0x15, 0x16)
 
 
 @pytest.mark.parametrize("reason", [None, "BAD_LENGTH"])
-def test_any_other_failure_is_passed_on(reason: str | None) -> None:
+def test_an_unknown_tls_error_is_described_by_its_reason(reason: str | None) -> None:
     error = ssl.SSLError(1, "broken")
     error.reason = reason
     assert describe_tls_error(error) == f"the TLS handshake failed: {reason or 'broken'}"
 
 
-def test_a_side_that_hangs_up_is_no_mismatch() -> None:
+def test_a_closed_connection_is_not_a_tls_mismatch() -> None:
     assert is_mismatch(ssl.SSLError())
     assert not any(map(is_mismatch, (ssl.SSLEOFError(), ssl.SSLZeroReturnError(), OSError())))

@@ -40,7 +40,7 @@ def settle(members: list[FakeMember], names: str) -> None:
         member.wait_for(lambda m: m.members() == list(names))
 
 
-def test_members_form_a_quorum_lose_one_and_take_it_back(members: list[FakeMember]) -> None:
+def test_members_form_a_quorum_lose_a_member_and_readmit_it(members: list[FakeMember]) -> None:
     with LighthouseServer(LOOPBACK, expected_replicas=3, heartbeat_timeout_ms=60_000) as server:
         a, b, c = start(members, server.address(), "abc")
         settle([a, b, c], "abc")
@@ -57,7 +57,7 @@ def test_members_form_a_quorum_lose_one_and_take_it_back(members: list[FakeMembe
         assert c2.quorum.members[2].process == Process("c", "2")
 
 
-def test_kill_of_a_real_process_is_news_at_once(members: list[FakeMember]) -> None:
+def test_a_killed_process_is_detected_before_the_heartbeat_limit(members: list[FakeMember]) -> None:
     with LighthouseServer(LOOPBACK, expected_replicas=3, heartbeat_timeout_ms=60_000) as server:
         command = [sys.executable, str(FAKE_MEMBER), server.address(), "c", "1"]
         child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -78,7 +78,7 @@ def test_kill_of_a_real_process_is_news_at_once(members: list[FakeMember]) -> No
 
 
 @pytest.mark.slow
-def test_a_frozen_process_is_left_out_and_finds_its_way_back(members: list[FakeMember]) -> None:
+def test_a_frozen_process_is_evicted_and_rejoins(members: list[FakeMember]) -> None:
     with LighthouseServer(LOOPBACK, expected_replicas=2, heartbeat_timeout_ms=2_500) as server:
         command = [sys.executable, str(FAKE_MEMBER), server.address(), "b", "1"]
         child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -98,7 +98,7 @@ def test_a_frozen_process_is_left_out_and_finds_its_way_back(members: list[FakeM
             child.communicate()
 
 
-def test_an_exit_that_is_reported_needs_no_broken_stream(members: list[FakeMember]) -> None:
+def test_a_reported_exit_evicts_a_member_whose_stream_is_still_open(members: list[FakeMember]) -> None:
     with LighthouseServer(LOOPBACK, expected_replicas=2) as server:
         a, b = start(members, server.address(), "ab")
         assert report_exit(server.address(), "job", Process("b", "1"))
@@ -110,7 +110,7 @@ def test_an_exit_that_is_reported_needs_no_broken_stream(members: list[FakeMembe
             report_exit(server.address(), "job", Process("", "1"))
 
 
-def test_a_leaver_is_told_that_it_may_go(members: list[FakeMember]) -> None:
+def test_a_leaving_member_is_retired_gracefully(members: list[FakeMember]) -> None:
     with LighthouseServer(LOOPBACK, expected_replicas=2) as server:
         a, b = start(members, server.address(), "ab")
         b.leave()
@@ -121,7 +121,7 @@ def test_a_leaver_is_told_that_it_may_go(members: list[FakeMember]) -> None:
         settle([a], "a")
 
 
-def test_a_duplicate_is_refused_and_the_healthy_one_trains_on(members: list[FakeMember]) -> None:
+def test_a_duplicate_is_refused_and_the_healthy_member_is_undisturbed(members: list[FakeMember]) -> None:
     with LighthouseServer(LOOPBACK, expected_replicas=2) as server:
         a, b = start(members, server.address(), "ab")
         twin = FakeMember(server.address(), "b", "2")
@@ -133,7 +133,7 @@ def test_a_duplicate_is_refused_and_the_healthy_one_trains_on(members: list[Fake
 
 
 @pytest.mark.parametrize("keep_store", [True, False], ids=["store", "no-store"])
-def test_a_restarted_lighthouse_takes_up_the_running_quorum(
+def test_a_restarted_lighthouse_restores_the_running_quorum(
     members: list[FakeMember], tmp_path: Path, keep_store: bool
 ) -> None:
     store = tmp_path / "lighthouse.sqlite"
@@ -168,9 +168,7 @@ def wait_until(what: object, timeout_s: float = 20.0) -> None:
         pause.wait(0.05)
 
 
-def test_of_two_lighthouses_on_one_store_the_older_one_stops(
-    members: list[FakeMember], tmp_path: Path
-) -> None:
+def test_the_older_of_two_lighthouses_on_one_store_stops(members: list[FakeMember], tmp_path: Path) -> None:
     store = tmp_path / "lighthouse.sqlite"
     older = LighthouseServer(LOOPBACK, expected_replicas=1, store=store)
     start(members, older.address(), "a")
@@ -184,7 +182,7 @@ def test_of_two_lighthouses_on_one_store_the_older_one_stops(
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="no IPv6")
-def test_ipv6_and_both(members: list[FakeMember]) -> None:
+def test_ipv6_and_dual_stack_addresses_are_served(members: list[FakeMember]) -> None:
     with LighthouseServer("[::1]:0", expected_replicas=2) as server:
         assert server.address().startswith("http://[::1]:")
         start(members, server.address(), "ab")
@@ -195,7 +193,7 @@ def test_ipv6_and_both(members: list[FakeMember]) -> None:
         settle(members[-2:], "cd")
 
 
-def test_jobs_do_not_see_one_another(members: list[FakeMember]) -> None:
+def test_jobs_are_isolated_from_each_other(members: list[FakeMember]) -> None:
     with LighthouseServer(LOOPBACK, expected_replicas=2) as server:
         one = start(members, server.address(), "ab", job_id="one")
         two = start(members, server.address(), "abc"[:2], job_id="two")
@@ -246,7 +244,7 @@ def opened(replica_id: str = "a") -> bytes:
         ([opened(), opened()], "sent twice"),
     ],
 )
-def test_a_bad_message_ends_its_stream_with_a_sentence(messages: list[bytes], sentence: str) -> None:
+def test_a_bad_message_ends_its_stream_with_a_clear_error(messages: list[bytes], sentence: str) -> None:
     with (
         LighthouseServer(LOOPBACK, expected_replicas=1) as server,
         grpc.insecure_channel(target_of(server.address())) as channel,
@@ -266,7 +264,7 @@ def test_a_bad_message_ends_its_stream_with_a_sentence(messages: list[bytes], se
         assert fetch_status(server.address()) is not None, "the Lighthouse lives on"
 
 
-def test_nobody_there_is_said_in_time() -> None:
+def test_an_unreachable_lighthouse_is_reported_promptly() -> None:
     started = time.monotonic()
     with pytest.raises(LighthouseUnreachable, match=r"127\.0\.0\.1:1 did not answer: nothing listens"):
         fetch_status("127.0.0.1:1", timeout_s=0.3)
@@ -276,19 +274,19 @@ def test_nobody_there_is_said_in_time() -> None:
 @pytest.mark.parametrize(
     "bad", ["", "host", "host:", "host:http", "::1:80", "a b:1", "http://h:99999", "h:0"]
 )
-def test_a_bad_address_gets_a_sentence(bad: str) -> None:
+def test_a_bad_address_gets_a_clear_error(bad: str) -> None:
     with pytest.raises(ValueError, match=r"use host:port|give the port"):
         target_of(bad)
 
 
-def test_addresses_in_all_forms() -> None:
+def test_every_address_form_is_parsed() -> None:
     assert target_of("h:1") == "h:1"
     assert target_of("http://h:1/") == "h:1"
     assert target_of("[::1]:80") == "[::1]:80"
     assert target_of("http://[fe80::1]:80") == "[fe80::1]:80"
 
 
-def test_a_port_in_use_is_said_and_not_shared() -> None:
+def test_a_port_in_use_is_an_error() -> None:
     with LighthouseServer(LOOPBACK) as server, pytest.raises(RuntimeError, match="cannot listen on"):
         LighthouseServer(target_of(server.address()))
 
@@ -323,7 +321,7 @@ def run_cli(*arguments: str, environment: dict[str, str] | None = None) -> subpr
         (["status", "--address", "x"], {}, "'x' is neither a run folder nor an address"),
     ],
 )
-def test_bad_use_gets_one_sentence_and_exit_2(
+def test_bad_usage_gets_a_one_line_error_and_status_2(
     arguments: list[str], environment: dict[str, str], sentence: str
 ) -> None:
     result = run_cli(*arguments, environment=environment)
@@ -370,7 +368,7 @@ def test_the_daemon_starts_fast_serves_and_ends_on_sigterm(members: list[FakeMem
 
 
 @pytest.mark.slow
-def test_a_lighthouse_that_was_frozen_itself_loses_nobody(members: list[FakeMember]) -> None:
+def test_a_lighthouse_that_was_frozen_evicts_no_member(members: list[FakeMember]) -> None:
     command = [sys.executable, "-m", "lighthouse", "--bind", LOOPBACK, "--expected_replicas", "2"]
     command += ["--heartbeat_timeout_ms", "2500", "--store", "memory"]
     daemon = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
@@ -426,11 +424,11 @@ class _BrokenStream:
             try:
                 await self.broken.wait()
             except asyncio.CancelledError:
-                continue  # a write that is under way
+                continue  # Simulates a write in progress.
         raise RuntimeError("the stream is broken")
 
 
-def test_a_stream_that_breaks_while_it_is_written_to_makes_no_noise() -> None:
+def test_a_stream_that_breaks_during_a_write_leaves_no_unhandled_exception() -> None:
     complaints: list[str] = []
 
     async def break_it() -> None:

@@ -1,4 +1,4 @@
-"""The store."""
+"""The Lighthouse's persistent store."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[], Stora
     return lambda: memory if request.param == "memory" else SqliteStorage(tmp_path / "deep" / "q.sqlite")
 
 
-def test_a_record_comes_back_as_it_was(reopen: Callable[[], Storage]) -> None:
+def test_a_record_round_trips(reopen: Callable[[], Storage]) -> None:
     store = reopen()
     assert store.load("job") is None
     assert store.store("job", None, Record(5, None))
@@ -74,7 +74,7 @@ def test_a_store_of_another_version_is_refused(tmp_path: Path) -> None:
         SqliteStorage(path)
 
 
-def test_a_store_without_those_who_are_gone_is_taken_over(tmp_path: Path) -> None:
+def test_an_older_store_without_the_gone_column_is_upgraded(tmp_path: Path) -> None:
     path = tmp_path / "q.sqlite"
     database = sqlite3.connect(path)
     database.executescript(
@@ -95,7 +95,7 @@ def test_a_store_without_those_who_are_gone_is_taken_over(tmp_path: Path) -> Non
     store.close()
 
 
-def test_a_file_that_is_no_store_is_refused(tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_store_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "q.sqlite"
     path.write_bytes(b"certainly no database, but long enough to look like one" * 100)
     with pytest.raises(StorageError, match="cannot be opened"):
@@ -104,7 +104,7 @@ def test_a_file_that_is_no_store_is_refused(tmp_path: Path) -> None:
         SqliteStorage(path / "below-a-file")
 
 
-def test_a_damaged_record_is_said(tmp_path: Path) -> None:
+def test_a_damaged_record_raises_a_storage_error(tmp_path: Path) -> None:
     path = tmp_path / "q.sqlite"
     store = SqliteStorage(path)
     store.store("job", None, Record(5, QUORUM))
@@ -117,7 +117,7 @@ def test_a_damaged_record_is_said(tmp_path: Path) -> None:
     store.close()
 
 
-def test_the_default_store_is_one_for_each_port(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_each_port_has_its_own_default_store(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     assert default_path(29510) == tmp_path / "torchft_plus" / "lighthouse-29510.sqlite"
     monkeypatch.delenv("XDG_STATE_HOME")
@@ -128,7 +128,7 @@ def test_the_default_store_is_one_for_each_port(monkeypatch: pytest.MonkeyPatch,
         default_path(1)
 
 
-def test_the_room_for_a_full_disk_outlasts_a_death_within_a_write(tmp_path: Path) -> None:
+def test_the_disk_reserve_survives_a_crash_during_a_write(tmp_path: Path) -> None:
     path = tmp_path / "store"
     SqliteStorage(path).close()
     write = "PRAGMA journal_mode = PERSIST; PRAGMA cache_size = 1; BEGIN; INSERT INTO reserve VALUES (randomblob(500000))"
@@ -138,7 +138,7 @@ def test_the_room_for_a_full_disk_outlasts_a_death_within_a_write(tmp_path: Path
     assert (tmp_path / "store-journal").stat().st_size >= RESERVE_BYTES
 
 
-def test_a_closed_store_says_so(tmp_path: Path) -> None:
+def test_a_closed_store_raises_a_storage_error(tmp_path: Path) -> None:
     store = SqliteStorage(tmp_path / "two" / "folders" / "store")
     store.close()
     with pytest.raises(StorageError, match="cannot be read"):
@@ -155,7 +155,7 @@ def test_a_mebibyte_is_reserved_once(tmp_path: Path) -> None:
     assert len(contents) == 1 and path.stat().st_size >> 20 == 1
 
 
-def test_a_store_is_durable_whatever_the_default_is_and_opens_without_its_reserve(
+def test_a_store_always_syncs_and_opens_even_without_its_disk_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     database = sqlite3.connect(tmp_path / "store", isolation_level=None)

@@ -22,7 +22,7 @@ from lighthouse.torchft.service import TorchftJob
 
 
 class WatchedStorage(MemoryStorage):
-    """Counts how often it is asked who owns it, and refuses writes once it is ``full``."""
+    """Counts ownership checks, and refuses writes once it is ``full``."""
 
     checks, full = 0, False
 
@@ -83,7 +83,7 @@ def staged(scene: Callable[[Stage], Awaitable[None]]) -> Callable[..., None]:
 
 
 @staged
-async def test_an_idle_daemon_looks_once_a_second_whether_another_has_taken_its_store(stage: Stage) -> None:
+async def test_an_idle_daemon_checks_once_a_second_that_it_still_owns_its_store(stage: Stage) -> None:
     for now_ms, checks in ((999, 0), (1_000, 1), (1_999, 1), (2_000, 2)):
         await stage.tick(now_ms)
         assert stage.storage.checks == checks
@@ -139,7 +139,7 @@ async def test_a_write_that_fails_on_waking_from_a_pause_stops_the_daemon(stage:
 
 
 @staged
-async def test_a_store_that_fails_while_the_daemon_stops_does_not_spoil_its_end(stage: Stage) -> None:
+async def test_a_store_failure_during_shutdown_is_ignored(stage: Stage) -> None:
     def stop_and_refuse(*_: object) -> bool:
         stage.daemon.stop()
         return False

@@ -29,7 +29,7 @@ from lighthouse.torchft.interface import (
 )
 
 
-def test_the_first_quorum_waits_for_min_replicas_and_for_those_who_beat() -> None:
+def test_the_first_quorum_waits_for_min_replicas_and_for_replicas_that_send_heartbeats() -> None:
     driver = TorchftDriver(min_replicas=2)
     a = driver.ask("a")
     assert a.open and "min_replicas" in driver.waiting
@@ -41,11 +41,11 @@ def test_the_first_quorum_waits_for_min_replicas_and_for_those_who_beat() -> Non
     assert a.answer.quorum_id > 0
 
 
-def test_one_replica_may_begin_alone_at_once() -> None:
+def test_a_single_replica_starts_immediately_if_min_replicas_is_one() -> None:
     assert TorchftDriver(min_replicas=1).ask("a").members == "a"
 
 
-def test_a_standing_quorum_answers_when_all_members_have_asked_with_the_steps_of_now() -> None:
+def test_an_unchanged_quorum_is_returned_with_current_steps_once_all_members_request_it() -> None:
     driver = TorchftDriver()
     quorum = driver.form("a b c")
     a, b = driver.ask_all("a b", 1)
@@ -80,7 +80,7 @@ def test_a_newcomer_joins_at_the_next_step_of_the_members() -> None:
     assert [m.contributor for m in driver.quorum.members] == [True, True, False]
 
 
-def test_survivors_go_on_as_soon_as_a_broken_connection_did_not_come_back() -> None:
+def test_survivors_continue_when_a_broken_connection_exceeds_the_grace() -> None:
     driver = TorchftDriver()
     driver.form("a b c")
     a, b = driver.ask_all("a b", 1)
@@ -91,7 +91,7 @@ def test_survivors_go_on_as_soon_as_a_broken_connection_did_not_come_back() -> N
     assert a.members == b.members == "a b"
 
 
-def test_a_connection_that_comes_back_in_time_costs_nothing() -> None:
+def test_a_reconnect_within_the_grace_keeps_the_quorum() -> None:
     driver = TorchftDriver()
     first = driver.form("a b")
     driver.die("b")
@@ -102,7 +102,7 @@ def test_a_connection_that_comes_back_in_time_costs_nothing() -> None:
     assert a.answer.quorum_id == first.id
 
 
-def test_the_break_of_an_older_connection_is_no_death() -> None:
+def test_a_broken_older_connection_causes_no_eviction() -> None:
     driver = TorchftDriver()
     first = driver.form("a b")
     old = driver._last_beat["b"]
@@ -115,7 +115,7 @@ def test_the_break_of_an_older_connection_is_no_death() -> None:
     assert a.answer.quorum_id == first.id
 
 
-def test_who_is_silent_for_the_limit_is_lost_and_may_come_back() -> None:
+def test_a_replica_silent_for_the_heartbeat_limit_is_evicted_and_can_rejoin() -> None:
     driver = TorchftDriver()
     driver.form("a b")
     a = driver.ask("a", 1)
@@ -129,7 +129,7 @@ def test_who_is_silent_for_the_limit_is_lost_and_may_come_back() -> None:
     assert driver.ask("a", 2).members == b.members == "a b"
 
 
-def test_who_beats_and_does_not_ask_holds_the_others_up_for_the_join_timeout_only() -> None:
+def test_a_live_replica_without_a_request_delays_the_others_only_for_the_join_timeout() -> None:
     driver = TorchftDriver(join_timeout_ms=20_000)
     driver.form("a b")
     a = driver.ask("a", 1)
@@ -153,8 +153,8 @@ def test_a_failed_commit_gets_a_new_id_for_the_same_members() -> None:
     assert again.answer.quorum_id == a.answer.quorum_id
 
 
-def test_repeated_failures_leave_nobody_out() -> None:
-    """Rule L8 is not theirs: what their managers do after some failures in a row is their own setting."""
+def test_repeated_commit_failures_evict_no_replica() -> None:
+    """Rule L8 does not apply: torchft's managers have their own setting for consecutive failures."""
     driver = TorchftDriver()
     driver.form("a b c")
     for attempt in range(1, 8):
@@ -177,7 +177,7 @@ def test_shrink_only_keeps_newcomers_waiting() -> None:
     assert c.members == "a b c"
 
 
-def test_shrink_only_of_the_dead_keeps_nobody_out() -> None:
+def test_shrink_only_from_a_dead_replica_does_not_block_newcomers() -> None:
     driver = TorchftDriver()
     driver.form("a")
     driver.ask("a", 1, shrink=True)
@@ -187,7 +187,7 @@ def test_shrink_only_of_the_dead_keeps_nobody_out() -> None:
     assert c.members == "c"
 
 
-def test_a_newcomer_holds_nothing_whatever_step_it_says() -> None:
+def test_a_newcomer_is_not_a_contributor_regardless_of_its_step() -> None:
     driver = TorchftDriver()
     driver.form("a")
     c = driver.ask("c", 1)
@@ -196,7 +196,7 @@ def test_a_newcomer_holds_nothing_whatever_step_it_says() -> None:
     assert [m.contributor for m in driver.quorum.members] == [True, False]
 
 
-def test_the_core_knows_who_waits_and_who_trains() -> None:
+def test_the_status_distinguishes_waiting_and_training_replicas() -> None:
     driver = TorchftDriver()
     driver.form("a b")
     driver.ask("a", 1)
@@ -205,7 +205,7 @@ def test_the_core_knows_who_waits_and_who_trains() -> None:
     assert phases == {"a": "reduce", "b": "train"}
 
 
-def test_shrink_only_takes_back_a_request_that_is_under_way() -> None:
+def test_shrink_only_defers_a_pending_join() -> None:
     driver = TorchftDriver()
     driver.form("a b")
     c = driver.ask("c")
@@ -214,7 +214,7 @@ def test_shrink_only_takes_back_a_request_that_is_under_way() -> None:
     assert a.members == "a b" and c.open
 
 
-def test_a_withdrawn_question_is_no_request() -> None:
+def test_a_withdrawn_call_does_not_count_as_a_request() -> None:
     driver = TorchftDriver()
     driver.form("a b")
     c = driver.ask("c")
@@ -223,7 +223,7 @@ def test_a_withdrawn_question_is_no_request() -> None:
     assert not c.open
 
 
-def test_a_withdrawn_question_of_a_member_is_awaited_again() -> None:
+def test_a_member_that_withdraws_its_call_is_awaited_again() -> None:
     driver = TorchftDriver()
     driver.form("a b")
     b = driver.ask("b", 1)
@@ -233,7 +233,7 @@ def test_a_withdrawn_question_of_a_member_is_awaited_again() -> None:
     assert driver.ask("b", 1).members == a.members == "a b"
 
 
-def test_a_repeated_question_ends_the_older_call() -> None:
+def test_a_repeated_call_ends_the_older_one() -> None:
     driver = TorchftDriver()
     driver.form("a b")
     older = driver.ask("a", 1)
@@ -243,7 +243,7 @@ def test_a_repeated_question_ends_the_older_call() -> None:
     assert newer.members == "a b"
 
 
-def test_all_are_lost_and_new_processes_begin_again_at_once() -> None:
+def test_new_replicas_start_immediately_after_all_members_are_lost() -> None:
     driver = TorchftDriver(min_replicas=2)
     first = driver.form("a b", step=500)
     driver.die("a")
@@ -255,8 +255,8 @@ def test_all_are_lost_and_new_processes_begin_again_at_once() -> None:
     assert any("500 steps are lost" in line for line in driver.core.view(driver.now_ms).story)
 
 
-def test_the_holder_of_the_greatest_step_dies_and_the_others_go_on_from_theirs() -> None:
-    """torchft's managers would; the quorum core alone would wait for the holder."""
+def test_the_others_continue_from_their_own_step_if_the_most_advanced_replica_dies() -> None:
+    """torchft's managers expect this. The quorum core alone would wait for the holder."""
     driver = TorchftDriver()
     driver.form("a", step=100)
     b = driver.ask("b", 0)
@@ -268,7 +268,7 @@ def test_the_holder_of_the_greatest_step_dies_and_the_others_go_on_from_theirs()
     assert retry.members == "b"
 
 
-def test_the_standing_quorum_outlives_a_restart_of_the_lighthouse() -> None:
+def test_the_current_quorum_survives_a_lighthouse_restart() -> None:
     driver = TorchftDriver()
     first = driver.form("a b", step=7)
     driver.start()
@@ -277,7 +277,7 @@ def test_the_standing_quorum_outlives_a_restart_of_the_lighthouse() -> None:
     assert a.answer.quorum_id == b.answer.quorum_id == first.id
 
 
-def test_someone_joins_just_after_a_restart_of_the_lighthouse() -> None:
+def test_a_replica_can_join_right_after_a_lighthouse_restart() -> None:
     driver = TorchftDriver()
     driver.form("a b", step=7)
     driver.start()
@@ -287,7 +287,7 @@ def test_someone_joins_just_after_a_restart_of_the_lighthouse() -> None:
     assert not any("total loss" in line for line in driver.core.view(driver.now_ms).story)
 
 
-def test_the_next_run_on_a_restarted_lighthouse_waits_no_longer_than_members_may_need_to_come_back() -> None:
+def test_a_new_run_on_a_restarted_lighthouse_waits_only_for_the_reconnect_grace() -> None:
     driver = TorchftDriver(min_replicas=2)
     driver.form("a b", step=7)
     driver.start()
@@ -297,8 +297,8 @@ def test_the_next_run_on_a_restarted_lighthouse_waits_no_longer_than_members_may
     assert c.members == d.members == "c d"
 
 
-def test_a_cut_of_the_lighthouse_from_all_members_loses_nobody() -> None:
-    """Rule L6: who hears nobody doubts itself."""
+def test_a_lighthouse_cut_off_from_all_members_evicts_none() -> None:
+    """Rule L6: if all members are silent, the Lighthouse suspects its own network."""
     driver = TorchftDriver()
     first = driver.form("a b c")
     driver.wait(9_000)
@@ -306,7 +306,7 @@ def test_a_cut_of_the_lighthouse_from_all_members_loses_nobody() -> None:
     assert driver.ask_all("a b c", 1)[0].answer.quorum_id == first.id
 
 
-def test_who_waits_to_join_and_is_not_heard_either_is_no_sign_that_the_lighthouse_hears() -> None:
+def test_a_silent_joiner_does_not_show_that_the_lighthouse_is_reachable() -> None:
     driver = TorchftDriver()
     driver.form("a b", step=7)
     driver.wait(1_000, "a b")
@@ -321,7 +321,7 @@ def test_who_waits_to_join_and_is_not_heard_either_is_no_sign_that_the_lighthous
 
 
 def test_a_newcomer_takes_over_from_a_silent_only_member_after_the_heartbeat_limit() -> None:
-    """Its word is from outside: the Lighthouse is not cut off. The silent one heals, or is healed from, when it is back."""
+    """The newcomer's request shows that the Lighthouse is reachable. The two heal when the silent member returns."""
     driver = TorchftDriver()
     first = driver.form("a", step=7)
     driver.wait(4_000)
@@ -359,7 +359,7 @@ def test_ids_grow_after_a_lost_store() -> None:
     assert a.answer.quorum_id > first.id
 
 
-def test_an_operator_ends_a_replica_whose_later_messages_are_refused() -> None:
+def test_a_replica_reported_dead_by_an_operator_is_refused_afterwards() -> None:
     driver = TorchftDriver()
     driver.form("a b")
     a, b = driver.ask_all("a", 1)[0], driver.ask("b", 1)
@@ -372,7 +372,7 @@ def test_an_operator_ends_a_replica_whose_later_messages_are_refused() -> None:
     assert isinstance(driver.ask("b", 2).outcome, Refusal)
 
 
-def test_a_pause_of_the_lighthouse_loses_nobody() -> None:
+def test_a_lighthouse_pause_evicts_no_replica() -> None:
     driver = TorchftDriver()
     first = driver.form("a b")
     driver.now_ms += 5_500
@@ -381,14 +381,14 @@ def test_a_pause_of_the_lighthouse_loses_nobody() -> None:
     assert driver.ask_all("a b", 1)[0].answer.quorum_id == first.id
 
 
-def test_addresses_that_are_none_do_not_spoil_the_store() -> None:
+def test_an_invalid_address_is_passed_on_but_not_stored() -> None:
     driver = TorchftDriver()
     assert driver.ask("a", address="nonsense").answer.participants[0].address == "nonsense"
     assert driver.quorum.members[0].address == "unknown:1"
 
 
 @pytest.mark.parametrize(("join_ms", "beat_ms"), [(0, 50), (100, 5_000), (60_000, 60_000), (1, 1_000)])
-def test_any_settings_of_a_lighthouse_make_settings_of_this_job(join_ms: int, beat_ms: int) -> None:
+def test_any_lighthouse_config_converts_to_a_valid_torchft_config(join_ms: int, beat_ms: int) -> None:
     config = core_config(
         CoreConfig(join_timeout_ms=join_ms, timeouts=Timeouts(heartbeat_override_ms=beat_ms))
     )
@@ -396,7 +396,7 @@ def test_any_settings_of_a_lighthouse_make_settings_of_this_job(join_ms: int, be
     assert config.join_timeout_ms == join_ms
 
 
-def test_only_what_is_news_needs_a_decision() -> None:
+def test_only_events_that_change_something_need_a_decision() -> None:
     driver = TorchftDriver()
     driver.form("a b c")
     driver.exit_seen("c")
@@ -426,7 +426,7 @@ def test_the_status_follows_a_replica_from_its_first_heartbeat() -> None:
     assert driver.core.story() == list(driver.core.view(0).story) != []
 
 
-def test_a_question_of_a_known_or_a_retired_replica_fills_no_log() -> None:
+def test_a_call_from_a_known_or_retired_replica_logs_nothing() -> None:
     driver = TorchftDriver()
     driver.form("a b")
     assert driver.core.handle(Asked(90, Participant("a", "http://a:9")), 0) == []
@@ -436,7 +436,7 @@ def test_a_question_of_a_known_or_a_retired_replica_fills_no_log() -> None:
     assert driver.core.handle(Asked(91, Participant("b")), 0) == [Refusal(91, "the process exited")]
 
 
-def test_a_replica_outlives_its_question_but_not_its_connection() -> None:
+def test_a_replica_is_forgotten_when_its_connection_ends_but_not_when_its_call_ends() -> None:
     driver = TorchftDriver(min_replicas=2)
     driver.withdraw(driver.ask("a"))
     driver.heartbeat("b")
@@ -455,7 +455,7 @@ def test_only_the_last_retired_replicas_are_remembered(monkeypatch: pytest.Monke
     assert list(driver.core._replicas) == ["b", "c"]
 
 
-def test_the_open_question_of_a_frozen_replica_holds_nobody_up() -> None:
+def test_the_open_call_of_a_frozen_replica_does_not_block_the_others() -> None:
     driver = TorchftDriver()
     driver.form("a b")
     driver.ask("a", 1, shrink=True)
@@ -474,7 +474,7 @@ def test_a_failed_commit_is_not_forgotten_while_the_heartbeats_of_its_replica_ar
     assert a.answer.quorum_id > first.id
 
 
-def test_a_question_that_is_repeated_and_withdrawn_at_once_gets_no_answer() -> None:
+def test_a_call_that_is_repeated_and_immediately_withdrawn_gets_no_answer() -> None:
     core = TorchftDriver(min_replicas=2).core
     core.handle(Asked(1, Participant("b")), 0)
     for event in (Asked(2, Participant("b")), Withdrawn(2), Asked(3, Participant("a"))):

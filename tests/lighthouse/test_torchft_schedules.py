@@ -14,9 +14,10 @@ names = st.sampled_from(NAMES)
 
 
 class Schedule(RuleBasedStateMachine):
-    """Replicas that ask, beat, die, come back under a new name, freeze, give up a call; a Lighthouse that restarts.
+    """Replicas request quorums, send heartbeats, die, restart under new names, freeze and cancel calls.
 
-    The driver checks every answer; ``teardown`` checks that all who live are answered together once the faults end.
+    The Lighthouse restarts too. The driver checks every answer, and ``teardown`` checks that all live replicas
+    are answered together once the faults end.
     """
 
     @initialize(min_replicas=st.sampled_from([1, 2]), join_ms=st.sampled_from([500, 10_000]))
@@ -59,7 +60,7 @@ class Schedule(RuleBasedStateMachine):
             self.driver.withdraw(self.open.pop(replica))
 
     def shrinking(self) -> list[str]:
-        """Who lets nobody new in: until its call is over, too few former members may be left, as with torchft."""
+        """Replicas with an open ``shrink_only`` call. As in torchft, too few members may remain until it ends."""
         return [replica for replica, question in self.open.items() if question.participant.shrink_only]
 
     @rule(replica=names, again=st.booleans())
@@ -73,7 +74,7 @@ class Schedule(RuleBasedStateMachine):
 
     @rule(replica=names)
     def blink(self, replica: str) -> None:
-        """Its connections break, the process lives."""
+        """Break the replica's connections without ending its process."""
         self.open.pop(replica, None)
         self.driver.die(self.name(replica))
 
@@ -108,8 +109,8 @@ class Schedule(RuleBasedStateMachine):
         ]
 
 
-def test_who_stood_still_and_was_silent_may_take_part_again() -> None:
-    """The adapter forgot b, the core did not: its question looked like an old one, and it was kept out for ever."""
+def test_a_replica_that_was_stalled_and_silent_can_rejoin() -> None:
+    """The adapter forgot b but the core did not, so b's request looked stale and b was never readmitted."""
     schedule = Schedule()
     schedule.begin(min_replicas=1, join_ms=500)
     schedule.ask("b", 0, False)
@@ -125,7 +126,7 @@ def test_who_stood_still_and_was_silent_may_take_part_again() -> None:
     schedule.teardown()
 
 
-def test_too_few_that_let_nobody_new_in_wait_until_their_call_is_over() -> None:
+def test_too_few_members_with_shrink_only_wait_until_their_call_ends() -> None:
     schedule = Schedule()
     schedule.begin(min_replicas=2, join_ms=500)
     schedule.ask_all()

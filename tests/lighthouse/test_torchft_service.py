@@ -31,12 +31,13 @@ from lighthouse.server.threaded import LighthouseServer
 LOOPBACK = "127.0.0.1:0"
 DEADLINE_S = 20.0
 LONG_LIMIT_MS = 60_000
-"""With this heartbeat limit the first heartbeat is held throughout a test. Between two, a death would not show."""
+"""With this heartbeat limit the first heartbeat is held throughout a test. A death between two heartbeats would
+go unnoticed."""
 CALLER = Path(__file__).parent / "torchft_caller.py"
 
 
 class Caller:
-    """What a torchft manager server does: beats for ever, and asks when it is told to."""
+    """Acts like torchft's manager server: sends heartbeats continuously, and requests a quorum on demand."""
 
     def __init__(self, address: str, name: str, beat: bool = True) -> None:
         self.name = name
@@ -48,18 +49,18 @@ class Caller:
         self._over = threading.Event()
         self._threads = ThreadPoolExecutor(2)
         if beat:
-            # The first heartbeat goes out before any question, however late the thread starts.
+            # The first heartbeat goes out before any quorum request, however late the thread starts.
             request = pb.LighthouseHeartbeatRequest(replica_id=name).SerializeToString()
             self._threads.submit(self._beat, self._heartbeat.future(request))
 
     def ask(self, step: int = 0, deadline_s: float | None = DEADLINE_S, **more: Any) -> Any:
-        """A future of the quorum."""
+        """Request a quorum, and return its future."""
         member = pb.QuorumMember(replica_id=self.name, address=f"http://{self.name}:9", step=step, **more)
         request = pb.LighthouseQuorumRequest(requester=member).SerializeToString()
         return self._quorum.future(request, timeout=deadline_s)
 
     def beat_once(self, deadline_s: float | None) -> float:
-        """How long the answer took, in seconds."""
+        """Send one heartbeat, and return the seconds until its answer."""
         started = time.monotonic()
         request = pb.LighthouseHeartbeatRequest(replica_id=self.name).SerializeToString()
         assert self._heartbeat(request, timeout=deadline_s) == b""
@@ -86,7 +87,7 @@ def names(quorum: pb.Quorum) -> list[str]:
 
 
 def wait_for_round(address: str) -> None:
-    """Until the Lighthouse has taken up that somebody wants to join."""
+    """Wait until the Lighthouse has opened a round for a joiner."""
     end = time.monotonic() + DEADLINE_S
     while not any(job.round for job in fetch_status(address).jobs):
         assert time.monotonic() < end, "no round was opened"
@@ -94,7 +95,7 @@ def wait_for_round(address: str) -> None:
 
 @pytest.fixture
 def callers() -> Iterator[list[Caller]]:
-    """Callers put here are closed at the end."""
+    """A list of callers that are closed at teardown."""
     started: list[Caller] = []
     yield started
     for caller in started:
@@ -107,7 +108,7 @@ def start(callers: list[Caller], address: str, names: str) -> list[Caller]:
     return new
 
 
-def test_replicas_step_together_lose_one_and_take_a_new_one(callers: list[Caller]) -> None:
+def test_replicas_step_together_lose_a_member_and_admit_a_new_one(callers: list[Caller]) -> None:
     with LighthouseServer(LOOPBACK, min_replicas=2, heartbeat_timeout_ms=LONG_LIMIT_MS) as server:
         a, b = start(callers, server.address(), "ab")
         first = [
@@ -174,7 +175,7 @@ def test_a_heartbeat_with_a_deadline_is_answered_at_once(callers: list[Caller]) 
         assert caller.beat_once(30) < held_s - 1
 
 
-def test_a_question_whose_deadline_is_over_is_taken_back(callers: list[Caller]) -> None:
+def test_a_call_past_its_deadline_is_withdrawn(callers: list[Caller]) -> None:
     with LighthouseServer(LOOPBACK, min_replicas=2) as server:
         a, b, c = start(callers, server.address(), "abc")
         with pytest.raises(grpc.RpcError) as refused:
@@ -198,7 +199,7 @@ def test_the_quorum_outlives_the_lighthouse(callers: list[Caller], tmp_path: Pat
         first = [quorum_of(call) for call in [a.ask(), b.ask()]].pop()
         call = a.ask(1)
         server.shutdown()
-        # On a machine that is too busy to answer within the grace of the end, gRPC cancels the call.
+        # On a machine that is too busy to answer within the shutdown grace, gRPC cancels the call.
         ends = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
         assert call.exception(DEADLINE_S).code() in ends
     with LighthouseServer(f"{QUIET_HOST}:{port}", min_replicas=2, store=store) as server:
@@ -206,7 +207,7 @@ def test_the_quorum_outlives_the_lighthouse(callers: list[Caller], tmp_path: Pat
         assert [quorum_of(call).quorum_id for call in [a.ask(1), b.ask(1)]] == [first.quorum_id] * 2
 
 
-def test_status_and_the_word_of_an_operator(callers: list[Caller]) -> None:
+def test_the_status_shows_replicas_and_an_operator_can_report_an_exit(callers: list[Caller]) -> None:
     with LighthouseServer(LOOPBACK, min_replicas=1) as server:
         (a,) = start(callers, server.address(), "a")
         assert names(quorum_of(a.ask(7))) == ["a"], "min_replicas is 1"
@@ -227,7 +228,7 @@ def test_status_and_the_word_of_an_operator(callers: list[Caller]) -> None:
         assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION  # pyright: ignore
 
 
-def test_jobs_of_our_members_stay_apart(callers: list[Caller]) -> None:
+def test_native_jobs_are_isolated_from_the_torchft_job(callers: list[Caller]) -> None:
     with LighthouseServer(LOOPBACK, min_replicas=1, join_timeout_ms=500) as server:
         (a,) = start(callers, server.address(), "a")
         assert names(quorum_of(a.ask())) == ["a"]
@@ -240,7 +241,7 @@ def test_jobs_of_our_members_stay_apart(callers: list[Caller]) -> None:
             member.close()
 
 
-def test_our_member_in_torchfts_job_is_turned_away_with_a_sentence() -> None:
+def test_a_native_member_is_refused_from_the_torchft_job() -> None:
     with LighthouseServer(LOOPBACK) as server:
         member = FakeMember(server.address(), "ours", job_id="torchft")
         try:
@@ -274,7 +275,7 @@ def test_our_member_in_torchfts_job_is_turned_away_with_a_sentence() -> None:
         ),
     ],
 )
-def test_bad_questions_name_the_field(request_bytes: bytes, text: str) -> None:
+def test_an_invalid_request_names_the_field(request_bytes: bytes, text: str) -> None:
     with LighthouseServer(LOOPBACK) as server, grpc.insecure_channel(target_of(server.address())) as channel:
         with pytest.raises(grpc.RpcError) as refused:
             channel.unary_unary("/torchft.LighthouseService/Quorum")(request_bytes, timeout=DEADLINE_S)

@@ -40,7 +40,7 @@ def test_a_later_quorum_is_newer_than_a_higher_step():
     assert directory.newest(TOPIC, at_least=11) is None
 
 
-def test_the_silent_are_forgotten():
+def test_silent_learners_and_readers_are_forgotten():
     directory = WeightsDirectory()
     note(directory, "dead", Head(2, 1))
     directory.note_reader(TOPIC, "id", Reader("dead", None, 0))

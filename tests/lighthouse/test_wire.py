@@ -71,17 +71,17 @@ downs = st.one_of(
 
 
 @given(ups)
-def test_every_message_up_survives_the_wire(message: wire.SessionUp) -> None:
+def test_every_up_message_round_trips(message: wire.SessionUp) -> None:
     assert wire.decode_up(wire.encode_up(message)) == message
 
 
 @given(downs)
-def test_every_message_down_survives_the_wire(message: wire.SessionDown) -> None:
+def test_every_down_message_round_trips(message: wire.SessionDown) -> None:
     assert wire.decode_down(wire.encode_down(message)) == message
 
 
 @given(st.binary(max_size=200))
-def test_arbitrary_bytes_are_refused_or_mean_something(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_or_round_trip(data: bytes) -> None:
     for decode, encode in ((wire.decode_up, wire.encode_up), (wire.decode_down, wire.encode_down)):
         try:
             message = decode(data)
@@ -91,7 +91,7 @@ def test_arbitrary_bytes_are_refused_or_mean_something(data: bytes) -> None:
             assert decode(encode(message)) == message  # type: ignore[arg-type]
 
 
-def test_a_probe_and_its_answer_survive_the_wire() -> None:
+def test_a_probe_and_its_answer_round_trip() -> None:
     one, other = Process("a", "1"), Process("b", "2")
     probe, answer = Probe((Member(one, "h:1", False), Member(other, "h:2", False))), Probed((one,), (other,))
     assert wire.decode_down(wire.encode_down(probe)) == probe
@@ -130,7 +130,7 @@ def two_of_a_name(up: pb.SessionUp) -> None:
         (lambda up: up.Clear(), "unknown message type"),
     ],
 )
-def test_a_bad_opening_gets_a_sentence_that_names_the_field(spoil, sentence: str) -> None:  # type: ignore[no-untyped-def]
+def test_an_invalid_hello_gets_an_error_that_names_the_field(spoil, sentence: str) -> None:  # type: ignore[no-untyped-def]
     up = opening()
     spoil(up)
     with pytest.raises(wire.WireError) as error:
@@ -138,7 +138,7 @@ def test_a_bad_opening_gets_a_sentence_that_names_the_field(spoil, sentence: str
     assert sentence in str(error.value)
 
 
-def test_texts_for_people_are_cut_and_not_refused() -> None:
+def test_long_human_readable_text_is_truncated_not_rejected() -> None:
     fault = Fault(1, None, "x" * 100_000)
     received = wire.decode_up(wire.encode_up(fault))
     assert isinstance(received, Fault)

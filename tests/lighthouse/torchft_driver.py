@@ -23,13 +23,13 @@ from lighthouse.torchft.interface import (
 )
 
 HEARTBEAT_MS = 1_100
-"""How often heartbeats come with the limit of 5 s: held for a second, and 0.1 s later the next."""
+"""The heartbeat interval at a limit of 5 s: each is held for a second, and the next follows 0.1 s later."""
 CLOCK_SECONDS = 1_000
 
 
 @dataclass
 class Question:
-    """An open or ended call of Quorum."""
+    """One call of Quorum, open or finished."""
 
     ticket: int
     participant: Participant
@@ -179,7 +179,7 @@ class TorchftDriver:
                 self.answers.append(outcome)
 
     def _check(self, answer: Answer) -> None:
-        """What torchft's managers conclude from an answer must hold."""
+        """Check that what torchft's managers infer from this answer is true."""
         asked = sorted((self.questions[t].participant for t in answer.tickets), key=lambda p: p.replica_id)
         assert list(answer.participants) == asked, (
             "each as it was at its open question, ordered by replica_id"

@@ -53,7 +53,7 @@ class Member:
     retired: Retired | None = None
 
     def position(self) -> Position:
-        """What hello and ask say."""
+        """The position that the member reports in its hello and its requests."""
         return Position(self.fenced_id, self.head, self.voted, self.in_sync, self.disk_head)
 
     def in_force(self) -> Quorum:
@@ -96,7 +96,7 @@ class Play:
         return self._driver
 
     def story(self) -> list[str]:
-        """Why the core did what it did."""
+        """Return the core's decision log."""
         return self.driver.core.story()
 
     # --- processes and their streams --------------------------------------------------------------------------
@@ -107,7 +107,7 @@ class Play:
         self.settings[setting] = value
 
     def join(self, names: list[str]) -> None:
-        """New processes connect, all of them, and then ask."""
+        """Connect all the new processes, then send their requests."""
         for name in names:
             if name in self.cast:
                 raise ScenarioError(f"{name} has joined before: a second process of it is called {name[0]}2")
@@ -117,7 +117,7 @@ class Play:
         self.ask([name for name in names if self.cast[name].alive])
 
     def restart(self, old: str, new: str) -> None:
-        """A new process of the same replica, with what is on its disk; the old one is not touched."""
+        """Start a new process of the same replica from its checkpoint. The old process is left as it is."""
         if process(old).replica_id != process(new).replica_id:
             raise ScenarioError(f"{new} is no process of the replica of {old}")
         self.join([new])
@@ -158,7 +158,7 @@ class Play:
             self.driver.disconnect(name)
 
     def lighthouse_restarts(self, keep_store: bool = True) -> None:
-        """All streams break; the new one knows what is stored, or nothing."""
+        """Break all streams and start a new Lighthouse, with or without the store."""
         record = self.driver.record if keep_store else None
         self._lighthouses += 1
         for member in self.cast.values():
@@ -192,7 +192,7 @@ class Play:
                 self.driver.ask(name, member.position(), member.leaving)
 
     def leave(self, names: list[str]) -> None:
-        """The same, but to be out of the next quorum."""
+        """Like ``ask``, but request to be left out of the next quorum."""
         for name in names:
             self._alive(name).leaving = True
         self.ask(names)
@@ -203,7 +203,7 @@ class Play:
             self.driver.fault(name, process(peer).replica_id if peer is not None else None)
 
     def vote(self, names: list[str], step: int) -> None:
-        """Say yes to the next step; the result is not known yet."""
+        """Vote for the next step, without learning the result."""
         for name in names:
             member = self._alive(name)
             quorum = member.in_force()
@@ -227,13 +227,13 @@ class Play:
                 )
 
     def save(self, names: list[str]) -> None:
-        """A checkpoint on disk."""
+        """Save a checkpoint to disk."""
         for name in names:
             member = self._alive(name)
             self.disks[process(name).replica_id] = member.disk_head = member.head
 
     def in_sync(self, names: list[str]) -> None:
-        """A joiner has caught up; says so again if it has asked."""
+        """Mark a joiner as caught up, and repeat its request if it has one open."""
         for name in names:
             member = self._alive(name)
             member.in_sync = True
@@ -243,7 +243,7 @@ class Play:
     # --- expectations -------------------------------------------------------------------------------------------
 
     def expect_quorum(self, members: str) -> None:
-        """One new quorum since the last check: these, in order of rank, joiners in brackets; all were notified."""
+        """Expect one new quorum since the last check, sent to all ``members`` (in rank order, joiners in brackets)."""
         self._check(len(self.news) == 1, f"new quorums: {self._shown(self.news)}")
         quorum = self.news.pop()
         self._check(members_of(quorum) == members, f"the quorum is {{{members_of(quorum)}}}")
@@ -265,7 +265,7 @@ class Play:
         self._check(not reason, f"a round is open: {reason}")
 
     def expect_base(self, step: int, number: int | None = None) -> None:
-        """Where the last quorum begins; ``number`` counts the quorums of the scenario and says who committed it."""
+        """Expect the last quorum's base. ``number`` identifies the scenario's quorum that committed it."""
         base = self.driver.quorum.base
         self._check(base.step == step, f"the base is step {base.step}")
         if number is not None:
@@ -282,7 +282,7 @@ class Play:
         self.expect_reason("continuing from step")
 
     def expect_revoke(self, how: str, names: list[str] | None = None) -> None:
-        """These (any member, if none is named) had their quorum revoked since the last check."""
+        """Expect a revocation since the last check for ``names``, or for any member if none is named."""
         seen, self.revocations = self.revocations, {}
         self._check(bool(seen), "nothing was revoked")
         self._check(set(seen.values()) == {how == "now"}, f"revoked (now?): {seen}")
@@ -314,7 +314,7 @@ class Play:
         for name in names:
             self._check(self._member(name).retired is None, f"{name}: {self._member(name).retired}")
 
-    # --- words from the Lighthouse --------------------------------------------------------------------------------
+    # --- messages from the Lighthouse -----------------------------------------------------------------------------
 
     def _settle(self) -> None:
         """Deliver messages until none is in flight."""

@@ -51,7 +51,7 @@ def a_script_waits_for_the_joiner_that_needs_its_state(m: pytest.MonkeyPatch) ->
 
 
 def the_end_of_a_chain_commits_and_dies_before_its_yes_arrives(m: pytest.MonkeyPatch) -> None:
-    """The relay in the middle fences while it still holds back its own yes from the root (F41)."""
+    """The middle relay fences before it has sent its own vote to the root (F41)."""
     send = Mesh.send
     m.setattr(Mesh, "send", lambda self, frame: (self.rank, frame.vote.step) == (2, 5) or send(self, frame))
     run = Scripted(3, timeouts=SHORT, tree=TreeShape(2, 1), delay_ms=(2, 2), chaos_ms=1_500)

@@ -36,14 +36,14 @@ async def program() -> list[object]:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_callbacks_and_cancellations_come_in_asyncios_order(seed: int) -> None:
+def test_callbacks_and_cancellations_run_in_asyncios_order(seed: int) -> None:
     world = World(Settings(seed))
     task = EventLoop(Life(world, "host", "life")).create_task(program())
     assert world.scheduler.run(1_000, task.done) and world.now_ms == 10
     assert task.result() == asyncio.run(program())
 
 
-def test_an_exception_that_nobody_takes_fails_the_run() -> None:
+def test_an_unretrieved_exception_fails_the_run() -> None:
     world = World(Settings(0))
     EventLoop(Life(world, "host", "life")).create_future().set_exception(KeyError())
     world.scheduler.after(0, lambda: None)

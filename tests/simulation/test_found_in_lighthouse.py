@@ -1,4 +1,4 @@
-"""What the simulator found in the Lighthouse, each as the shortest schedule that shows it."""
+"""Lighthouse defects that the simulator found, each reduced to the shortest schedule that reproduces it."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ START = Head(0, 0, "digest")
 A, B, C = Process("a", "1"), Process("b", "1"), Process("c", "1")
 A2, B2 = Process("a", "2"), Process("b", "2")
 TIMEOUTS = Timeouts(12_000, 60_000)
-"""Heartbeats: silent after 1,000 ms."""
+"""With these, the heartbeat limit is 1,000 ms."""
 
 
 class Lighthouse:
-    """A core and what it said."""
+    """A quorum core and its recorded effects."""
 
     def __init__(self, **config: int) -> None:
         self.core = QuorumCore(CoreConfig(timeouts=TIMEOUTS, **config), None, 1_000, 0)  # type: ignore[arg-type]
@@ -59,7 +59,7 @@ class Lighthouse:
     def connect(
         self, process: Process, session: int, position: Position, now_ms: int, quorum: Quorum | None = None
     ) -> None:
-        """It opens a stream and beats once it has heard the answer."""
+        """Open a stream, and send a heartbeat after the first answer."""
         self._take(self.core.handle(Connected(process, session, Hello(position, "x:1", 1, quorum)), now_ms))
         self._take(
             self.core.handle(Received(process, session, Heartbeat(position.progress, quiet=True)), now_ms)
@@ -106,8 +106,8 @@ def two_members(**config: int) -> tuple[Lighthouse, Quorum]:
     return lighthouse, quorum
 
 
-def test_a_repeated_old_ask_does_not_start_the_clock_of_the_next_round() -> None:
-    """Seed 331, crash: a member was left out because the other's ask of the round before counted as the first one."""
+def test_a_repeated_old_request_does_not_start_the_timer_of_the_next_round() -> None:
+    """Seed 331, crash: a member was evicted because its peer's request from the previous round started the timer."""
     lighthouse, quorum = two_members(join_timeout_ms=500)
     lighthouse.ask(A, 1, fresh(), 10)  # sent twice, read after the quorum was formed
     lighthouse.connect(C, 1, fresh(), 900)
@@ -119,8 +119,8 @@ def test_a_repeated_old_ask_does_not_start_the_clock_of_the_next_round() -> None
     assert len(lighthouse.quorums()[-1].members) == 3
 
 
-def test_a_total_loss_waits_for_whoever_is_here_with_more() -> None:
-    """Seeds 29, outage, and 182, names: its ask was still on the way."""
+def test_a_total_loss_waits_for_a_connected_process_with_newer_state() -> None:
+    """Seeds 29, outage, and 182, names: that process's request was still in flight."""
     lighthouse, quorum = two_members(restart_timeout_ms=100, join_timeout_ms=500, reconnect_grace_ms=0)
     lighthouse.event(Disconnected(A, 1), 10)
     lighthouse.event(Disconnected(B, 1), 10)
@@ -129,7 +129,7 @@ def test_a_total_loss_waits_for_whoever_is_here_with_more() -> None:
     lighthouse.connect(Process("d", "1"), 1, Position(0, Head(7, 5), in_sync=True), 20)
     lighthouse.tick(70_000)  # a and b are silent for longer than the outage limit...
     assert lighthouse.quorums() == [quorum]
-    # ...and c and d were too; both come back, d says what it has before it asks
+    # ...and so were c and d. Both reconnect, and d reports its state before it sends a request.
     lighthouse.connect(C, 2, fresh(), 70_010)
     lighthouse.connect(Process("d", "1"), 2, Position(0, Head(7, 5), in_sync=True), 70_010)
     lighthouse.ask(C, 2, fresh(), 70_020)
@@ -164,8 +164,8 @@ def test_a_process_that_reconnects_is_pinged_again() -> None:
     assert lighthouse.retired() == [A2]
 
 
-def test_after_a_pause_of_its_own_everybody_is_given_time_to_speak() -> None:
-    """Seeds 108 and 20082, names: silence and pings ran on through the pause."""
+def test_a_lighthouse_pause_restarts_the_silence_and_ping_timers() -> None:
+    """Seeds 108 and 20082, names: the silence and ping timers kept running during the pause."""
     lighthouse, _ = two_members()
     lighthouse.connect(A2, 1, fresh(), 10)
     lighthouse.event(Resumed(), 1_005)
@@ -175,8 +175,8 @@ def test_after_a_pause_of_its_own_everybody_is_given_time_to_speak() -> None:
     assert lighthouse.retired() == [A2]
 
 
-def test_a_lighthouse_that_was_replaced_notices_without_storing_anything(tmp_path: object) -> None:
-    """Seeds 226 and 275: it went on answering heartbeats of members that the newer one counted as gone."""
+def test_a_superseded_lighthouse_detects_it_without_writing_to_the_store(tmp_path: object) -> None:
+    """Seeds 226 and 275: it kept answering heartbeats of members that the newer one counted as gone."""
     del tmp_path
     storage, events, config = MemoryStorage(), EventLog(None, "lighthouse"), CoreConfig(timeouts=TIMEOUTS)
     old = Job("job", QuorumCore(config, storage.load("job"), 1_000, 0), storage, events)
@@ -189,8 +189,8 @@ def test_a_lighthouse_that_was_replaced_notices_without_storing_anything(tmp_pat
         old.check_owner()
 
 
-def test_the_announced_size_of_a_total_loss_is_that_of_this_one() -> None:
-    """Seed 4, crash: each total loss was announced with the steps that the ones before had given up, too."""
+def test_each_total_loss_announces_only_its_own_lost_steps() -> None:
+    """Seed 4, crash: each announcement also counted the steps of earlier total losses."""
     lighthouse = Lighthouse(expected_replicas=1, restart_timeout_ms=0)
     said: list[str] = []
     for life, steps in enumerate((10, 3, 5)):
@@ -205,8 +205,8 @@ def test_the_announced_size_of_a_total_loss_is_that_of_this_one() -> None:
     assert " 3 steps are lost" in said[2]
 
 
-def test_an_ask_with_an_older_progress_is_no_movement() -> None:
-    """Seed 26, pause: an ask says what the greeting said, and a group that hangs was let into each new quorum."""
+def test_a_request_with_older_progress_does_not_count_as_progress() -> None:
+    """Seed 26, pause: a request repeats the progress of the hello, so a hung group was admitted to each new quorum."""
     lighthouse, quorum = two_members(join_timeout_ms=0)
     for counter in (3, 4):
         lighthouse.event(Received(A, 1, Heartbeat(Progress(1, "reduce", counter))), 10 * counter)
@@ -215,15 +215,15 @@ def test_an_ask_with_an_older_progress_is_no_movement() -> None:
         lighthouse.event(Received(A, 1, Heartbeat(Progress(1, "reduce", 4))), now_ms)
         lighthouse.event(Received(B, 1, Heartbeat(Progress(1, "compute", 4))), now_ms)
         lighthouse.tick(now_ms)
-    fenced = Position(quorum.id, START, in_sync=True)  # and progress as at the start
+    fenced = Position(quorum.id, START, in_sync=True)  # with the initial progress
     lighthouse.ask(B, 1, fenced, 13_010)
     lighthouse.event(Received(B, 1, Heartbeat(Progress(1, "compute", 4))), 13_020)
     lighthouse.ask(A, 1, fenced, 13_030)
     assert [m.process for m in lighthouse.quorums()[-1].members] == [A]
 
 
-def test_no_total_loss_while_a_group_that_stands_still_holds_more() -> None:
-    """Seed 463, pause: overdue, it was no member of the last quorum; when that died, 16 steps were given up."""
+def test_no_total_loss_is_declared_while_a_stalled_group_holds_newer_state() -> None:
+    """Seed 463, pause: the overdue group was not in the last quorum. When that quorum died, 16 steps were discarded."""
     lighthouse, quorum = two_members(join_timeout_ms=0, restart_timeout_ms=0)
     for now_ms in range(500, 13_500, 500):
         lighthouse.event(Received(A, 1, Heartbeat(Progress(1, "reduce", 4))), now_ms)
@@ -244,8 +244,8 @@ def test_no_total_loss_while_a_group_that_stands_still_holds_more() -> None:
     assert lighthouse.quorums()[-1].base == Head(16, quorum.id)
 
 
-def test_nobody_starts_over_while_the_ask_of_one_with_a_state_is_on_the_way() -> None:
-    """Seed 116, link: all were told to restart, and one who was here held the initial state of all."""
+def test_no_restart_is_ordered_while_a_holders_request_is_in_flight() -> None:
+    """Seed 116, link: all groups were told to restart, although a connected one held the shared initial state."""
     lighthouse = Lighthouse(expected_replicas=1, restart_timeout_ms=0)
     lighthouse.connect(A, 1, fresh(), 0)
     lighthouse.ask(A, 1, fresh(), 0)
@@ -264,8 +264,8 @@ def test_nobody_starts_over_while_the_ask_of_one_with_a_state_is_on_the_way() ->
     assert {m.process for m in lighthouse.quorums()[-1].members} == {B, C}
 
 
-def test_no_total_loss_while_who_waits_for_its_place_brings_more() -> None:
-    """Seed 83, outage: a checkpoint of the new process was one step newer than what was gone on from."""
+def test_no_total_loss_is_declared_while_a_waiting_incarnation_has_newer_state() -> None:
+    """Seed 83, outage: the run resumed from a state one step older than the new process's checkpoint."""
     lighthouse = Lighthouse(expected_replicas=1, restart_timeout_ms=0, restart_grace_ms=1_000)
     lighthouse.connect(A, 1, fresh(), 0)
     lighthouse.ask(A, 1, fresh(), 0)
@@ -285,8 +285,8 @@ def test_no_total_loss_while_who_waits_for_its_place_brings_more() -> None:
 
 
 @pytest.mark.parametrize("heartbeat_ms", [50, 83, 150, 400, 5_000, 60_000])
-def test_a_pause_as_long_as_the_heartbeat_limit_is_seen_as_one(heartbeat_ms: int) -> None:
-    """Seed 10244, pause: below 200 ms a shorter limit was taken for the silence of everybody."""
+def test_a_pause_as_long_as_the_heartbeat_limit_is_detected(heartbeat_ms: int) -> None:
+    """Seed 10244, pause: with a limit below 200 ms, a pause was mistaken for the silence of all members."""
     tick_ms, gap_ms = tick_and_gap_ms(heartbeat_ms, 100)
     clock = RunningClock(gap_ms)
     clock.read(0)
@@ -295,8 +295,8 @@ def test_a_pause_as_long_as_the_heartbeat_limit_is_seen_as_one(heartbeat_ms: int
     assert paused and running_ms - tick_ms * 1.5 <= heartbeat_ms / 2 + 1
 
 
-def test_who_wants_to_leave_may_go_while_the_restart_of_others_is_waited_for() -> None:
-    """Seed 10344, all: it held no state, and the next quorum waited for its next life, for ever."""
+def test_a_member_can_leave_while_the_restart_of_others_is_awaited() -> None:
+    """Seed 10344, all: the leaver held no state, and the next quorum waited forever for its next incarnation."""
     lighthouse = Lighthouse(expected_replicas=2, min_replicas=2, restart_timeout_ms=1_000)
     for process in (A, B):
         lighthouse.connect(process, 1, fresh(), 0)
@@ -331,7 +331,7 @@ def test_a_heartbeat_is_answered_after_the_revocation() -> None:
 
 
 def drained(session: Session) -> list[bytes]:
-    """What is queued for a stream."""
+    """Return the messages queued for a stream."""
 
     async def read() -> list[bytes]:
         session.end("the test has seen enough")

@@ -28,7 +28,7 @@ def quiet(groups: int, seed: int = 0, **changes: Any) -> Simulation:
 
 
 @pytest.mark.parametrize("delay_ms", range(60, 120, 10))
-def test_a_hello_that_comes_after_the_mesh_was_given_up_ends_nobody(delay_ms: int) -> None:
+def test_a_hello_that_arrives_after_the_mesh_was_abandoned_ends_no_group(delay_ms: int) -> None:
     run, link = quiet(2, chaos_ms=1_000, delay_ms=(20, 20)), [("host_replica_0", "host_replica_1")]
     run.cluster.network.slow_down(link, (delay_ms, delay_ms))
     assert run.run().incarnations == 2
@@ -48,7 +48,7 @@ def test_a_manifest_that_comes_long_after_a_sync_loses_no_step(
     assert quiet(2, window=4, equal_start=False, compute_ms=(50, 50)).run().incarnations == 2
 
 
-def test_an_exit_report_is_refused_with_a_sentence_while_the_store_fails() -> None:
+def test_an_exit_report_is_refused_with_an_error_while_the_store_fails() -> None:
     run = quiet(0)
     run.launcher.disk.lost = True
     with run.running():
@@ -73,7 +73,7 @@ def test_a_superseded_lighthouse_ends_within_the_margin_of_a_short_outage_limit(
 
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("reports_exits", [True, False])
-def test_a_standby_stands_in_the_quorum_that_drops_its_predecessor(ranks: int, reports_exits: bool) -> None:
+def test_a_standby_joins_the_quorum_that_drops_its_predecessor(ranks: int, reports_exits: bool) -> None:
     run = quiet(3, ranks=ranks, standbys=True, reports_exits=reports_exits)
     run.world.scheduler.after(2_000, lambda: run.launcher.groups["replica_1"].end("killed"))
     report = run.run()

@@ -1,4 +1,4 @@
-"""What the simulator found in the step core and its shell, each as the shortest schedule that shows it."""
+"""Step core and shell defects that the simulator found, each reduced to the shortest schedule that reproduces it."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def blocks(effects: list[Effect]) -> list[pb.ControlBlock]:
     ]
 
 
-def test_an_abstention_of_one_rank_binds_the_others() -> None:
+def test_one_ranks_abstention_applies_to_its_whole_group() -> None:
     """Seed 92: rank 1 posted zeros, ranks 0 and 2 their gradients; the group counted as a contributor."""
     core = make_core(ranks=2)
     core.form(quorum(1, START, a=True, b=True), 0)
@@ -93,8 +93,8 @@ def vote(core: StepCore, number: int, step: int, base: Head = START) -> None:
     assert core.voted == Vote(step, number)
 
 
-def test_a_yes_that_is_read_after_the_outage_limit_commits_nothing() -> None:
-    """Profile outage: the others were counted out meanwhile, and training went on from an older state."""
+def test_a_vote_read_after_the_outage_limit_commits_nothing() -> None:
+    """Profile outage: the others had been declared gone meanwhile, and training continued from an older state."""
     core = make_core(outage_limit_ms=60_000)
     core.last_heard_ms = 0
     core.form(quorum(1, START, a=True, b=True), 0)
@@ -112,8 +112,8 @@ def joiner() -> StepCore:
     return core
 
 
-def test_who_becomes_in_sync_says_so_while_its_request_stands() -> None:
-    """Seed 3015: a total loss was declared although a joiner had come in sync after its request."""
+def test_a_joiner_that_becomes_in_sync_updates_its_open_request() -> None:
+    """Seed 3015: a total loss was declared although a joiner had caught up after its request."""
     core = joiner()
     (request,) = requests(core.revoke(2, now=True, reason="b is lost"))
     assert not request.position.in_sync
@@ -121,14 +121,14 @@ def test_who_becomes_in_sync_says_so_while_its_request_stands() -> None:
     assert request.position.in_sync and request.position.fenced_id == 2
 
 
-def test_a_checkpoint_that_is_complete_is_said_while_the_request_stands() -> None:
+def test_a_completed_checkpoint_updates_the_open_request() -> None:
     core = make_core()
     (request,) = requests(core.disk_saved(Head(3, 1)))
     assert request.position.disk_head == Head(3, 1)
 
 
-def test_a_failed_fetch_ends_no_quorum() -> None:
-    """Seed 53, crash: each failed fetch revoked the quorum of all, and an in-sync group was left out for it."""
+def test_a_failed_fetch_does_not_end_the_quorum() -> None:
+    """Seed 53, crash: each failed fetch revoked the quorum, which got an in-sync group evicted."""
     core = joiner()
     core.mesh_ready(2, NO_HELLOS, "")
     assert requests(core.rank_fetch_failed(0, pb.RankFetchFailed(epoch=1, reason="no donor"))) == []
@@ -138,7 +138,7 @@ def test_a_failed_fetch_ends_no_quorum() -> None:
 
 
 def test_a_failed_fetch_is_not_forgotten_when_the_step_is_rolled_forward() -> None:
-    """Seed 20721, network: it committed the base from its vote and waited for ever for a fetch that had failed."""
+    """Seed 20721, network: the joiner committed the base from its vote, then waited forever for a failed fetch."""
     core = make_core()
     core.form(quorum(2, Head(5, 1), b=True, a=False), 0)
     post(core, 2, 6, weight=0.0)
@@ -151,8 +151,8 @@ def test_a_failed_fetch_is_not_forgotten_when_the_step_is_rolled_forward() -> No
     assert (join.join.head.step, join.join.epoch) == (6, 2)
 
 
-def test_the_last_holder_that_has_to_stay_lets_the_joiners_fetch() -> None:
-    """Seed 3335: it ended each quorum after one step, and no joiner's fetch lived long enough."""
+def test_a_last_holder_that_wants_to_leave_keeps_the_quorum_until_joiners_have_fetched() -> None:
+    """Seed 3335: the holder ended each quorum after one step, so no fetch had time to finish."""
     core = make_core()
     core.form(quorum(1, START, a=True), 0)
     core.leave_wanted(idle=False)
@@ -161,7 +161,7 @@ def test_the_last_holder_that_has_to_stay_lets_the_joiners_fetch() -> None:
     (commit,) = commands(done(core, 1, 1), "commit")
     assert commit.commit.leaving
     head = core.head
-    core.form(quorum(2, head, a=True, b=False), 0)  # it is kept: nobody else holds the state
+    core.form(quorum(2, head, a=True, b=False), 0)  # It must stay: no other member holds the state.
     core.mesh_ready(2, NO_HELLOS, "")
     (block,) = blocks(post(core, 2, 2))
     assert not block.change_wanted
@@ -177,8 +177,8 @@ def test_the_last_holder_that_has_to_stay_lets_the_joiners_fetch() -> None:
     assert block.change_wanted, "now it may go"
 
 
-def test_who_is_out_has_no_deadline_left() -> None:
-    """Seed 620, names: the agent of a retired group ticked without end."""
+def test_a_retired_group_has_no_deadline() -> None:
+    """Seed 620, names: the agent of a retired group ticked forever."""
     core = make_core()
     core.form(quorum(1, START, a=True, b=True), 0)
     assert core.deadline_ms() is not None

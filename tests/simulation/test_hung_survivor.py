@@ -8,7 +8,7 @@ from torchft_plus.simulator.seeds import settings_of
 from torchft_plus.simulator.simulation import Simulation
 
 
-def test_a_group_comes_back_although_a_rank_never_unwinds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_group_restarts_although_a_rank_never_unwinds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torchft_plus.simulator.doubles.replica.HANG_SHARE", 1.0)
     changes = {"groups": 2, "expected_replicas": 2, "min_replicas": 1, "ranks": 2, "window": 0, "faults": 0}
     changes |= {"equal_start": False, "transfer_ms": (300, 500), "chaos_ms": 2_000, "compute_ms": (50, 100)}

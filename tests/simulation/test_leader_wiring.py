@@ -62,9 +62,7 @@ def test_a_different_layout_on_any_rank_ends_its_group(rank: int, monkeypatch: p
 
 
 @pytest.mark.parametrize("flag", ["exact_recovery", "awaits_trial"])
-def test_what_the_core_knows_of_its_recovery_reaches_the_other_leaders(
-    flag: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_cores_recovery_flags_reach_the_other_leaders(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StepCore, flag, property(lambda self: self.group.process.replica_id == "replica_1"))
     run = Scripted(timeouts=SHORT)
     run.play(500)

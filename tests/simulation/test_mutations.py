@@ -44,7 +44,7 @@ QUICK = {
     "two_lighthouses",
     "vote_before_all_ranks_are_done",
 }
-"""Those that the first few seeds find; the others are played with --long."""
+"""Bugs that the first few seeds find. The others run with --long."""
 
 
 def _fails(mutation: Mutation, seed: int) -> bool:
@@ -85,5 +85,5 @@ def test_rare_planted_bug_is_found_by_its_schedule(
         mutation.schedule(monkeypatch)
 
 
-def test_every_quick_one_exists() -> None:
+def test_every_quick_mutation_exists() -> None:
     assert set(QUICK) <= {m.name for m in MUTATIONS}

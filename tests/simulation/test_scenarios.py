@@ -12,7 +12,7 @@ SCENARIOS = sorted(Path(__file__).parent.joinpath("scenarios").glob("*.txt"))
 
 
 def play(path: Path) -> None:
-    """A line that fails is shown with the file, its number, and what the core has to say."""
+    """Play a scenario. A failure shows the file, the line number and the core's decision log."""
     stage = Play()
     lines = read_lines(path)
     where = f"{path.name}: no line"
@@ -62,7 +62,7 @@ BEGIN = "given expected_replicas 2\njoin a b\nexpect quorum {a b}\n"
         ("exit b\nask a", r"at the end\na quorum was not mentioned: \{a\}"),
     ],
 )
-def test_an_expectation_that_is_not_met_names_the_line_and_tells_the_story(
+def test_an_unmet_expectation_names_the_line_and_shows_the_decision_log(
     tmp_path: Path, lines: str, message: str
 ) -> None:
     with pytest.raises(AssertionError, match=message):
@@ -81,8 +81,6 @@ def test_an_expectation_that_is_not_met_names_the_line_and_tells_the_story(
         ("given min_replicas 2", "settings come first"),
     ],
 )
-def test_a_scenario_that_makes_no_sense_is_refused_with_a_sentence(
-    tmp_path: Path, lines: str, message: str
-) -> None:
+def test_an_invalid_scenario_is_rejected_with_a_clear_error(tmp_path: Path, lines: str, message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         play(written(tmp_path, BEGIN + lines))

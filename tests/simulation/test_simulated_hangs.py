@@ -38,7 +38,9 @@ def test_with_a_constant_batch_a_hang_stalls_the_others_once_for_at_most_15_s(pl
     ],
     ids=["opted in", "opted out", "no top-up", "no room for a top-up", "room for a top-up"],
 )
-def test_when_the_learned_limit_evicts(changes: dict[str, Any], early: bool) -> None:
+def test_the_learned_limit_evicts_only_when_the_settings_allow_it(
+    changes: dict[str, Any], early: bool
+) -> None:
     run = Scripted(**STEPS, **changes)
     run.hang(1, 0, "forward", after_step=8)
     run.play(20_000)

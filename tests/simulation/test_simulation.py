@@ -81,7 +81,7 @@ RARE = {
 
 
 @pytest.mark.slow
-def test_every_fault_strikes_and_every_situation_comes_up() -> None:
+def test_every_fault_takes_effect_and_every_rare_situation_occurs() -> None:
     """A profile whose faults never hit anything would prove nothing."""
     wanted = RARE | {kind for weights in PROFILES.values() for kind in weights}
     hits: Counter[str] = Counter()
@@ -106,8 +106,8 @@ def test_every_fault_strikes_and_every_situation_comes_up() -> None:
 
 
 @pytest.mark.slow
-def test_a_run_depends_on_nothing_but_its_seed() -> None:
-    """Not on the order of sets, which differs between processes."""
+def test_a_run_depends_only_on_its_seed() -> None:
+    """In particular, it must not depend on set order, which differs between processes."""
     code = (
         "from torchft_plus.simulator.seeds import settings_of\n"
         "from torchft_plus.simulator.simulation import Simulation\n"
@@ -136,7 +136,7 @@ def test_a_run_depends_on_nothing_but_its_seed() -> None:
     assert outputs[0] == outputs[1]
 
 
-def test_a_failure_tells_how_to_see_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failure_includes_the_command_to_reproduce_it(monkeypatch: pytest.MonkeyPatch) -> None:
     from mutations import MUTATIONS
 
     mutation = next(m for m in MUTATIONS if m.name == "commit_without_vote")
@@ -151,5 +151,5 @@ def test_a_failure_tells_how_to_see_it_again(monkeypatch: pytest.MonkeyPatch) ->
     assert text.count("\n") > 20
 
 
-def test_a_failure_that_does_not_come_again_is_said() -> None:
+def test_explain_reports_a_failure_that_does_not_reproduce() -> None:
     assert "did not fail" in explain(0, None, "a sentence")

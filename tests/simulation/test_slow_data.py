@@ -36,7 +36,7 @@ def test_slow_reductions_commit_in_one_quorum(tree: TreeShape, shape: dict[str, 
     assert run.run().quorums == 1 and run.world.hits["a reduction is slow"] > 5
 
 
-def test_a_reduction_that_stands_still_is_aborted_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stalled_reduction_is_aborted_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Seat, "progress", lambda self: min(self.life.now_ms, 600))
     monkeypatch.setattr(
         "torchft_plus.simulator.doubles.collective.Collective._slowness_ms",

@@ -45,9 +45,7 @@ def test_the_others_take_over_from_a_slow_group_until_it_recovers(
 
 
 @pytest.mark.parametrize("shape", [{}, {"window": 2}], ids=str)
-def test_a_groups_own_time_leaves_out_its_wait(
-    monkeypatch: pytest.MonkeyPatch, shape: dict[str, int]
-) -> None:
+def test_a_groups_own_time_excludes_its_wait(monkeypatch: pytest.MonkeyPatch, shape: dict[str, int]) -> None:
     slow = {"slowdowns": (("replica_1", 1, 99, 3.0),), "compute_ms": (100, 100), "chaos_ms": 1_000}
     own_s = sorted(one["own_s"] / one.get("units", 1) for one in run(monkeypatch, **slow, **shape)[3])
     assert own_s == pytest.approx([0.1, 0.1, 0.3], abs=0.01)

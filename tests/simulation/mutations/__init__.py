@@ -1,4 +1,4 @@
-"""Planted bugs: each takes one rule out of the code. The simulator must notice every one of them."""
+"""Planted bugs, each of which removes one rule from the code. The simulator must detect all of them."""
 
 from mutations import in_hangs, in_lighthouse, in_shards, in_shell, in_step_core
 from mutations.registry import MUTATIONS, Mutation

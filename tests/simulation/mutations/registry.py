@@ -18,9 +18,9 @@ class Mutation:
     rule: str
     patch: Patch
     profile: str | None = None
-    """Faults under which it shows soonest; None: those that the seed chooses."""
+    """The fault profile that exposes it soonest. With None, the seed chooses the faults."""
     schedule: Patch | None = None
-    """If seeds find it too rarely: a function of ``schedules`` that fails with it."""
+    """A function of ``schedules`` that exposes it, for bugs that random seeds find too rarely."""
 
 
 MUTATIONS: list[Mutation] = []
