@@ -20,7 +20,7 @@ FAULT = ["log fault", "Fault", *FENCE]
 
 
 class Effects(list[str]):
-    """The names of effects, in order; ``of`` gives the content of the last one with a name."""
+    """The names of the effects, in order. ``of`` maps a name to the content of the last such effect."""
 
     def __init__(self, effects: list[Effect]) -> None:
         named = [_named(effect) for effect in effects]
@@ -44,11 +44,10 @@ def _named(effect: Effect) -> tuple[str, Any]:
 
 
 class Driver:
-    """Events of the core are methods here too, which validate it and return ``Effects``.
+    """Exposes the core's events as methods that validate the core and return ``Effects``.
 
-    Args:
-        members: of quorum 7, which is made ready; empty: there is no quorum yet.
-        group: fields of ``GroupInfo``.
+    ``members`` are those of quorum 7, which is made ready; if empty, there is no quorum yet. ``group`` holds
+    fields of ``GroupInfo``.
     """
 
     def __init__(self, members: str = "ab", ranks: int = 1, **group: Any) -> None:
@@ -151,5 +150,5 @@ class Driver:
         return [self.done(rank) for rank in self.ranks][-1]
 
     def step(self, *theirs: dict[str, Any], **ours: Any) -> Effects:
-        """As ``reduce``, and then all vote yes."""
+        """Like ``reduce``, and then all members vote yes."""
         return [self.reduce(*theirs, **ours), *map(self.yes, self.peers)][-1]

@@ -58,7 +58,7 @@ class Run:
 @pytest.mark.parametrize(
     ("groups", "shards", "active"), [(2, 200, 0), (3, 21, 0), (3, 4, 0), (4, 2, 0), (3, 8, 2), (12, 100, 0)]
 )
-def test_calm_steps_move_nothing(groups: int, shards: int, active: int) -> None:
+def test_timing_noise_moves_no_shards(groups: int, shards: int, active: int) -> None:
     chance = random.Random(shards)
     for noise in (lambda: chance.uniform(0.9, 1.1), lambda: chance.gauss(1, 0.1)):
         run = Run(groups, shards, noise, active_groups=active)
@@ -68,7 +68,7 @@ def test_calm_steps_move_nothing(groups: int, shards: int, active: int) -> None:
 
 @pytest.mark.parametrize("active", [0, 2])
 @pytest.mark.parametrize("slow_steps", [1, 2])
-def test_a_short_stall_moves_nothing_whenever_it_comes(slow_steps: int, active: int) -> None:
+def test_a_short_stall_at_any_step_moves_no_shards(slow_steps: int, active: int) -> None:
     for before in range(1, 12):
         run = Run(3, 21, active_groups=active)
         run.steps(before)
@@ -100,7 +100,7 @@ def test_shares_follow_the_speeds_and_are_even_again_after_a_recovery(
     assert max(run.counts) - min(run.counts) <= 1
 
 
-def test_a_straggler_costs_three_slow_steps_and_then_nothing_moves() -> None:
+def test_a_straggler_is_rebalanced_after_three_slow_steps_and_the_shares_stay_stable() -> None:
     run = Run(3, 21)
     run.steps(6)
     run.steps(3, 3)
@@ -112,7 +112,7 @@ def test_a_straggler_costs_three_slow_steps_and_then_nothing_moves() -> None:
     assert run.counts == [7, 7, 7]
 
 
-def test_a_shard_waits_for_its_reader() -> None:
+def test_a_shard_moves_only_after_its_new_reader_is_open() -> None:
     run = Run(3, 21)
     run.opens = False
     run.steps(30, 3)
@@ -122,7 +122,7 @@ def test_a_shard_waits_for_its_reader() -> None:
     assert run.counts == [3, 9, 9]
 
 
-def test_the_limit_of_a_group_holds() -> None:
+def test_balancing_respects_max_micro_batches() -> None:
     run = Run(3, 21, max_micro_batches=8)
     run.steps(30, 3)
     assert run.counts == [5, 8, 8]
@@ -138,7 +138,7 @@ def test_trials_of_a_group_without_shards_are_rare_and_end_with_its_recovery() -
 
 @pytest.mark.parametrize("before", [0, 30], ids=["a new process", "a donor"])
 @pytest.mark.parametrize("slow_steps", [4, 5, 8, 12])
-def test_a_group_that_a_recovery_has_slowed_stands_by_no_longer_than_it_was_slow(
+def test_a_group_slowed_by_a_recovery_is_idle_no_longer_than_it_was_slow(
     before: int, slow_steps: int
 ) -> None:
     run, idle = Run(3, 3), []
@@ -159,7 +159,7 @@ def test_a_slow_group_is_exchanged_for_a_spare_once(active: int, counts: list[in
     assert run.steps(600, 3) == 1 and run.moved == 6 // active
 
 
-def test_a_spare_that_is_slower_still_is_exchanged_back() -> None:
+def test_a_spare_that_is_even_slower_is_exchanged_back() -> None:
     run = Run(3, 12, active_groups=2)
     run.steps(10)
     run.steps(14, 2, 1, 6)

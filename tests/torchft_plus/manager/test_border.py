@@ -87,12 +87,12 @@ def hellos(*ranks: int, **fields: Any) -> dict[str, Any]:
         (9, hellos(CHILD, state_addresses=["x" * 4097, ""]), "an address"),
     ],
 )
-def test_what_is_refused(members: int, frame: dict[str, Any], sentence: str) -> None:
+def test_an_invalid_peer_frame_is_rejected(members: int, frame: dict[str, Any], sentence: str) -> None:
     with pytest.raises(WireError, match=sentence):
         admit(members, frame)
 
 
-def test_what_is_just_within_the_limits_passes() -> None:
+def test_frames_just_within_the_limits_are_accepted() -> None:
     admit(8, {"block": {"weight": 1e300, "digest_slices": 2**20, "scalars": {"loss": math.nan}}})
     admit(8, {"vote": {}})
     admit(8, {"block": {"work": [WORK]}})
@@ -109,7 +109,7 @@ def test_what_is_just_within_the_limits_passes() -> None:
     check_report(1, pb.RankFrame(bye={}))
 
 
-def test_hellos_come_once() -> None:
+def test_repeated_hellos_are_rejected() -> None:
     border, frame = Border(Topology(9, 1), pb.PeerHello(**HELLO)), pb.PeerFrame(**hellos(CHILD))
     border.admit(CHILD, frame)
     with pytest.raises(WireError, match="twice"):
@@ -126,12 +126,12 @@ def test_hellos_come_once() -> None:
         {"posted": {"reader_states": [{"group_rank": 2}]}},
     ],
 )
-def test_what_a_rank_may_not_report(frame: dict[str, Any]) -> None:
+def test_an_invalid_rank_report_is_rejected(frame: dict[str, Any]) -> None:
     with pytest.raises(WireError):
         check_report(1, pb.RankFrame(**frame))
 
 
-def test_a_leaf_cannot_say_yes_for_another() -> None:
+def test_a_leaf_cannot_vote_for_another_member() -> None:
     leaders = Leaders(9)
     leaders.post(unfinished=6)
     leaders.wires[CHILD, 1].append(pb.PeerFrame(progress={"step": 1, "yes": b"\1\xff"}).SerializeToString())

@@ -1,4 +1,4 @@
-"""A forked child, such as a data loader's worker, gives up the agent's connections and nothing else."""
+"""A forked child, such as a data loader's worker, drops the agent's connections and nothing else."""
 
 import os
 import socket
@@ -31,7 +31,7 @@ def holds_in_child(condition):
     return os.waitpid(pid, 0)[1] == 0
 
 
-def test_a_child_gives_up_an_open_connection(connected):
+def test_a_child_drops_an_open_connection(connected):
     assert holds_in_child(lambda: not stat.S_ISSOCK(os.fstat(connected.fileno()).st_mode))
     assert connected.getpeername()
 

@@ -1,4 +1,4 @@
-"""Saves, loads and barriers of two groups on a real Lighthouse. tests/contract has them with real processes."""
+"""Saves, loads and barriers of two groups on a real Lighthouse. tests/contract covers them with real processes."""
 
 import errno
 import json
@@ -72,7 +72,7 @@ def events(folder, kind):
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
-def test_the_other_group_holds_until_the_last_save_is_complete(two_groups, tmp_path):
+def test_the_other_group_waits_until_the_last_save_is_complete(two_groups, tmp_path):
     def script(manager, index):
         train(manager)
         with manager.saving(last=True) as save:

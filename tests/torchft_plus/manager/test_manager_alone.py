@@ -27,7 +27,7 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> lis
     return [parameter.detach().clone() for parameter in model.parameters()]
 
 
-def test_one_replica_alone_is_plain_training_bit_for_bit(manager: Manager) -> None:
+def test_a_single_replica_matches_plain_training_bit_for_bit(manager: Manager) -> None:
     plain = model_of()
     expected = train(plain, torch.optim.AdamW(plain.parameters(), 0.1), 5)
     model = model_of()
@@ -79,7 +79,7 @@ def test_a_second_backward_in_one_step_is_refused(manager: Manager) -> None:
         wrapped(torch.ones(2, 4)).sum().backward()
 
 
-def test_a_local_abstention_leaves_no_trace(manager: Manager) -> None:
+def test_a_local_abstention_leaves_the_state_unchanged(manager: Manager) -> None:
     model = model_of()
     manager.state.register_module("model", model)
     wrapped = DistributedDataParallel(manager, model)

@@ -1,4 +1,4 @@
-"""However state is registered, and whenever in a step it is asked for, a version is that of the boundary or none."""
+"""A version holds the state at the step boundary or is not served, however it is registered and whenever requested."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from torchft_plus.state.errors import StateError
 
 @pytest.mark.parametrize("sam", [False, True])
 @pytest.mark.parametrize("way", ["module", "callables", "callables that copy"])
-def test_a_version_made_after_the_forward_is_that_of_before(manager: Manager, way: str, sam: bool) -> None:
+def test_a_version_captured_after_the_forward_has_the_state_at_the_boundary(
+    manager: Manager, way: str, sam: bool
+) -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
     if way == "module":
         manager.state.register_module("user", model)
@@ -44,7 +46,7 @@ def test_a_version_made_after_the_forward_is_that_of_before(manager: Manager, wa
     assert all(torch.equal(late[f"user/{name}"].local, tensor) for name, tensor in before.items())
 
 
-def test_what_could_never_be_received_is_refused_before_the_first_step(manager: Manager) -> None:
+def test_state_that_cannot_be_received_is_refused_before_the_first_step(manager: Manager) -> None:
     model = nn.Linear(2, 2)
     model.register_buffer("mask", torch.ones(1).expand(4))
     manager.state.register_module("model", model)
@@ -52,7 +54,7 @@ def test_what_could_never_be_received_is_refused_before_the_first_step(manager: 
         manager.start_step()
 
 
-def test_local_buffers_behind_callables_are_no_difference(manager: Manager) -> None:
+def test_local_buffers_behind_callables_do_not_change_the_digest(manager: Manager) -> None:
     model = nn.BatchNorm1d(4)
     manager.set_state_dict_fns(model.load_state_dict, model.state_dict)
     wrapped = DistributedDataParallel(manager, model, buffers="local")

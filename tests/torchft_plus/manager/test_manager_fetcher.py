@@ -18,7 +18,7 @@ from torchft_plus.state import StateError, StateRegistry
 
 
 class _Fetches:
-    """In place of ``fetch_state``: each call waits for its word and ends as it says."""
+    """Replaces ``fetch_state``. Each call blocks until the test releases it."""
 
     def __init__(self) -> None:
         self.begun: list[tuple[Head, tuple[str, ...]]] = []
@@ -60,7 +60,7 @@ class _Rank:
         )
 
 
-def test_a_newer_head_is_fetched_when_the_fetch_before_has_ended(fetches: _Fetches, tmp_path: Path) -> None:
+def test_a_newer_head_is_fetched_after_the_previous_fetch_ends(fetches: _Fetches, tmp_path: Path) -> None:
     rank = _Rank(tmp_path)
     rank.fetcher.start(Head(1, 1), ["a"])
     fetches.wait_for(1)
@@ -73,7 +73,7 @@ def test_a_newer_head_is_fetched_when_the_fetch_before_has_ended(fetches: _Fetch
     rank.fetcher.close(1_000)
 
 
-def test_a_fetch_that_does_not_end_is_told_and_nothing_begins_beside_it(
+def test_a_fetch_that_does_not_stop_is_reported_and_no_second_fetch_starts(
     fetches: _Fetches, tmp_path: Path
 ) -> None:
     fetches.heeds_cancel = False
@@ -89,7 +89,7 @@ def test_a_fetch_that_does_not_end_is_told_and_nothing_begins_beside_it(
     rank.fetcher.close(1_000)
 
 
-def test_when_its_donors_fail_a_fetch_turns_to_the_new_ones(fetches: _Fetches, tmp_path: Path) -> None:
+def test_a_fetch_switches_to_new_donors_when_the_old_ones_fail(fetches: _Fetches, tmp_path: Path) -> None:
     rank = _Rank(tmp_path)
     rank.fetcher.start(Head(1, 1), ["a"])
     fetches.wait_for(1)
@@ -102,7 +102,7 @@ def test_when_its_donors_fail_a_fetch_turns_to_the_new_ones(fetches: _Fetches, t
 
 
 @pytest.mark.parametrize("answers", [True, False])
-def test_donors_are_tried_at_both_addresses_and_first_at_one_that_answers(
+def test_both_addresses_of_a_donor_are_tried_with_the_reachable_one_first(
     fetches: _Fetches, tmp_path: Path, answers: bool
 ) -> None:
     rank = _Rank(tmp_path)
@@ -118,8 +118,8 @@ def test_donors_are_tried_at_both_addresses_and_first_at_one_that_answers(
     ]
 
 
-def test_whatever_a_fetch_raises_is_told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Else all groups would wait for this one."""
+def test_any_exception_in_a_fetch_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Otherwise all groups would wait for this one."""
     monkeypatch.setattr(fetcher.SYSTEM, "fetch_state", lambda *_, **__: {}["missing"])
     rank = _Rank(tmp_path)
     rank.fetcher.start(Head(1, 1), ["a"])

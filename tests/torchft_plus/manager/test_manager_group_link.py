@@ -75,7 +75,7 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(bounded())
 
 
-def test_reports_go_up_and_commands_go_down() -> None:
+def test_reports_reach_the_leader_and_commands_reach_their_rank() -> None:
     async def test() -> None:
         group = Group(3)
         await group.open([1, 2])
@@ -95,13 +95,13 @@ def test_missing_ranks_are_named() -> None:
         group = Group(4)
         await group.open([2])
         while 2 in (missing := await group.hub.wait_complete(20)):
-            continue  # Its hello is still on the way.
+            continue  # Its hello is still in flight.
         assert missing == [1, 3]
 
     run(test)
 
 
-def test_a_rank_of_another_group_is_not_let_in() -> None:
+def test_a_rank_of_another_group_is_refused() -> None:
     async def test() -> None:
         group = Group(2)
         await group.open([])
@@ -144,7 +144,7 @@ def test_the_heartbeats_of_a_rank_carry_its_progress() -> None:
 
 
 @pytest.mark.parametrize("beat", [{"counter": 2**63}, {"step": 2**63}, {"phase": "x" * 1_000}])
-def test_progress_that_the_lighthouse_would_refuse_loses_its_rank(beat: dict[str, object]) -> None:
+def test_a_rank_with_invalid_progress_in_its_heartbeat_is_dropped(beat: dict[str, object]) -> None:
     async def test() -> None:
         group = Group(2)
         await group.open([1])
@@ -155,7 +155,7 @@ def test_progress_that_the_lighthouse_would_refuse_loses_its_rank(beat: dict[str
     run(test)
 
 
-def test_a_broken_link_is_news_on_both_sides() -> None:
+def test_a_broken_link_is_reported_on_both_sides() -> None:
     async def test() -> None:
         group = Group(3)
         await group.open([1, 2])
@@ -170,7 +170,7 @@ def test_a_broken_link_is_news_on_both_sides() -> None:
     run(test)
 
 
-def test_a_silent_rank_is_lost_and_a_beating_one_is_not() -> None:
+def test_a_silent_rank_is_lost_and_one_that_sends_heartbeats_is_not() -> None:
     async def test() -> None:
         group = Group(3, limit_ms=600)
         await group.open([1, 2])
@@ -184,7 +184,7 @@ def test_a_silent_rank_is_lost_and_a_beating_one_is_not() -> None:
     run(test)
 
 
-def test_a_malformed_report_loses_its_rank() -> None:
+def test_a_rank_that_sends_a_malformed_report_is_dropped() -> None:
     async def test() -> None:
         group = Group(2)
         await group.open([1])

@@ -28,7 +28,7 @@ SILENCE_MS = 7_000
 
 
 class Leader:
-    """One leader with its service and what its mesh told it."""
+    """One leader, its service, and the events that its mesh reported."""
 
     def __init__(self, name: str, security: Security | None = None) -> None:
         self.security = security
@@ -113,7 +113,7 @@ async def connected(members: list[Leader], quorum: Quorum) -> list[Mesh]:
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
-def test_every_leader_hears_every_other(count: int) -> None:
+def test_every_leader_receives_frames_from_every_other(count: int) -> None:
     async def test() -> None:
         members = await leaders(count)
         meshes = await connected(members, quorum_of(members))
@@ -176,13 +176,13 @@ def test_frames_sent_before_the_other_side_adopted_are_kept() -> None:
     run(test)
 
 
-def test_a_leader_that_never_comes_is_named() -> None:
+def test_a_leader_that_never_connects_is_named() -> None:
     async def test() -> None:
         members = await leaders(3)
         quorum = quorum_of(members)
         punctual = members[1].mesh(quorum)
         one = asyncio.create_task(punctual.connect(members[1].service, members[1].hello(7), 20_000))
-        while not members[0].service._waiting:  # The short deadline begins when r1 is there.
+        while not members[0].service._waiting:  # Start the short deadline only once r1 has connected.
             await asyncio.sleep(0)
         with pytest.raises(MeshError, match="r2 did not connect within 300 ms") as caught:
             await members[0].mesh(quorum).connect(members[0].service, members[0].hello(7), 300)
@@ -192,7 +192,7 @@ def test_a_leader_that_never_comes_is_named() -> None:
     run(test)
 
 
-def test_two_dead_leaders_at_once_leave_no_exception_behind() -> None:
+def test_two_dead_leaders_leave_no_unhandled_exception() -> None:
     async def test() -> None:
         unhandled: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
@@ -209,7 +209,7 @@ def test_two_dead_leaders_at_once_leave_no_exception_behind() -> None:
     run(test)
 
 
-def test_a_dead_leader_is_refused_at_once() -> None:
+def test_connecting_to_a_dead_leader_fails_immediately() -> None:
     async def test() -> None:
         members = await leaders(2)
         members[0].service.close()
@@ -252,7 +252,7 @@ def test_a_hello_of_another_job_is_refused() -> None:
     run(test)
 
 
-def test_a_broken_connection_is_news() -> None:
+def test_a_broken_connection_is_reported_to_the_peers() -> None:
     async def test() -> None:
         members = await leaders(3)
         meshes = await connected(members, quorum_of(members))
@@ -265,8 +265,8 @@ def test_a_broken_connection_is_news() -> None:
     run(test)
 
 
-def test_the_kernel_watches_the_silence_of_peers() -> None:
-    """What a cut link costs is shown in tests/e2e/test_network.py; here, that both ends of every connection are watched."""
+def test_both_ends_of_each_connection_have_tcp_keepalive_and_a_user_timeout() -> None:
+    """tests/e2e/test_network.py covers an actual cut link. This checks only the socket options."""
 
     async def test() -> None:
         members = await leaders(2)
@@ -284,7 +284,7 @@ def test_the_kernel_watches_the_silence_of_peers() -> None:
 
 
 def test_a_forked_child_does_not_hide_its_parents_death() -> None:
-    """A data loader's worker outlives its killed trainer for a while; the peers must notice all the same."""
+    """A data loader's worker outlives its killed trainer for a while; the peers must still detect the death."""
 
     async def test() -> None:
         members = await leaders(2)
@@ -312,7 +312,7 @@ def test_a_forked_child_does_not_hide_its_parents_death() -> None:
         b"",
     ],
 )
-def test_garbage_at_the_door_harms_nobody(garbage: bytes) -> None:
+def test_garbage_on_the_listening_port_does_not_affect_the_mesh(garbage: bytes) -> None:
     async def test() -> None:
         members = await leaders(2)
         host, port = parse_address(members[0].address)
@@ -326,7 +326,7 @@ def test_garbage_at_the_door_harms_nobody(garbage: bytes) -> None:
     run(test)
 
 
-def test_a_malformed_frame_ends_its_connection_with_one_sentence() -> None:
+def test_a_malformed_frame_ends_its_connection_with_a_clear_error() -> None:
     async def test() -> None:
         members = await leaders(2)
         meshes = await connected(members, quorum_of(members))
@@ -353,7 +353,7 @@ def test_a_malformed_hello_builds_no_mesh(bad: int) -> None:
     run(test)
 
 
-def test_a_caller_that_is_gone_before_it_is_taken_is_told_as_that() -> None:
+def test_a_caller_that_disconnects_after_its_hello_raises_a_connection_error() -> None:
     async def test() -> None:
         first, second = await leaders(2)
         taking = asyncio.create_task(first.service.take(7, second.process))

@@ -17,7 +17,7 @@ def _step(pace: Pace, start: float, compute: tuple[float, float]) -> None:
     pace.compute_ends(compute[1])
 
 
-def test_what_is_not_computed_is_spare() -> None:
+def test_spare_time_is_the_part_of_a_step_without_computation() -> None:
     pace = Pace()
     assert pace.spare_ms == 0
     _step(pace, 10.0, (10.1, 10.7))
@@ -26,7 +26,7 @@ def test_what_is_not_computed_is_spare() -> None:
     assert round(pace.spare_ms) == 400
 
 
-def test_a_step_that_is_begun_again_counts_once() -> None:
+def test_a_restarted_step_counts_once() -> None:
     pace = Pace()
     pace.step_begins(0.0)
     pace.compute_begins(0.0)
@@ -48,7 +48,7 @@ def test_a_step_that_is_begun_again_counts_once() -> None:
         (True, False, True, False),
     ],
 )
-def test_ahead_of_the_boundary_a_joiner_replays_in_a_share_of_what_it_has_to_spare(
+def test_a_joiner_replays_ahead_within_a_share_of_its_spare_time(
     state_is_here: bool, windowed: bool, nearly_in_sync: bool, replays: bool
 ) -> None:
     """P4: without a budget all others would wait for the whole replay."""

@@ -1,4 +1,4 @@
-"""Ranks find their leader in torch's store, whatever an earlier incarnation or another program has left there."""
+"""Ranks find their leader in torch's store, despite keys left by an earlier incarnation or another program."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 
-def test_a_false_address_and_restart_counts_that_differ_decide_nothing(
+def test_ranks_find_their_leader_despite_a_stale_address_and_differing_restart_counts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)

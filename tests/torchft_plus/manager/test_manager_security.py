@@ -30,7 +30,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cases(folder: Path) -> Cases:
-    """(name, the called one's, the caller's, what the caller is told)."""
+    """Return (name, callee's security, caller's security, caller's expected error) for each case."""
     ours, theirs = make_tls(folder / "ours"), make_tls(folder / "theirs")
     odd = make_tls(folder / "odd", name="something-else")
     return [
@@ -57,7 +57,7 @@ async def pair(one: Security, two: Security) -> list[Leader]:
 
 
 @pytest.mark.parametrize("count", [2, 4])
-def test_a_mesh_with_token_and_tls(count: int, folder: Path) -> None:
+def test_a_mesh_works_with_token_and_tls(count: int, folder: Path) -> None:
     security = make_security(folder / f"mesh-{count}")
 
     async def test() -> None:
@@ -76,7 +76,9 @@ def test_a_mesh_with_token_and_tls(count: int, folder: Path) -> None:
     run(test)
 
 
-def test_every_mismatch_of_leaders_is_told_to_both(cases: Cases, caplog: pytest.LogCaptureFixture) -> None:
+def test_every_security_mismatch_between_leaders_is_reported_to_both(
+    cases: Cases, caplog: pytest.LogCaptureFixture
+) -> None:
     async def one(called: Security, caller: Security, words: str) -> None:
         members = await pair(called, caller)
         quorum = quorum_of(members)
@@ -101,7 +103,7 @@ def test_every_mismatch_of_leaders_is_told_to_both(cases: Cases, caplog: pytest.
         caller_found_it = name in (
             "another authority",
             "another name",
-        )  # it hangs up: there is nothing to refuse
+        )  # The caller hangs up, so the callee has nothing to refuse.
         assert len(told) == 1 or caller_found_it, (name, told)
         assert all("TORCHFT_PLUS_" in sentence for sentence in told)
         assert not any(OTHER_TOKEN in sentence or TOKEN in sentence for sentence in told)
@@ -123,7 +125,7 @@ def test_a_called_leader_without_the_token_is_refused_by_the_caller() -> None:
 
 
 @pytest.mark.slow
-def test_silent_and_talkative_strangers_keep_no_leader_out(folder: Path) -> None:
+def test_unauthenticated_connections_do_not_block_leaders(folder: Path) -> None:
     security = make_security(folder / "strangers")
 
     async def test() -> None:
@@ -145,7 +147,7 @@ def test_silent_and_talkative_strangers_keep_no_leader_out(folder: Path) -> None
     run(test)
 
 
-def test_a_stranger_cannot_make_a_leader_keep_much() -> None:
+def test_an_oversized_handshake_closes_the_connection() -> None:
     async def test() -> None:
         member = Leader("r0", Security(TOKEN))
         await member.listen()
@@ -161,7 +163,7 @@ def test_a_stranger_cannot_make_a_leader_keep_much() -> None:
 
 
 async def link_as(group: Group, security: Security) -> str:
-    """What the rank is told."""
+    """Return the error that the rank gets."""
     group.security = security
     try:
         await group.link(1, "r0")
@@ -170,7 +172,7 @@ async def link_as(group: Group, security: Security) -> str:
     return ""
 
 
-def test_a_group_with_token_and_tls(folder: Path) -> None:
+def test_a_group_works_with_token_and_tls(folder: Path) -> None:
     async def test() -> None:
         group = Group(3, security=make_security(folder / "group"))
         await group.open([1, 2])
@@ -181,7 +183,7 @@ def test_a_group_with_token_and_tls(folder: Path) -> None:
     run(test)
 
 
-def test_every_mismatch_of_a_rank_is_told_to_it(cases: Cases) -> None:
+def test_every_security_mismatch_is_reported_to_the_rank(cases: Cases) -> None:
     async def one(called: Security, caller: Security, words: str) -> None:
         group = Group(2, security=called)
         await group.open([])
@@ -193,7 +195,7 @@ def test_every_mismatch_of_a_rank_is_told_to_it(cases: Cases) -> None:
         run(lambda: one(called, caller, words))  # noqa: B023
 
 
-def test_a_false_leader_learns_nothing_and_cannot_pass_a_rank_on_to_the_real_one() -> None:
+def test_an_impostor_leader_cannot_see_the_token_or_relay_a_rank_to_the_real_leader() -> None:
     async def test() -> None:
         group, seen = Group(2, security=Security(TOKEN)), bytearray()
         await group.open([])

@@ -64,7 +64,7 @@ def test_each_start_is_a_new_incarnation_unless_the_launcher_names_it() -> None:
         (LOCAL, {"timeout_ms": 5_000, "outage_limit_ms": 2_000}, "outage_limit_ms"),
     ],
 )
-def test_a_mistake_is_one_sentence(
+def test_an_invalid_setting_gets_a_one_line_error(
     environment: dict[str, str], arguments: dict[str, object], sentence: str
 ) -> None:
     with pytest.raises(SettingsError) as caught:
@@ -87,7 +87,7 @@ def test_security_comes_from_the_environment() -> None:
         resolve({"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "TORCHFT_PLUS_TOKEN": "short"})
 
 
-def test_a_name_that_does_not_exist_yet_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_name_that_does_not_resolve_yet_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
     real, names = socket.getaddrinfo, iter(["not yet", "127.0.0.1"])
 
     def look_up(host: str, port: int, **named: Any) -> Any:

@@ -34,7 +34,7 @@ class Member:
         self._meet = meet
 
     def fail_next(self) -> None:
-        """The next reduction breaks this communicator; nobody dies."""
+        """Make the next reduction break this communicator, without ending any process."""
         self.pg.report_future_error(RuntimeError("on demand"))
 
     def meet(self) -> None:
@@ -45,7 +45,7 @@ class Member:
 def run_groups(
     run: Callable[[Member], Any], groups: int = 2, ranks: int = 1, timeout_s: float = 40, **options: Any
 ) -> list[list[Any]]:
-    """Let all ranks of all groups ``run``; what they return, by group and rank."""
+    """Call ``run`` on all ranks of all groups, and return the results by group and rank."""
     lighthouse = LighthouseServer("127.0.0.1:0", groups, timeout_ms=int(1000 * timeout_s))
     stores = [TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False) for _ in range(groups)]
     barriers = [threading.Barrier(ranks) for _ in range(groups)]
@@ -77,7 +77,7 @@ def run_groups(
         lighthouse.shutdown()
 
 
-def test_a_failure_is_repeated_while_the_script_waits() -> None:
+def test_a_failed_operation_is_retried_while_the_script_waits() -> None:
     def run(member: Member) -> tuple[list[float], bool, int]:
         manager, copies = member.manager, list[float]()
         manager.start_quorum()
@@ -100,11 +100,11 @@ def test_a_failure_is_repeated_while_the_script_waits() -> None:
     assert copies == [3.0 + 2 * index for index in range(6)], (
         "no retry is seen in the values: members are the same"
     )
-    # Results 0 to 2 were shown and then posted again: the step is given up by all, and its batches do not count.
+    # Results 0 to 2 were shown and then reposted, so all groups discard the step and its batches do not count.
     assert not committed and batches == 2
 
 
-def test_what_nobody_had_looked_at_is_repeated_and_committed() -> None:
+def test_results_that_no_script_has_read_are_retried_and_committed() -> None:
     def run(member: Member) -> tuple[list[float], bool, int]:
         manager = member.manager
         manager.start_quorum()
@@ -114,7 +114,7 @@ def test_what_nobody_had_looked_at_is_repeated_and_committed() -> None:
             if index == 3 and member.group == 0:
                 member.fail_next()
             works.append(manager.allreduce(tensor, reduce_op=SUM))
-        works[-1].wait()  # The first three may have ended before the failure, and must not be looked at then.
+        works[-1].wait()  # The first three may have finished before the failure, and must not be read yet.
         copies = [float(work.wait() and tensor) for work, tensor in zip(works, tensors, strict=True)]
         committed = manager.should_commit()
         assert manager.last_outcome is not None
@@ -125,9 +125,12 @@ def test_what_nobody_had_looked_at_is_repeated_and_committed() -> None:
     assert first[2] >= 1, "the group whose communicator broke posted twice"
 
 
-def test_a_cycle_of_ranks_that_wait_for_each_other_goes_on() -> None:
-    """Rank 0 of one group and rank 1 of the other fail in operation 7 of 40. Their partners have it, and sit in a collective
-    inside their group, with a rank that waits: whoever repeats must be none of these."""
+def test_ranks_that_wait_for_each_other_in_a_cycle_do_not_deadlock() -> None:
+    """Rank 0 of one group and rank 1 of the other fail in operation 7 of 40.
+
+    Their partners have its result, and block in a collective inside their own group with a rank that is
+    waiting. The retry therefore cannot run on any of these threads.
+    """
 
     def run(member: Member) -> list[tuple[float, bool]]:
         manager, found = member.manager, list[tuple[float, bool]]()
@@ -152,7 +155,7 @@ def test_a_cycle_of_ranks_that_wait_for_each_other_goes_on() -> None:
 
 
 @pytest.mark.parametrize("looked", ["one", "none"])
-def test_a_step_is_refused_by_all_if_one_script_was_shown_what_is_replaced(looked: str) -> None:
+def test_all_groups_refuse_a_step_if_one_script_read_a_result_that_was_replaced(looked: str) -> None:
     def run(member: Member) -> tuple[bool, int, int, int, bool]:
         manager = member.manager
         manager.start_quorum()
@@ -180,7 +183,7 @@ def test_a_step_is_refused_by_all_if_one_script_was_shown_what_is_replaced(looke
     assert first == ((False, 1, 0, 1, True) if looked == "one" else (True, 1, 2, 0, False))
 
 
-def test_steps_that_are_refused_in_a_row_end_at_max_retries() -> None:
+def test_consecutive_refused_steps_raise_at_max_retries() -> None:
     def run(member: Member) -> int:
         manager = member.manager
         for turn in range(5):
@@ -199,7 +202,7 @@ def test_steps_that_are_refused_in_a_row_end_at_max_retries() -> None:
     assert run_groups(run, max_retries=2) == [[2], [2]]
 
 
-def test_a_wait_that_ended_too_early_has_the_step_refused() -> None:
+def test_a_wait_that_times_out_early_makes_all_groups_refuse_the_step() -> None:
     gave_up = threading.Event()
 
     def run(member: Member) -> tuple[bool, bool, float]:
@@ -219,7 +222,7 @@ def test_a_wait_that_ended_too_early_has_the_step_refused() -> None:
     assert first == (False, False, 1.0) and second == (True, False, 3.0)
 
 
-def test_an_abstention_after_results_were_shown_has_the_step_refused() -> None:
+def test_an_abstention_after_results_were_shown_makes_all_groups_refuse_the_step() -> None:
     def run(member: Member) -> tuple[float, bool, bool]:
         manager = member.manager
         manager.start_quorum()
@@ -236,7 +239,7 @@ def test_an_abstention_after_results_were_shown_has_the_step_refused() -> None:
     assert run_groups(run) == [[(3.0, False, True)]] * 2
 
 
-def test_weights_of_another_size_repeat_the_gradients_and_keep_what_was_shown() -> None:
+def test_a_change_of_weight_scale_repeats_the_gradients_and_keeps_shown_results() -> None:
     """The first step's weights are known too late: a round is repeated, and no script notices."""
 
     def run(member: Member) -> tuple[float, bool]:
@@ -267,10 +270,10 @@ WAITS: dict[str, Callable[[Any], object]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", list(WAITS))
-def test_who_holds_up_a_script_is_named_by_the_deadline_of_a_step(
+def test_a_group_that_blocks_a_script_is_named_at_the_step_deadline(
     way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its agent lives, its training thread stands: not the communicator's own deadline ends it, which knows nobody."""
+    """Its agent is alive and its training thread hangs. The communicator's own deadline could not name it."""
     # The Lighthouse has the same deadline and may come first. The derived ones would be too short for a busy machine.
     monkeypatch.setattr(FailureDetector, "find_overdue", lambda _: None)
     for name in ("heartbeat_timeout_ms", "configure_ms", "vote_ms", "shutdown_ms"):
@@ -318,7 +321,7 @@ def test_torchs_own_distributed_data_parallel_is_shown_final_averages() -> None:
     )
 
 
-def test_the_helper_ends_with_its_manager() -> None:
+def test_the_retrier_thread_ends_with_its_manager() -> None:
     before = set(threading.enumerate())
 
     def run(member: Member) -> None:

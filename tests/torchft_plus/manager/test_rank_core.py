@@ -36,7 +36,7 @@ def waiting(operations: int, over: bool = False) -> pb.RankFrame:
     return pb.RankFrame(waiting=pb.RankWaiting(attempt=FIRST, operations=operations, over=over))
 
 
-def test_before_its_first_command() -> None:
+def test_a_new_core_has_no_quorum_and_is_between_steps() -> None:
     core = RankCore(100)
     assert (core.quorum, core.quorum_id, core.join_epoch, core.digest_slices, core.abstention) == (
         None,
@@ -91,14 +91,14 @@ def test_an_abstention_makes_the_round_stale_and_the_next_one_has_zeros(why: str
     assert second.finite is (why in ("script", "other rank"))
 
 
-def test_what_a_joiner_computes_is_never_held_against_it() -> None:
+def test_a_joiners_nonfinite_gradients_are_not_reported() -> None:
     core = in_step(joiner=True)
     assert not post(core, finite=False).abstains
     core.abstain("NaN", finite=False)
     assert post(core).finite
 
 
-def test_a_joiner_reports_news_at_each_boundary() -> None:
+def test_a_joiner_reports_changes_at_each_boundary() -> None:
     def report(ended: bool = False, fetched: bool = False) -> list[tuple[int, int, int]]:
         frames = core.at_boundary(ended, pb.RankBoundary(fetched=fetched))
         return [(one.boundary.epoch, one.boundary.step, one.boundary.visit) for one in frames]
@@ -151,7 +151,7 @@ def test_a_step_that_is_dropped_after_a_post_ends_the_quorum() -> None:
     assert core.start_over(has_posted=True) == [done(FIRST, "the training loop restarted the step")]
 
 
-def test_a_broken_communicator_is_reported_unless_an_operation_does_it() -> None:
+def test_a_broken_communicator_is_reported_unless_an_operation_reports_it() -> None:
     core, other = in_step(), in_step()
     assert core.communicator_broke("cut", 0) == [
         pb.RankFrame(done={"attempt": FIRST, "failure": "cut", "peer_rank": 0})
@@ -164,7 +164,7 @@ def test_a_broken_communicator_is_reported_unless_an_operation_does_it() -> None
     )
 
 
-def test_a_rank_that_was_busy_says_once_that_it_is_ready() -> None:
+def test_a_rank_that_was_busy_reports_ready_once() -> None:
     core = in_step()
     assert core.busy("saving") == [pb.RankFrame(busy={"activity": "saving"})]
     assert (core.finish(), core.finish()) == ([pb.RankFrame(busy={"ready": True})], [])

@@ -117,7 +117,7 @@ class Leaders:
 
 
 @pytest.mark.parametrize("count", [9, 22, 128])
-def test_a_step_costs_four_frames_an_edge_and_gives_all_the_same_bits(count: int) -> None:
+def test_a_step_takes_four_frames_per_edge_and_all_leaders_commit_the_same_bits(count: int) -> None:
     leaders = Leaders(count)
     for _ in range(3):
         leaders.post()
@@ -134,7 +134,7 @@ def test_a_step_costs_four_frames_an_edge_and_gives_all_the_same_bits(count: int
 
 @pytest.mark.parametrize("late", [0, 1, 6, 29])
 @pytest.mark.parametrize("how", ["absent", "unfinished", "frozen"])
-def test_everybody_names_the_one_that_is_late(how: str, late: int) -> None:
+def test_every_leader_blames_the_late_member(how: str, late: int) -> None:
     leaders = Leaders(30)
     leaders.frozen = {late} if how == "frozen" else set()
     leaders.post(**{how.replace("frozen", "absent"): late})
@@ -144,11 +144,11 @@ def test_everybody_names_the_one_that_is_late(how: str, late: int) -> None:
         assert leaders.events[rank, "fault"]["peer"] == str(late)
 
 
-def test_a_fence_is_no_no_when_its_yes_was_held_back_and_it_reaches_everybody() -> None:
+def test_a_fence_after_a_withheld_vote_reaches_all_leaders_and_is_not_a_no_vote() -> None:
     leaders = Leaders(30)
-    leaders.post(unfinished=5)  # Rank 1 holds its yes for that of this child.
+    leaders.post(unfinished=5)  # Rank 1 withholds its vote until this child's arrives.
     leaders.carry_out(1, leaders.cores[1].revoke(7, True, ""))
-    leaders.frozen = {5}  # It has all other yeses, and will commit.
+    leaders.frozen = {5}  # It has all other votes, and will commit.
     leaders.run()
     assert all(
         core.voted and not core.in_force()
@@ -157,7 +157,7 @@ def test_a_fence_is_no_no_when_its_yes_was_held_back_and_it_reaches_everybody() 
     )
 
 
-def test_a_verdict_passes_a_leader_that_has_fenced_already() -> None:
+def test_a_verdict_is_relayed_by_a_leader_that_has_already_fenced() -> None:
     leaders = Leaders(30)
     leaders.carry_out(1, leaders.cores[1].revoke(7, True, ""))
     leaders.carry_out(0, [SendPeers(7, pb.PeerFrame(fenced=pb.PeerFenced(quorum_id=7, condemned=["21"])))])
@@ -179,7 +179,7 @@ def test_a_busy_leaf_steps_aside_when_others_have_waited_for_the_grace_time() ->
     assert (29, "away") in leaders.events
 
 
-def test_a_window_learns_at_once_how_many_wait() -> None:
+def test_a_windowed_leader_learns_immediately_how_many_peers_are_waiting() -> None:
     leaders = Leaders(30, windowed=True)
     leaders.post(absent=29)
     leaders.run(100)
@@ -207,7 +207,7 @@ _kinds = st.lists(
         lambda kinds: st.lists(st.tuples(st.sampled_from(kinds), st.integers(0, 3)), min_size=1, max_size=12)
     )
 )
-def test_cohorts_say_what_their_blocks_say(members: list[tuple[dict, int]]) -> None:
+def test_cohorts_give_the_same_decisions_as_their_blocks(members: list[tuple[dict, int]]) -> None:
     blocks = [
         pb.ControlBlock(
             **kind,

@@ -39,7 +39,7 @@ def test_up_to_eight_leaders_are_all_connected_and_more_form_a_tree() -> None:
     assert [to_bitmap(ranks) for ranks in (0, 255, 256)] == [b"", b"\xff", b"\1\0"]
 
 
-def test_in_a_full_mesh_frames_are_only_handed_over() -> None:
+def test_in_a_full_mesh_frames_are_passed_through_unchanged() -> None:
     relay, vote = Relay(Topology(3, 1), 400), pb.PeerFrame(vote={})
     assert relay.connected({}) == [Ready({})]
     assert written(relay.send(vote, 0)) == {0: vote, 2: vote}
@@ -60,7 +60,7 @@ def test_a_neighbour_gets_the_hellos_of_this_side_when_they_are_complete() -> No
     assert (write.neighbours, set(write.frame.hellos.by_rank)) == ([0], {1, 3, 4})
 
 
-def test_a_neighbour_gets_the_yeses_of_this_side_when_they_are_complete() -> None:
+def test_a_neighbour_gets_the_votes_of_this_side_when_they_are_complete() -> None:
     relay = middle()
     assert relay.send(pb.PeerFrame(vote={"step": 1}), 0) == []
     assert written(relay.received(3, progress(yes=[3]), 0)) == {} and relay.deadline_ms() == 100
@@ -70,7 +70,7 @@ def test_a_neighbour_gets_the_yeses_of_this_side_when_they_are_complete() -> Non
     assert relay.deadline_ms() is None and len(relay.send(pb.PeerFrame(fenced={}), 0)) == 1
 
 
-def test_a_round_that_lasts_is_watched_and_then_only_news_are_spread() -> None:
+def test_a_slow_round_becomes_watched_and_then_only_changes_are_sent() -> None:
     relay = middle()
     say(relay, 5, block={"step": 1})
     assert relay.tick(104) == []
@@ -84,7 +84,7 @@ def test_a_round_that_lasts_is_watched_and_then_only_news_are_spread() -> None:
     )
 
 
-def test_the_wish_to_watch_is_spread_at_once_unless_its_round_is_over() -> None:
+def test_a_watch_request_is_forwarded_immediately_unless_its_round_is_over() -> None:
     relay = middle()
     say(relay, block={"step": 2})
     relay.received(0, progress(step=1, watched=True), 5)
@@ -94,7 +94,7 @@ def test_the_wish_to_watch_is_spread_at_once_unless_its_round_is_over() -> None:
     assert relay.tick(7) and relay.deadline_ms() == 100
 
 
-def test_only_a_yes_goes_before_a_fence() -> None:
+def test_only_a_withheld_vote_is_flushed_before_a_fence() -> None:
     relay, fence = middle(), pb.PeerFrame(fenced={})
     say(relay, block={"step": 1, "weight": 1})
     assert len(relay.send(fence, 0)) == 1
@@ -109,7 +109,7 @@ def cohorts_of(*blocks: pb.ControlBlock) -> list[pb.ControlBlock]:
     return tally.blocks_of(first)
 
 
-def test_blocks_that_say_the_same_become_one_cohort() -> None:
+def test_equivalent_blocks_are_merged_into_one_cohort() -> None:
     blocks = [
         pb.ControlBlock(
             weight=weight,

@@ -49,14 +49,14 @@ def ends_within_twice_the_limit(core: StepCore, phase: str, every_ms: int = 80) 
 @pytest.mark.parametrize(
     ("phase", "wanted", "ends"), [("compute", True, True), ("compute", False, False), ("reduce", True, False)]
 )
-def test_only_who_stands_still_and_is_waited_for_ends(phase: str, wanted: bool, ends: bool) -> None:
+def test_only_a_stalled_group_that_others_wait_for_exits(phase: str, wanted: bool, ends: bool) -> None:
     core = core_of()
     if wanted:
         core.revoke(7, now=True, reason="d wants to join")
     assert ends_within_twice_the_limit(core, phase) is ends
 
 
-def test_a_hung_rank_ends_its_group_and_a_frozen_process_has_not_hung() -> None:
+def test_a_hung_rank_ends_its_group_but_a_frozen_process_does_not_count_as_hung() -> None:
     core = core_of(ranks=2)
     posted(core, 0)
     assert not ends_within_twice_the_limit(core, "reduce", every_ms=core.group.busy_timeout_ms)
@@ -68,7 +68,7 @@ def test_a_hung_rank_ends_its_group_and_a_frozen_process_has_not_hung() -> None:
 @pytest.mark.parametrize(
     ("place", "leaves"), [("computes", False), ("for peers", True), ("for a quorum", True)]
 )
-def test_waiting_is_a_boundary_for_who_is_told_to_leave(place: str, leaves: bool) -> None:
+def test_a_group_that_is_asked_to_leave_can_do_so_while_it_waits(place: str, leaves: bool) -> None:
     core = core_of()
     if place == "for peers":
         posted(core)
@@ -90,7 +90,9 @@ def test_a_donor_keeps_the_next_head_for_a_failed_fetch_without_a_new_quorum() -
 
 
 @given(st.lists(st.tuples(st.integers(1, 5), st.booleans()), max_size=8))
-def test_every_joiner_has_a_base_that_is_kept_and_the_oldest_goes_on(joiners: list[tuple[int, bool]]) -> None:
+def test_every_joiner_gets_a_kept_base_and_the_oldest_fetch_continues(
+    joiners: list[tuple[int, bool]],
+) -> None:
     bases, anew = plan_fetches(
         [
             pb.ControlBlock(fetching=pb.PeerHead(step=step, quorum_id=1), fetch_failed=failed)
@@ -104,7 +106,7 @@ def test_every_joiner_has_a_base_that_is_kept_and_the_oldest_goes_on(joiners: li
         assert failed or step != oldest or rank not in anew
 
 
-def test_the_last_holder_that_is_kept_back_has_patience_with_a_slow_communicator() -> None:
+def test_a_last_holder_that_must_stay_waits_for_a_slow_communicator() -> None:
     core = core_in(1)
     core.leave_wanted(idle=False)
     core.form(quorum(2, ME), 0)

@@ -13,7 +13,7 @@ FETCHES = {"weight": 0, "fetching": from_head(BASE)}
 FAILED = FETCHES | {"fetch_failed": True}
 
 
-def test_a_joiner_is_told_its_donors_votes_without_weight_and_replays() -> None:
+def test_a_joiner_gets_its_donors_votes_without_weight_and_replays() -> None:
     a = Driver("", ranks=2, has_state=False)
     assert a.adopt(7, "bcAD") == ["join", "log catching_up", "log quorum", "ConnectMesh"]
     assert [one.addresses for one in a.connect().of["each donors"]] == [["b0", "c0"], ["b1", "c1"]]
@@ -40,7 +40,7 @@ def test_reports_of_an_earlier_fetch_are_ignored() -> None:
     assert a.boundary(0, fetched=True, epoch=2).of["boundary"].replay
 
 
-def test_after_a_failed_fetch_the_ranks_go_on_and_begin_anew_at_the_next_head() -> None:
+def test_after_a_failed_fetch_the_ranks_continue_and_restart_it_at_the_next_head() -> None:
     a = Driver("bA")
     assert a.boundary(patient=True) == []
     assert a.fail_fetch() == ["boundary"] and a.tells("no donor")
@@ -57,7 +57,7 @@ def test_a_patient_joiner_takes_no_step_for_a_quorum_that_has_ended() -> None:
     assert a.block(0) == []
 
 
-def test_a_joiner_goes_on_with_its_fetch_when_a_peer_fences() -> None:
+def test_a_joiner_continues_its_fetch_when_a_peer_fences() -> None:
     a = Driver("bA")
     a.hear(0, fenced={})
     assert "join" not in a.adopt(8, "bA")
@@ -69,7 +69,7 @@ def test_no_rank_is_answered_twice_although_ranks_count_their_visits_differently
     assert a.boundary(1, visit=2) + a.boundary(0, visit=3) == []
 
 
-def test_a_joiner_whose_base_is_dropped_begins_anew_although_the_quorum_changes() -> None:
+def test_a_joiner_whose_base_is_dropped_restarts_its_fetch_in_the_next_quorum() -> None:
     a = Driver("bCDA")
     a.step({"change_wanted": True}, FETCHES | {"fetching": from_head(Head(1, 1))}, FAILED)
     assert "join" in a.adopt(8, "bCDA")

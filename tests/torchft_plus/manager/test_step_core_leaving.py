@@ -34,12 +34,12 @@ def core_in(number: int) -> StepCore:
     return core
 
 
-def test_idle_leaves_at_once() -> None:
+def test_an_idle_group_leaves_immediately() -> None:
     (request,) = requests(core_in(1).leave_wanted(idle=True))
     assert request.leaving and request.position.fenced_id == 1
 
 
-def test_a_request_that_came_too_late_is_said_again() -> None:
+def test_a_leave_request_that_crosses_a_new_quorum_is_repeated() -> None:
     core = core_in(1)
     core.revoke(1, now=True, reason="b wants to leave")
     core.leave_wanted(idle=True)
@@ -48,7 +48,7 @@ def test_a_request_that_came_too_late_is_said_again() -> None:
     assert not core.in_force()
 
 
-def test_who_does_not_step_is_not_kept_for_ever() -> None:
+def test_an_idle_leaver_is_not_kept_in_quorums_forever() -> None:
     core = core_in(1)
     core.leave_wanted(idle=True)
     core.form(quorum(2, ME, OTHER), 0)
@@ -56,7 +56,7 @@ def test_who_does_not_step_is_not_kept_for_ever() -> None:
     assert core.ended is not None
 
 
-def test_between_steps_it_waits_for_the_boundary() -> None:
+def test_a_training_group_leaves_only_at_the_step_boundary() -> None:
     core = core_in(1)
     assert requests(core.leave_wanted(idle=False)) == []
     assert core.in_force()
@@ -75,7 +75,9 @@ def test_a_signal_that_crosses_a_quorum_of_one_is_not_forgotten() -> None:
 
 @pytest.mark.parametrize("members", ["a", "ab", "aB"])
 @pytest.mark.parametrize("signal_at", range(3))
-def test_too_small_a_quorum_keeps_nobody_whenever_the_signal_comes(members: str, signal_at: int) -> None:
+def test_a_group_can_leave_an_undersized_quorum_whenever_the_signal_arrives(
+    members: str, signal_at: int
+) -> None:
     group = Driver("abc", min_replica_size=3)
     events = [group.stop, lambda: group.adopt(99, members)]
     events.insert(signal_at, lambda: group.leave_wanted(idle=False))

@@ -1,4 +1,4 @@
-"""How a group gets a quorum, gives it up, and ends (rules M4, M5)."""
+"""How a group adopts a quorum, fences it, and ends (rules M4, M5)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torchft_plus.manager.core.control_blocks import from_head
 from torchft_plus.pb import peer_pb2 as pb
 
 
-def test_a_new_stream_is_told_the_whole_state_and_a_request_that_stands() -> None:
+def test_a_new_stream_gets_the_full_state_and_any_open_request() -> None:
     a, position = Driver(""), Position(0, BASE, None, True, None, Progress())
     assert a.core.greet() == [Hello(position, "here:1", 1, None)]
     assert (a.core.replica_rank, a.core.ended, a.core.deadline_ms()) == (-1, None, None)
@@ -59,7 +59,7 @@ def test_a_repeated_revocation_repeats_the_request_and_an_older_one_stops_nothin
     assert "abort" not in a.revoke(8, True, "") and a.core.in_force()
 
 
-def test_a_gentle_revocation_waits_for_the_boundary() -> None:
+def test_a_non_urgent_revocation_waits_for_the_boundary() -> None:
     a = Driver()
     assert a.stop(now=False) == ["log revoked", "pin"]
     did = a.step()
@@ -68,7 +68,7 @@ def test_a_gentle_revocation_waits_for_the_boundary() -> None:
     assert a.step() == ["commit", "log commit"]
 
 
-def test_a_quorum_of_too_few_builds_nothing_and_is_given_up_at_once() -> None:
+def test_an_undersized_quorum_builds_no_mesh_and_is_fenced_immediately_on_revocation() -> None:
     a = Driver("", min_replica_size=2)
     assert a.adopt(7, "a") == ["log quorum"] and a.core.deadline_ms() is None
     assert a.stop(now=False) == ["log revoked", *FENCE]
@@ -77,7 +77,7 @@ def test_a_quorum_of_too_few_builds_nothing_and_is_given_up_at_once() -> None:
 
 
 @pytest.mark.parametrize("newer", [False, True])
-def test_news_of_a_quorum_that_is_not_in_force_changes_nothing(newer: bool) -> None:
+def test_events_of_a_quorum_that_is_not_in_force_are_ignored(newer: bool) -> None:
     a = Driver()
     old = a.at
     a.adopt(8) if newer else a.stop()
@@ -124,7 +124,7 @@ def test_a_death_after_the_fence_is_reported_once() -> None:
 
 
 @pytest.mark.parametrize(("members", "ends"), [("ab", False), ("ba", True), ("Ba", False), ("Ab", True)])
-def test_of_two_layouts_that_of_a_holder_stays_and_else_the_first(members: str, ends: bool) -> None:
+def test_on_a_layout_mismatch_the_holder_stays_or_else_the_first_member(members: str, ends: bool) -> None:
     a = Driver("")
     a.adopt(7, members)
     did = a.connect(b="other")
@@ -182,7 +182,7 @@ def test_the_base_refuses_the_step_in_flight(base: Head) -> None:
         ("ba", "bA", LATER, False),
     ],
 )
-def test_after_a_total_loss_a_joiner_goes_on_only_with_a_donor_at_its_head(
+def test_after_a_total_loss_a_joiner_continues_only_with_a_donor_at_its_head(
     before: str, after: str, base: Head, ends: bool
 ) -> None:
     did = Driver(before).adopt(8, after, base, reload=True)

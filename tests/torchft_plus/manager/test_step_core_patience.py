@@ -1,4 +1,4 @@
-"""How long a group may be busy, stall, or linger when asked to leave (rules M9, M10)."""
+"""How long a group may be busy, stall, or delay leaving (rules M9, M10)."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_a_joiner_waits_for_a_busy_group_for_half_of_its_deadline() -> None:
     assert a.heartbeat(Progress(), 5_999) == [] and "log away" in a.heartbeat(Progress(), 6_000)
 
 
-def test_a_tree_is_asked_once_who_has_posted_and_only_when_it_stands() -> None:
+def test_a_tree_is_asked_who_has_posted_only_once_and_only_when_connected() -> None:
     a = Driver("", tree=CHAIN)
     a.adopt(7)
     assert a.busy() == ["log busy"]
@@ -62,7 +62,7 @@ def test_a_tree_is_asked_once_who_has_posted_and_only_when_it_stands() -> None:
     assert Driver(tree=CHAIN).post() == ["block"]
 
 
-def test_peers_hear_when_a_script_begins_to_wait_but_not_when_it_ends() -> None:
+def test_peers_are_notified_when_a_script_starts_waiting_but_not_when_it_stops() -> None:
     a = Driver()
     assert (a.wait(), a.wait(over=True)) == (["waiting"], [])
 
@@ -121,7 +121,7 @@ def leaves_at_ms(a: Driver) -> int | None:
         ("ab", lambda a: a.adopt(8, "a"), 400),
     ],
 )
-def test_a_leaver_that_only_waits_goes_and_a_donor_later(
+def test_a_waiting_leaver_exits_after_a_delay_that_is_longer_for_a_donor(
     members: str, event: Event, at_ms: int | None
 ) -> None:
     a = Driver(members, min_replica_size=2)
@@ -130,7 +130,7 @@ def test_a_leaver_that_only_waits_goes_and_a_donor_later(
     assert leaves_at_ms(a) == at_ms
 
 
-def test_neither_a_pause_nor_a_second_signal_uses_up_a_leavers_patience() -> None:
+def test_neither_a_pause_nor_a_second_signal_shortens_a_leavers_delay() -> None:
     a = Driver("")
     a.leave_wanted(idle=False)
     assert a.tick(0) == a.tick(2_000) == []
@@ -153,7 +153,7 @@ def test_a_leaver_ends_a_new_quorum_unless_joiners_need_it(members: str, leaves:
 
 
 @pytest.mark.parametrize(("members", "leaves"), [("ab", True), ("a", True), ("aB", False)])
-def test_a_leaver_goes_within_a_window_unless_it_is_a_donor(members: str, leaves: bool) -> None:
+def test_a_leaver_exits_within_a_window_unless_it_is_a_donor(members: str, leaves: bool) -> None:
     a = Driver(members, windowed=True)
     assert not a.poll(to_leave=True, ready=True).of["poll"].due
     a.leave_wanted(idle=False)
@@ -168,7 +168,7 @@ def test_a_poll_is_answered_once_when_all_ranks_are_at_the_same_count() -> None:
     assert a.poll(0, count=2) == ["poll"] and a.poll(0, count=2) == []
 
 
-def test_a_stopwatch_adds_up_while_its_condition_holds_at_one_place() -> None:
+def test_a_stopwatch_accumulates_while_its_condition_holds_at_the_same_place() -> None:
     watch = Stopwatch()
     looks = [("x", True), ("x", True), ("x", False), ("x", True), ("x", True), ("y", True)]
     assert [watch.look(*look, 10 * at, 99) for at, look in enumerate(looks)] == [0, 10, 0, 10, 20, 0]

@@ -75,7 +75,7 @@ def test_without_top_ups_the_step_is_short() -> None:
     assert (commit.micro_batches, commit.shards) == (2, [0, 1])
 
 
-def test_of_two_groups_with_one_shard_the_later_takes_all_back() -> None:
+def test_if_two_groups_computed_one_shard_the_later_one_abstains() -> None:
     first, later = (
         group("ab").reduce(has(1, 2, 3), shards=[0, 1, 2]),
         group("ba").reduce(has(0, 0, 1, 2, 3), shards=[2]),
@@ -120,7 +120,7 @@ def test_the_majority_computes_the_shards_of_an_outvoted_group() -> None:
     assert effects.of["log audit"] == {"step": 4, "groups": 3, "distrusted": ["b"]}
 
 
-def test_without_a_majority_nobody_is_named_and_no_gradient_is_used() -> None:
+def test_without_a_majority_no_group_is_blamed_and_no_gradient_is_used() -> None:
     a, ours = group(), {"shards": [0, 1], "fingerprint": {"digest": 5}}
     effects = a.reduce(has(1, 2, 3, digests=(6,)), **ours)
     assert effects.of["retry"].abstains and "no majority among a, b" in effects.of["log warning"]["text"]
@@ -148,7 +148,7 @@ def test_the_tolerance_is_a_share_of_the_smaller_norm(
     assert judge(work, tolerance) == (3, [0] * wrong)
 
 
-def test_nobody_is_outvoted_who_agrees_with_one_that_all_agree_with() -> None:
+def test_no_group_is_outvoted_if_all_are_within_tolerance_of_one_group() -> None:
     found = [{"digest": rank, "norm": 1, "sketch": [value]} for rank, value in enumerate((0.6, 0, -0.6))]
     work = [pb.ShardWork(replica_rank=rank, fingerprints=[one]) for rank, one in enumerate(found)]
     assert judge(work, 1.0) == (3, [])

@@ -69,8 +69,8 @@ def sent(effects: list[Effect], body: str) -> list[pb.PeerFrame]:
 
 
 @pytest.mark.parametrize("weight", [1.0, 0.0])
-def test_a_script_anywhere_that_was_shown_other_results_makes_the_step_a_skip_for_all(weight: float) -> None:
-    """Also a joiner's: it records what it copied."""
+def test_all_groups_skip_a_step_if_any_script_read_a_replaced_result(weight: float) -> None:
+    """This includes a joiner's script, because the joiner records what it copied."""
     core = core_of()
     posted(core)
     block(core, 1, replaced=True, weight=weight)
@@ -83,14 +83,14 @@ def test_a_script_anywhere_that_was_shown_other_results_makes_the_step_a_skip_fo
     assert "had already read was redone" in str(skip["reason"])
 
 
-def test_a_group_says_so_if_one_of_its_ranks_does() -> None:
+def test_a_group_reports_a_replaced_result_if_any_of_its_ranks_does() -> None:
     core = core_of(ranks=2)
     posted(core, 0)
     (frame,) = sent(posted(core, 1, replaced=True), "block")
     assert frame.block.replaced and frame.block.weight == 1
 
 
-def test_an_ordinary_skip_is_not_told_as_replaced() -> None:
+def test_an_ordinary_skip_is_not_marked_as_replaced() -> None:
     core = core_of()
     posted(core, finite=False, weight=0.0)
     for peer in (1, 2):
@@ -113,7 +113,7 @@ def test_reposts_count_as_retries() -> None:
 
 
 @pytest.mark.parametrize("abstains", [False, True])
-def test_a_stale_round_keeps_what_was_shown_unless_somebody_abstains(abstains: bool) -> None:
+def test_a_stale_round_keeps_shown_results_unless_a_group_abstains(abstains: bool) -> None:
     core = core_of()
     posted(core, stale=True)
     block(core, 1, abstains=abstains, stale=abstains, weight=0.0 if abstains else 1.0)
@@ -121,7 +121,7 @@ def test_a_stale_round_keeps_what_was_shown_unless_somebody_abstains(abstains: b
     assert command.retry.keep_recorded is not abstains and not command.retry.abstains
 
 
-def test_an_abstention_of_the_own_group_is_said_to_the_others() -> None:
+def test_a_groups_abstention_is_sent_to_its_peers() -> None:
     core = core_of()
     (frame,) = sent(posted(core, abstains=True, stale=True), "block")
     assert frame.block.abstains and frame.block.stale and frame.block.weight == 0
@@ -130,7 +130,7 @@ def test_an_abstention_of_the_own_group_is_said_to_the_others() -> None:
     assert command.retry.abstains and not command.retry.keep_recorded
 
 
-# --- who comes while a script is held up ------------------------------------------------------------------------------
+# --- joins while a script is blocked ----------------------------------------------------------------------------------
 
 
 def pins(effects: list[Effect]) -> list[tuple[int, int, bool, int]]:
@@ -138,7 +138,7 @@ def pins(effects: list[Effect]) -> list[tuple[int, int, bool, int]]:
     return [(pin.head.step, pin.head.quorum_id, pin.on, pin.readers) for pin in commands]
 
 
-def test_the_base_of_the_next_quorum_is_served_from_its_boundary_on() -> None:
+def test_the_base_of_the_next_quorum_is_pinned_from_its_boundary() -> None:
     core = core_of()
     assert pins(core.revoke(7, now=False, reason="replica_3 wants to join")) == [(1, 7, True, 0)]
     assert pins(core.revoke(7, now=False, reason="replica_4 wants to join")) == []
@@ -146,7 +146,7 @@ def test_the_base_of_the_next_quorum_is_served_from_its_boundary_on() -> None:
     assert pins(changed) == [(1, 7, False, 0)], "nobody joins, at another base"
 
 
-def test_nobody_is_expected_by_who_has_to_stop_at_once() -> None:
+def test_an_immediate_revocation_pins_no_version() -> None:
     assert pins(core_of().revoke(7, now=True, reason="replica_1 is lost")) == []
 
 
@@ -168,7 +168,7 @@ def named(core: StepCore, now_ms: int) -> object:
     return faults[0]["peer"] if faults else "no fault"
 
 
-def test_who_holds_up_a_script_that_waits_is_named_by_the_deadline_of_a_step() -> None:
+def test_a_peer_that_blocks_a_waiting_script_is_named_at_the_step_deadline() -> None:
     core = core_of()
     assert core.deadline_ms() is None
     (frame,) = sent(waits(core, 3, now_ms=100), "waiting")
@@ -179,7 +179,7 @@ def test_who_holds_up_a_script_that_waits_is_named_by_the_deadline_of_a_step() -
     assert named(core, 1_100) == "c"
 
 
-def test_who_waits_for_an_earlier_result_or_on_another_communicator_may_be_the_one() -> None:
+def test_a_peer_waiting_for_an_earlier_result_or_on_another_communicator_can_be_blamed() -> None:
     core = core_of(ranks=2)
     waits(core, 3, rank=1)
     peer_waits(core, 1, 2, group_rank=1)
@@ -188,7 +188,7 @@ def test_who_waits_for_an_earlier_result_or_on_another_communicator_may_be_the_o
     assert named(core, 1_000) == "b"
 
 
-def test_where_all_wait_for_the_same_nobody_is_blamed() -> None:
+def test_no_peer_is_blamed_if_all_wait_for_the_same_result() -> None:
     core = core_of()
     waits(core, 3)
     peer_waits(core, 1, 3)
@@ -196,7 +196,7 @@ def test_where_all_wait_for_the_same_nobody_is_blamed() -> None:
     assert named(core, 1_000) is None
 
 
-def test_a_wait_that_ends_has_no_deadline_and_one_that_is_told_again_no_new_one() -> None:
+def test_a_finished_wait_clears_the_deadline_and_a_repeated_one_does_not_extend_it() -> None:
     core = core_of()
     waits(core, 3, now_ms=100)
     assert not waits(core, 3, now_ms=900) and core.deadline_ms() == 1_100
@@ -207,12 +207,12 @@ def test_a_wait_that_ends_has_no_deadline_and_one_that_is_told_again_no_new_one(
     assert named(core, 5_000) == "no fault"
 
 
-def test_a_script_that_waits_does_not_stand_still() -> None:
-    """Profile shown, seed 2: an in-sync group whose communicator had broken was left out as overdue, and never let in again."""
+def test_a_waiting_script_is_not_reported_as_stalled() -> None:
+    """Profile shown, seed 2: an in-sync group whose communicator had broken was evicted as overdue, and never readmitted."""
     core, computing = core_of(), Progress(3, "compute", 10)
     assert core.progress_from(computing) == computing
     core.revoke(7, now=True, reason="b is lost")
-    waits(core, 0)  # also under no quorum
+    waits(core, 0)  # also without a quorum
     waiting = core.progress_from(computing)
     assert waiting.phase in WAITING_PHASES and waiting.counter > computing.counter
     waits(core, 0, over=True)
@@ -220,10 +220,10 @@ def test_a_script_that_waits_does_not_stand_still() -> None:
     assert moved.phase == "compute" and moved.counter > waiting.counter, "it moves again"
 
 
-# --- by how much contributions are divided -----------------------------------------------------------------------------
+# --- the scale of contributions ----------------------------------------------------------------------------------------
 
 
-def test_all_begin_with_the_largest_weight_that_somebody_names() -> None:
+def test_the_initial_scale_follows_the_largest_weight_in_the_hellos() -> None:
     core = StepCore(GroupInfo(Process("a", "1"), "job", "here:1", 1), Timeouts(1_000, 60_000), START)
     core.start()
     core.form(Quorum(7, tuple(Member(Process(n, "1"), "there:1", True) for n in NAMES), START), 0)
@@ -232,7 +232,7 @@ def test_all_begin_with_the_largest_weight_that_somebody_names() -> None:
     assert command.configure.scale_exponent == 12
 
 
-def test_a_weight_above_repeats_the_round_with_room_for_it_and_then_no_more() -> None:
+def test_a_weight_above_the_scale_repeats_the_round_once_with_a_larger_scale() -> None:
     core = core_of()
     posted(core)
     block(core, 1, weight=1000.0)
@@ -245,7 +245,7 @@ def test_a_weight_above_repeats_the_round_with_room_for_it_and_then_no_more() ->
     assert told(yes(core, 2, 1), "commit")
 
 
-def test_weights_far_below_are_followed_too() -> None:
+def test_weights_far_below_the_scale_lower_it() -> None:
     core = core_of(b=1e9)
     posted(core)
     block(core, 1)

@@ -33,7 +33,7 @@ def check(a: Driver, theirs: dict[str, object], *ours: list[int]) -> Effects:
     return [a.post(rank, state={"digests": one}, state_names=["w", "m"]) for rank, one in enumerate(ours)][-1]
 
 
-def test_a_right_replay_contributes_to_its_first_step_without_a_second_reduction() -> None:
+def test_a_correct_replay_contributes_to_its_first_step_without_a_second_reduction() -> None:
     a = replayed()
     assert a.reduce() == ["check"] and not a.core.position().in_sync
     assert check(a, state(GOOD), GOOD) == ["block", "log in_sync", "vote"] and a.core.position().in_sync

@@ -71,7 +71,7 @@ def test_a_block_has_the_reader_states_of_all_ranks_in_rank_order() -> None:
     assert list(a.post(0, reader_states=states[:1]).of["block"].reader_states) == states
 
 
-def test_positions_move_for_contributors_and_for_dropped_batches() -> None:
+def test_positions_advance_for_contributors_and_for_dropped_batches() -> None:
     did = Driver("abc").step(IDLE | {"positions": {"b": 1}}, NAN | {"positions": {"c": 1}}, weight=0)
     assert did.of["commit"].positions == {"c": 1} and not did.of["commit"].contributed
     assert Driver().step(IDLE, **IDLE).of["log skip"]["reason"] == "no group contributed"
@@ -91,7 +91,7 @@ def test_the_digest_of_a_head_counts_at_step_0_only() -> None:
 
 
 @pytest.mark.parametrize("trouble", [{"stale": True}, NAN, {"abstains": True, "weight": 0}])
-def test_the_trouble_of_one_rank_repeats_the_round(trouble: dict[str, Any]) -> None:
+def test_a_problem_on_one_rank_repeats_the_round(trouble: dict[str, Any]) -> None:
     a = Driver(ranks=2)
     a.post(0)
     assert a.post(1, **trouble).of["block"].stale
@@ -100,7 +100,7 @@ def test_the_trouble_of_one_rank_repeats_the_round(trouble: dict[str, Any]) -> N
     assert not a.post(1).of["block"].inspects
 
 
-def test_the_deadline_of_each_phase_names_who_is_missing_in_it() -> None:
+def test_the_deadline_of_each_phase_names_the_missing_peer() -> None:
     a = Driver("abc")
     a.now_ms = 10
     a.post()
@@ -115,7 +115,7 @@ def test_the_deadline_of_each_phase_names_who_is_missing_in_it() -> None:
     assert a.core.deadline_ms() == TIMEOUTS.vote_ms and a.tick(TIMEOUTS.vote_ms).of["Fault"].peer == "b"
 
 
-def test_a_peer_that_holds_up_one_of_two_scripts_is_late() -> None:
+def test_a_peer_that_blocks_one_of_two_scripts_is_blamed() -> None:
     a = Driver(ranks=2)
     a.wait(0)
     a.wait(1)
@@ -123,7 +123,7 @@ def test_a_peer_that_holds_up_one_of_two_scripts_is_late() -> None:
     assert a.tick(TIMEOUTS.timeout_ms).of["Fault"].peer == "b"
 
 
-def test_the_tally_of_the_root_says_that_all_others_have_posted() -> None:
+def test_the_roots_tally_shows_that_all_others_have_posted() -> None:
     a = Driver("bac", tree=CHAIN)
     a.post()
     total, *others = (tally.tally_of(pb.ControlBlock(**a.at), rank) for rank in range(3))
@@ -133,7 +133,7 @@ def test_the_tally_of_the_root_says_that_all_others_have_posted() -> None:
     assert a.tick(TIMEOUTS.timeout_ms).of["Fault"].peer is None
 
 
-def test_what_an_outage_held_back_is_not_done_after_a_fence() -> None:
+def test_a_vote_withheld_during_an_outage_is_not_sent_after_a_fence() -> None:
     a = Driver()
     a.core.last_heard_ms, a.now_ms = 0, 10**6
     a.reduce()
@@ -149,7 +149,7 @@ def test_the_outage_begins_after_its_limit() -> None:
         assert a.reduce() == effects
 
 
-def test_a_fence_without_a_yes_is_a_no_and_a_broken_connection_is_not() -> None:
+def test_a_fence_without_a_vote_counts_as_no_but_a_broken_connection_does_not() -> None:
     fenced, broken = Driver(), Driver()
     fenced.reduce()
     broken.reduce()
@@ -157,7 +157,7 @@ def test_a_fence_without_a_yes_is_a_no_and_a_broken_connection_is_not() -> None:
     assert broken.peer_lost(7, 1, "reset") == FAULT and broken.core.voted == Vote(4, 7)
 
 
-def test_peers_that_go_after_their_yes_end_the_quorum_after_the_commit() -> None:
+def test_peers_lost_after_voting_end_the_quorum_only_after_the_commit() -> None:
     a = Driver("abcd")
     a.reduce()
     assert a.yes(1) == a.yes(2) == a.hear(2, fenced={}) == a.peer_lost(7, 1, "reset") == []
@@ -177,7 +177,7 @@ def test_a_group_whose_gradients_alone_are_not_finite_ends() -> None:
     assert "fatal" in Driver(max_nonfinite_steps=1).step(**NAN)
 
 
-def test_a_run_in_which_nobody_has_finite_gradients_ends() -> None:
+def test_a_run_ends_if_no_group_has_finite_gradients() -> None:
     a, given_up = Driver("abc", max_nonfinite_steps=2), NAN | {"nonfinite_too_often": True}
     assert "fatal" not in a.step(given_up, IDLE, **NAN) + a.step(given_up) + a.step(IDLE, IDLE, **IDLE)
     assert "fatal" not in a.step(given_up, IDLE, **NAN)
@@ -187,7 +187,7 @@ def test_a_run_in_which_nobody_has_finite_gradients_ends() -> None:
 
 
 def inspected(a: Driver, own: int, *others: int, **all_say: Any) -> Any:
-    """Two rounds in which the groups hold these values."""
+    """Run two rounds in which the groups hold these values."""
     retry = a.reduce(*({"evidence": [{"options": one}]} for one in others), evidence={"options": own}).of[
         "retry"
     ]
@@ -200,7 +200,7 @@ def inspected(a: Driver, own: int, *others: int, **all_say: Any) -> Any:
 
 
 @pytest.mark.parametrize(("values", "condemned"), [((2, 1, 1), "a"), ((1, 2, 1), "b")])
-def test_the_minority_is_not_in_sync_and_the_fence_says_so(values: tuple[int, ...], condemned: str) -> None:
+def test_the_minority_is_out_of_sync_and_named_in_the_fence(values: tuple[int, ...], condemned: str) -> None:
     a = Driver("abc")
     did = inspected(a, *values)
     assert did == ["log divergence", *FENCE] and did.of["fenced"].condemned == [condemned]
@@ -208,13 +208,13 @@ def test_the_minority_is_not_in_sync_and_the_fence_says_so(values: tuple[int, ..
     assert a.stop().of["fenced"] == pb.PeerFenced(quorum_id=8)
 
 
-def test_a_joiner_is_not_compared_and_begins_anew_after_a_verdict() -> None:
+def test_a_joiner_is_not_compared_and_restarts_its_fetch_after_a_verdict() -> None:
     a = Driver("bcdA")
     assert inspected(a, 2, 2, 1, 1).of["fenced"].condemned == ["b"]
     assert "join" in a.adopt(8, "cdAB")
 
 
-def test_without_a_majority_all_end_or_all_go_on() -> None:
+def test_without_a_majority_all_groups_end_or_all_continue() -> None:
     did = inspected(Driver(), 1, 2)
     assert did.of["fatal"] == pb.FatalCommand(
         reason=did.of["fenced"].ends, status=exit_status.REPLICAS_DIFFER

@@ -22,7 +22,7 @@ BASE = Head(3, 5)
 
 
 def core_in_quorum(in_sync: bool = True, windowed: bool = True, ranks: int = 1) -> StepCore:
-    """In quorum 7, with base step 3, beside "b", which is in sync."""
+    """Return a core in quorum 7 with base step 3, together with the in-sync member "b"."""
     core = StepCore(
         GroupInfo(ME, "job", "here:1", ranks, windowed=windowed),
         Timeouts(60_000, 60_000),
@@ -57,31 +57,31 @@ def test_a_change_of_membership_does_not_wait_for_the_end_of_a_window() -> None:
     assert requests(core_in_quorum().revoke(7, False, "c wants to join")) == 1
 
 
-def test_but_not_in_a_sync() -> None:
+def test_a_change_of_membership_waits_for_a_sync_in_progress() -> None:
     core = core_in_quorum()
     core.rank_posted(0, pb.RankPosted(attempt=pb.Attempt(quorum_id=7, step=4), finite=True, weight=1.0), 0)
     assert requests(core.revoke(7, False, "c wants to join")) == 0
 
 
-def test_and_not_where_every_step_is_a_sync() -> None:
+def test_a_change_of_membership_waits_for_the_boundary_if_every_step_is_a_sync() -> None:
     assert requests(core_in_quorum(windowed=False).revoke(7, False, "c wants to join")) == 0
 
 
-def test_a_patient_joiner_stays_until_its_state_is_there() -> None:
+def test_a_patient_joiner_waits_until_its_state_has_arrived() -> None:
     core = core_in_quorum(in_sync=False)
     assert boundary(core, 1, fetched=False) == []
     assert boundary(core, 1, fetched=True) == [True] and core.in_sync
 
 
-def test_a_patient_joiner_takes_part_when_the_others_come_to_their_sync() -> None:
+def test_a_patient_joiner_takes_part_when_the_others_reach_their_sync() -> None:
     core = core_in_quorum(in_sync=False)
     assert boundary(core, 1, fetched=False) == []
     assert [command.boundary.replay for command in commands(peer_posts(core), "boundary")] == [False]
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_rank_that_needs_the_whole_state_holds_its_group(fails: bool) -> None:
-    """The others wait, too; a fetch that failed lets all go on."""
+def test_a_rank_that_needs_the_whole_state_blocks_its_group(fails: bool) -> None:
+    """The other ranks wait too. A failed fetch releases all of them."""
     core = core_in_quorum(in_sync=False, windowed=False, ranks=2)
 
     def at(rank: int, fetched: bool, whole: bool) -> list[bool]:
@@ -99,7 +99,7 @@ def test_a_rank_that_needs_the_whole_state_holds_its_group(fails: bool) -> None:
 
 
 def test_a_report_that_crosses_the_answer_is_not_taken_for_the_next_boundary() -> None:
-    """Found by the simulator: such a group was in sync for its leader, and behind for itself, for ever."""
+    """Found by the simulator: the leader considered the group in sync while its ranks stayed behind forever."""
     core = core_in_quorum(in_sync=False)
     boundary(core, 1, fetched=False)
     peer_posts(core)
@@ -122,7 +122,7 @@ def test_a_window_ends_for_all_ranks_when_one_wants_it() -> None:
     assert [w.poll.due for w in commands(core.rank_poll(1, pb.RankPoll(count=1), 0), "poll")] == [True]
 
 
-def test_a_minimum_quorum_waits_for_its_grace_before_it_ends_the_windows_of_others() -> None:
+def test_a_minimum_quorum_waits_for_the_grace_before_ending_the_windows_of_others() -> None:
     core = core_in_quorum()
 
     def due(now_ms: int) -> bool:
@@ -132,20 +132,20 @@ def test_a_minimum_quorum_waits_for_its_grace_before_it_ends_the_windows_of_othe
     peer_posts(core, rank=0, now_ms=10)
     assert not due(1_000)
     peer_posts(core, rank=2, now_ms=1_010)
-    peer_posts(core, rank=2, now_ms=1_050)  # the same one once more
+    peer_posts(core, rank=2, now_ms=1_050)  # the same peer again
     assert not due(1_109)
     assert due(1_110)
 
 
 class SilentAgent:
-    """Takes reports; its group's other ranks say nothing."""
+    """Accepts reports. The other ranks of its group never respond."""
 
     alive, lost = True, ""
 
     def report(self, frame: pb.RankFrame) -> None: ...
 
 
-def test_a_rank_does_not_wait_for_ever_for_the_others_between_two_inner_steps() -> None:
+def test_a_poll_between_inner_steps_times_out() -> None:
     nobody = cast(Any, None)
     recorded = RecordedOperations()
     loop = StepLoop(

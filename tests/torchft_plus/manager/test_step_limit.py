@@ -35,17 +35,17 @@ def test_a_short_timeout_is_the_limit_and_rare_heartbeats_raise_the_floor() -> N
     assert Run().steps(10, 10, 10, timeouts=Timeouts(heartbeat_override_ms=30_000)) == 30_000
 
 
-def test_a_wait_for_a_hung_group_does_not_raise_it() -> None:
+def test_a_wait_for_a_hung_group_does_not_raise_the_limit() -> None:
     assert Run().steps(350, 350, 350, 60_000, 350) == 10_000
 
 
-def test_it_follows_recent_steps() -> None:
+def test_the_limit_follows_recent_steps() -> None:
     run = Run()
     assert run.steps(*[8_000] * 50) == 40_000
     assert run.steps(*[3_000] * 10) == 15_000
 
 
-def test_a_pause_raises_it_for_good() -> None:
+def test_a_pause_raises_the_limit_permanently() -> None:
     run = Run()
     run.steps(350, 350, 350)
     run.limit.paused(12_000)

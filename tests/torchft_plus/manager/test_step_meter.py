@@ -1,4 +1,4 @@
-"""A rank's own time in a step leaves out busy blocks and the script's waits for ``allreduce`` results."""
+"""A rank's own time in a step excludes busy blocks and the script's waits for ``allreduce`` results."""
 
 from __future__ import annotations
 

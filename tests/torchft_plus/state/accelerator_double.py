@@ -15,10 +15,9 @@ LATE_S = 0.002
 
 
 class Accelerator:
-    """Which memory is the accelerator's, and the calls on its streams.
+    """Tracks which memory belongs to the simulated accelerator, and the calls on its streams.
 
-    Args:
-        patch: the test's monkeypatch.
+    ``patch`` is the test's monkeypatch.
     """
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
@@ -35,13 +34,13 @@ class Accelerator:
         patch.setattr("torchft_plus.state.model.staging.CopyStream", self._stream)
 
     def take(self, tensors: Iterable[torch.Tensor]) -> None:
-        """The memory of ``tensors`` is the accelerator's from now on."""
+        """Treat the memory of ``tensors`` as accelerator memory from now on."""
         for tensor in tensors:
             start = tensor.data_ptr()
             self._spans.append((start, start + tensor.numel() * tensor.element_size()))
 
     def has(self, tensor: torch.Tensor) -> bool:
-        """True if its memory is the accelerator's."""
+        """Return whether the tensor is in accelerator memory."""
         return any(start <= tensor.data_ptr() < end for start, end in self._spans)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""A donor that gets no core for half a second looks slow, so only tests that ask for it replace slow donors."""
+"""A donor that is not scheduled for half a second looks slow, so only tests that ask for it replace slow donors."""
 
 from __future__ import annotations
 

@@ -20,13 +20,13 @@ from lighthouse.common.security import Security
 from torchft_plus.state import StateRegistry, StateServer
 from torchft_plus.state.transport.pieces import piece_transport
 
-TENSOR_BYTES = 3 << 20  # no multiple of a piece
+TENSOR_BYTES = 3 << 20  # not a multiple of the piece size
 
 Transform = Callable[[bytes, int], bytes]
 
 
 def big_registry(size_mb: int, filled: bool) -> tuple[StateRegistry, dict[str, torch.Tensor]]:
-    """Tensors of altogether ``size_mb`` MB, random or zero."""
+    """Return a registry with ``size_mb`` MB of random or zero tensors, and the tensors."""
     generator = torch.Generator().manual_seed(5)
     tensors: dict[str, torch.Tensor] = {}
     for index in range(size_mb // 3):
@@ -74,10 +74,9 @@ def _donate(size_mb: int, head: Head, transport: str, addresses: Queue[tuple[int
 
 
 class Proxy:
-    """Forwards connections to ``target``; ``transform`` gets what the target sends and where in the
-    connection it is.
+    """Forwards connections to ``target``, and passes each response chunk and its offset through ``transform``.
 
-    It may block to delay, change bytes, or raise ``ConnectionError`` to break the connection off.
+    ``transform`` may block to add a delay, change the bytes, or raise ``ConnectionError`` to break the connection.
     """
 
     def __init__(self, target: str, transform: Transform) -> None:

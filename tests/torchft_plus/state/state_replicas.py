@@ -23,7 +23,7 @@ STALL_MS = 8_000
 
 
 def adamw(groups: list[dict[str, object]]) -> Optimizer:
-    """The optimizer where it does not matter which."""
+    """The default optimizer, for tests in which the choice does not matter."""
     return torch.optim.AdamW(groups, lr=0.1)
 
 
@@ -64,7 +64,7 @@ class Replica:
         self.clip()
 
     def take_gradients(self, other: Replica) -> None:
-        """What a reduction would leave in ``.grad`` of both."""
+        """Copy the gradients of ``other``, as a reduction would."""
         for own, theirs in zip(self.net.parameters(), other.net.parameters(), strict=True):
             own.grad = None if theirs.grad is None else theirs.grad.clone()
 
@@ -103,12 +103,12 @@ def make_replica(seed: int, make_optimizer: MakeOptimizer = adamw, bias: bool = 
 
 
 def head_at(step: int) -> Head:
-    """Some head of ``step``."""
+    """Return an arbitrary head at ``step``."""
     return Head(step, 77)
 
 
 def serve(server: StateServer, head: Head, readers: int = 1) -> None:
-    """A donor's training thread at the boundary of ``head``, with a reader expected."""
+    """Act as a donor's training thread at the boundary of ``head``, with readers expected."""
     server.pin(head, readers)
     server.publish(head)
 
@@ -125,7 +125,7 @@ def apply(registry: StateRegistry, report: FetchReport) -> None:
 
 
 def bytes_of_piece(piece: Piece) -> bytes:
-    """What a reader of ``piece`` gets."""
+    """Return the bytes that a reader of ``piece`` gets."""
     return b"".join(bytes(view) for view in SendStaging().begin(piece.spans, piece.written).wait())
 
 
@@ -138,7 +138,7 @@ def until(condition: Callable[[], object]) -> None:
 
 
 class InBackground:
-    """Runs a call on a thread; ``result`` waits for it and gives what it returned or raised."""
+    """Runs a call on a thread; ``result`` waits for it and returns its value or raises its exception."""
 
     def __init__(self, call: Callable[[], object]) -> None:
         self._call = call

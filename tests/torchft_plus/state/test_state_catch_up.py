@@ -1,4 +1,4 @@
-"""Catch-up: a joiner that records and replays holds the same bits as a replica that was never away."""
+"""Catch-up: a joiner that records and replays ends bit-identical to an uninterrupted replica."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _donor_and_joiner(request: pytest.FixtureRequest) -> Iterator[tuple[Replica,
 def _step_together(
     donor: Replica, server: StateServer, joiner: Replica, catch_up: CatchUp, step: int
 ) -> None:
-    """A committed step: an in-sync donor, a joiner that is behind."""
+    """Commit one step on an in-sync donor and on a joiner that is behind."""
     donor.backward(step)
     joiner.take_gradients(donor)
     server.before_update()
@@ -70,7 +70,9 @@ def _step_together(
 
 
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler.step.*", "ignore:.*epoch parameter.*")
-def test_bit_identical_for_every_optimizer(donor_and_joiner: tuple[Replica, StateServer, Replica]) -> None:
+def test_a_replay_is_bit_identical_for_every_optimizer(
+    donor_and_joiner: tuple[Replica, StateServer, Replica],
+) -> None:
     donor, server, joiner = donor_and_joiner
     catch_up = CatchUp(joiner.registry, 1 << 30)
     catch_up.begin(head_at(6))
@@ -119,9 +121,8 @@ def test_a_step_without_an_update_sets_the_buffers_if_it_has_averaged_them(avera
     assert catch_up.replay(report) and bool(buffer) is averaged
 
 
-def test_controls_fail_as_they_must() -> None:
-    """Without one gradient, or with the last options for all steps, the bits differ: the comparison can
-    fail."""
+def test_a_replay_with_a_missing_gradient_or_wrong_options_differs() -> None:
+    """Negative control: shows that the digest comparison in these tests can fail."""
     for spoil in ("gradient", "options"):
         donor, server, joiner, catch_up, report = _catching_up(5)
         steps = catch_up._steps
@@ -138,7 +139,7 @@ def test_controls_fail_as_they_must() -> None:
         server.close()
 
 
-def test_replay_in_parts_while_steps_are_recorded() -> None:
+def test_a_replay_can_run_in_parts_while_steps_are_recorded() -> None:
     donor, server, joiner, catch_up, report = _catching_up(4)
     assert not catch_up.replay(report, budget_ms=0)
     assert catch_up.recorded_steps == 2
@@ -150,7 +151,7 @@ def test_replay_in_parts_while_steps_are_recorded() -> None:
     server.close()
 
 
-def test_a_replay_without_time_to_spare_comes_to_an_end() -> None:
+def test_a_replay_without_spare_time_still_finishes() -> None:
     """At each boundary a step is recorded, and two are replayed however long they take."""
     donor, server, joiner, catch_up, report = _catching_up(8)
     for boundary in range(20):
@@ -164,7 +165,7 @@ def test_a_replay_without_time_to_spare_comes_to_an_end() -> None:
     server.close()
 
 
-def test_a_later_version_of_the_queue_will_do() -> None:
+def test_a_replay_can_start_from_a_later_recorded_version() -> None:
     donor, joiner = make_replica(1), make_replica(2)
     donor.train(1, 6)
     server = StateServer(donor.registry)
@@ -184,7 +185,7 @@ def test_a_later_version_of_the_queue_will_do() -> None:
     server.close()
 
 
-def test_skipped_steps_several_optimizers_and_no_warning_of_schedulers() -> None:
+def test_a_replay_handles_skipped_steps_and_several_optimizers_without_scheduler_warnings() -> None:
     def pair(seed: int) -> Replica:
         replica = make_replica(seed)
         second = optim.SGD([replica.net.sometimes], lr=0.01, momentum=0.5)
@@ -220,7 +221,7 @@ def test_skipped_steps_several_optimizers_and_no_warning_of_schedulers() -> None
     server.close()
 
 
-def test_overflow_names_the_number_to_raise_once() -> None:
+def test_an_overflow_reports_the_limit_to_raise_once() -> None:
     _, server, joiner, catch_up, report = _catching_up(2)
     catch_up.max_bytes = size_bytes = catch_up.size_bytes
     # One of the two steps leaves a parameter unused, which then has no gradient.
@@ -268,7 +269,7 @@ class CountsInOptions(optim.SGD):
                     parameter.data.add_(parameter.grad, alpha=-group["lr"] / group["calls"])
 
 
-def test_counters_among_the_options_go_on() -> None:
+def test_counters_among_the_optimizer_options_advance_in_a_replay() -> None:
     donor = make_replica(1, lambda groups: CountsInOptions(groups, lr=0.1))
     joiner = make_replica(2, lambda groups: CountsInOptions(groups, lr=0.1))
     donor.train(1, 6)
@@ -312,7 +313,7 @@ def test_a_gradient_is_saved_before_a_busy_gpu_writes_it_again() -> None:
 
 
 class Container(optim.Optimizer):
-    """As TorchTitan's: an optimizer with a list of others, and hooks of its own."""
+    """Like TorchTitan's container: an optimizer that wraps a list of others and has its own hooks."""
 
     def __init__(self, optimizers: list[optim.Optimizer]) -> None:
         self.optimizers = optimizers
@@ -324,7 +325,7 @@ class Container(optim.Optimizer):
 
 
 def _with_average(replica: Replica, container: Container | None) -> tuple[torch.nn.Module, list[object]]:
-    """An average of the weights, kept by hooks; and what the hooks saw."""
+    """Return a weight average that hooks maintain, and a list of what the hooks observed."""
     average = torch.optim.swa_utils.AveragedModel(
         replica.net, multi_avg_fn=torch.optim.swa_utils.get_ema_multi_avg_fn(0.9)
     )
@@ -348,7 +349,7 @@ def _with_average(replica: Replica, container: Container | None) -> tuple[torch.
 
 @pytest.mark.parametrize("contained", [False, True])
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler.step.*", "ignore:.*epoch parameter.*")
-def test_hooks_see_in_the_replay_what_they_would_have_seen(contained: bool) -> None:
+def test_hooks_observe_the_same_values_in_a_replay_as_in_training(contained: bool) -> None:
     donor, joiner = make_replica(1), make_replica(2)
     containers = [Container([one.optimizer]) if contained else None for one in (donor, joiner)]
     donor.train(1, 6)

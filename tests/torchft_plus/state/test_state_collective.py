@@ -15,7 +15,7 @@ from torchft_plus.state.joiner.collective import CheckedContainer, may_be_collec
 
 
 def _steps(rank: Rank) -> dict[str, tuple[bool, bool]]:
-    """By case: whether the step is in doubt, and whether it has communicated."""
+    """Return, for each case, whether the step is flagged as possibly collective and whether it communicated."""
     dist.init_process_group("gloo", store=rank.store("group"), rank=rank.rank, world_size=rank.size)
     mesh, found = init_device_mesh("cpu", (rank.size,)), {}
 
@@ -51,7 +51,7 @@ def _steps(rank: Rank) -> dict[str, tuple[bool, bool]]:
 
 
 @pytest.mark.e2e
-def test_exactly_the_steps_that_communicate_are_in_doubt() -> None:
+def test_exactly_the_steps_that_communicate_are_flagged_as_collective() -> None:
     for found in run_ranks(_steps, 2):
         collective = {name for name, (_, communicates) in found.items() if communicates}
         assert collective == {"Muon", "partial gradient", "hook", "replaced step", "subclass"}

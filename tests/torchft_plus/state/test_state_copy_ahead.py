@@ -28,7 +28,7 @@ def _one_tensor_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Copying:
-    """Stands for ``copy_on_host``: the helper's copies wait for a word each, those of other threads do not."""
+    """Replaces ``copy_on_host``. Each copy on the helper thread blocks until released; other threads do not block."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.by_training = 0
@@ -49,15 +49,15 @@ class Copying:
         copy_on_host(targets, sources)
 
     def wait_in_hand(self) -> None:
-        """Until the helper is about to copy a tensor."""
+        """Wait until the helper is about to copy a tensor."""
         assert self.in_hand.acquire(timeout=30)
 
     def go_on(self) -> None:
-        """Let it copy that one."""
+        """Release the pending copy."""
         self._words.release()
 
     def go_free(self) -> None:
-        """Let it copy that one and all others."""
+        """Release the pending copy and all later ones."""
         self._free.set()
         self._words.release()
 
@@ -72,7 +72,7 @@ class Donor:
         self.store = VersionStore(registry, linger_ms=60_000)
 
     def capture(self, step: int = 0, readers: int = 1) -> Version:
-        """As ``finish_step`` does, with readers that are expected."""
+        """Capture a version as ``finish_step`` does when readers are expected."""
         self.store.pin(head_at(step), readers)
         self.store.publish(head_at(step), update_follows=True)
         return self.store.acquire(head_at(step), 0, None)
@@ -92,13 +92,13 @@ def _content(version: Version, start: int = 0, end: int = COUNT * SIZE) -> bytes
 
 
 def _block(version: Version) -> StorageWeakRef:
-    """Tells whether the copies are still in memory."""
+    """Return a weak reference that shows whether the copies are still in memory."""
     block = version.memory._block
     assert block is not None
     return StorageWeakRef(block.untyped_storage())
 
 
-def test_all_is_copied_before_the_update_and_nothing_by_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_update_copies_nothing_if_the_helper_has_finished(monkeypatch: pytest.MonkeyPatch) -> None:
     copying, donor = Copying(monkeypatch), Donor()
     copying.go_free()
     version = donor.capture()
@@ -109,7 +109,7 @@ def test_all_is_copied_before_the_update_and_nothing_by_it(monkeypatch: pytest.M
     assert version.memory.is_intact(version.memory.read(0, SIZE, copy=False))
 
 
-def test_the_update_waits_for_the_tensor_in_hand_and_copies_the_rest_itself(
+def test_the_update_waits_for_the_copy_in_progress_and_copies_the_rest_itself(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     copying, donor = Copying(monkeypatch), Donor()
@@ -130,10 +130,10 @@ def test_the_update_waits_for_the_tensor_in_hand_and_copies_the_rest_itself(
     donor.wait_for_helpers()
 
 
-def test_without_a_word_that_an_update_follows_nothing_is_copied_ahead(
+def test_nothing_is_copied_ahead_unless_an_update_is_announced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A forward and a backward are long: readers may have it all by then."""
+    """Forward and backward take long, so readers may have finished before the update."""
     copying, donor = Copying(monkeypatch), Donor()
     donor.store.pin(head_at(0))
     donor.store.publish(head_at(0))
@@ -143,7 +143,7 @@ def test_without_a_word_that_an_update_follows_nothing_is_copied_ahead(
 
 
 def _verified_while_copying(copying: Copying, donor: Donor) -> Version:
-    """A version of which a reader has verified the first three tensors before their turn to be copied came."""
+    """Return a version whose first three tensors a reader verified before they were copied."""
     version = donor.capture()
     copying.wait_in_hand()
     donor.store.acquire(head_at(0), 0, "early")
@@ -154,7 +154,7 @@ def _verified_while_copying(copying: Copying, donor: Donor) -> Version:
     return version
 
 
-def test_what_was_verified_is_not_copied_but_for_a_reader_who_comes_later(
+def test_verified_tensors_are_copied_only_if_another_reader_arrives(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     copying, donor = Copying(monkeypatch), Donor()
@@ -167,7 +167,7 @@ def test_what_was_verified_is_not_copied_but_for_a_reader_who_comes_later(
     assert _content(version) == bytes(COUNT * SIZE)
 
 
-def test_what_was_verified_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verified_tensors_are_released(monkeypatch: pytest.MonkeyPatch) -> None:
     copying, donor = Copying(monkeypatch), Donor()
     version = _verified_while_copying(copying, donor)
     assert donor.update() == 3 * SIZE
@@ -204,7 +204,7 @@ def test_a_version_that_ends_while_it_is_copied_leaves_no_memory_and_no_thread(
     until(block.expired)
 
 
-def test_memory_of_a_version_that_all_have_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_memory_of_a_version_is_freed_once_all_readers_have_it(monkeypatch: pytest.MonkeyPatch) -> None:
     copying, donor = Copying(monkeypatch), Donor()
     copying.go_free()
     version = donor.capture()
@@ -220,7 +220,7 @@ def test_memory_of_a_version_that_all_have_is_freed(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("error", [MemoryError(), RuntimeError("no memory"), TypeError("a bug")])
-def test_what_fails_ahead_is_done_again_by_the_update(
+def test_a_failed_copy_ahead_is_redone_by_the_update(
     monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     copying, donor = Copying(monkeypatch), Donor()
@@ -234,7 +234,7 @@ def test_what_fails_ahead_is_done_again_by_the_update(
     assert _content(version) == bytes(COUNT * SIZE)
 
 
-def test_a_version_that_cannot_be_copied_at_all_is_void(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_version_that_cannot_be_copied_is_not_served(monkeypatch: pytest.MonkeyPatch) -> None:
     copying, donor = Copying(monkeypatch), Donor()
     copying.error = MemoryError()
     copying.go_free()
@@ -248,7 +248,7 @@ def test_a_version_that_cannot_be_copied_at_all_is_void(monkeypatch: pytest.Monk
     assert _content(version) == bytes([1]) * (COUNT * SIZE)
 
 
-def test_a_copy_that_hangs_costs_the_version_and_not_the_training(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_copy_drops_the_version_and_training_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     copying, donor = Copying(monkeypatch), Donor()
     monkeypatch.setattr("torchft_plus.state.donor.version_memory.IN_HAND_DEADLINE_S", 0.05)
     donor.capture()
@@ -261,7 +261,7 @@ def test_a_copy_that_hangs_costs_the_version_and_not_the_training(monkeypatch: p
     assert donor.store.served()[1] == (), "what came late changes nothing"
 
 
-def test_no_thread_to_be_had_is_no_reason_to_stop(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_update_copies_if_no_helper_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -275,7 +275,9 @@ def test_no_thread_to_be_had_is_no_reason_to_stop(monkeypatch: pytest.MonkeyPatc
     donor.store.close()
 
 
-def test_tensors_that_were_replaced_or_resized_since_do_not_matter(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tensors_replaced_or_resized_after_the_capture_do_not_affect_the_version(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     copying, donor = Copying(monkeypatch), Donor()
     version = donor.capture()
     copying.wait_in_hand()
@@ -286,8 +288,8 @@ def test_tensors_that_were_replaced_or_resized_since_do_not_matter(monkeypatch: 
     donor.wait_for_helpers()
 
 
-def test_the_training_thread_copies_what_lies_on_an_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There is none here: the first three tensors pass for its."""
+def test_accelerator_tensors_are_copied_by_the_training_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No accelerator is needed: the first three tensors are treated as accelerator tensors."""
     by_thread: list[str] = []
 
     def copy(memory: torch.Tensor) -> torch.Tensor:
@@ -310,7 +312,7 @@ def test_the_training_thread_copies_what_lies_on_an_accelerator(monkeypatch: pyt
     assert _content(version) == bytes(COUNT * SIZE)
 
 
-def test_the_server_ends_the_thread_that_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_the_server_ends_the_copy_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     copying = Copying(monkeypatch)
     before = set(threading.enumerate())
     registry = StateRegistry()
@@ -324,13 +326,13 @@ def test_the_server_ends_the_thread_that_copies(monkeypatch: pytest.MonkeyPatch)
     copying.go_free()
     closing.result()
     assert not server._helpers
-    until(lambda: set(threading.enumerate()) <= before)  # A helper signs off just before its thread ends.
+    until(lambda: set(threading.enumerate()) <= before)  # A helper deregisters just before its thread ends.
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.data())
-def test_publish_and_update_in_quick_succession(data: st.DataObject) -> None:
-    """No word holds anybody back here: the helper and the training thread meet where they meet."""
+def test_versions_stay_intact_under_rapid_publishes_and_updates(data: st.DataObject) -> None:
+    """The helper and the training thread are not synchronized here, so they interleave freely."""
     donor = Donor()
     kept: dict[int, Version] = {}
     for step in range(data.draw(st.integers(1, 8))):

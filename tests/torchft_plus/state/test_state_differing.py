@@ -1,4 +1,4 @@
-"""A fetch that skips the tensors which the joiner already has, and the check of what a script has loaded."""
+"""A fetch that skips the tensors which the joiner already has, and the verification of what a script has loaded."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_only_differing_and_unshared_tensors_are_fetched(changed: str, place: in
 
 
 @pytest.mark.parametrize("layers", [3, 40])
-def test_of_a_frozen_base_only_the_adapters_are_fetched(layers: int) -> None:
+def test_only_the_adapters_of_a_frozen_base_are_fetched(layers: int) -> None:
     """The base has buffers and transposed weights. With 40 layers, its biases and the adapters travel in batches."""
 
     def replica(trained: bool):

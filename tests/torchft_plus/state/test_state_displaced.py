@@ -23,7 +23,7 @@ def _donor() -> Iterator[tuple[Replica, StateServer]]:
 
 
 def begin(replica: Replica) -> None:
-    """A boundary, as the Manager sees it."""
+    """Pass a step boundary, as the Manager does."""
     movement = replica.registry.movement
     movement.boundary(applied=True)
     movement.begin(catching_up=False, replayed=False)
@@ -53,9 +53,7 @@ MOVES: dict[str, Callable[[Replica], None]] = {
 
 
 @pytest.mark.parametrize("move", list(MOVES))
-def test_a_version_that_is_asked_for_too_late_is_not_served(
-    donor: tuple[Replica, StateServer], move: str
-) -> None:
+def test_a_version_requested_too_late_is_not_served(donor: tuple[Replica, StateServer], move: str) -> None:
     replica, server = donor
     server.publish(head_at(3))
     MOVES[move](replica)
@@ -68,10 +66,10 @@ def test_a_version_that_is_asked_for_too_late_is_not_served(
     assert joiner.registry.digest() == before
 
 
-def test_where_readers_may_come_a_version_is_captured_at_its_boundary(
+def test_a_version_is_captured_at_its_boundary_if_readers_may_come(
     donor: tuple[Replica, StateServer],
 ) -> None:
-    """The joiner asks when the step has begun; nobody publishes again before the update."""
+    """The joiner asks after the step has begun, and nothing is published again before the update."""
     replica, server = donor
     server.pin(head_at(3), readers=0)
     server.publish(head_at(3))
@@ -84,7 +82,7 @@ def test_where_readers_may_come_a_version_is_captured_at_its_boundary(
     assert joiner.registry.digest() == digest
 
 
-def test_where_readers_may_come_and_none_does_nothing_is_copied(donor: tuple[Replica, StateServer]) -> None:
+def test_nothing_is_copied_if_no_possible_reader_arrives(donor: tuple[Replica, StateServer]) -> None:
     replica, server = donor
     server.pin(head_at(3), readers=0)
     server.publish(head_at(3))
@@ -93,7 +91,7 @@ def test_where_readers_may_come_and_none_does_nothing_is_copied(donor: tuple[Rep
     assert server.before_update() == 0
 
 
-def test_what_is_moved_after_it_was_captured_is_not_sent(donor: tuple[Replica, StateServer]) -> None:
+def test_a_tensor_changed_after_its_capture_is_not_sent(donor: tuple[Replica, StateServer]) -> None:
     replica, server = donor
     serve(server, head_at(3))
     perturb(replica)
@@ -105,8 +103,10 @@ def test_what_is_moved_after_it_was_captured_is_not_sent(donor: tuple[Replica, S
         fetch(make_replica(2).registry, head_at(3), server.address)
 
 
-def test_a_donor_learns_of_a_move_from_a_reader_that_has_given_up(donor: tuple[Replica, StateServer]) -> None:
-    """Nobody needs the version any more when the update comes (seed 1500 of the fuzzer)."""
+def test_a_donor_learns_of_a_moved_tensor_from_a_reader_that_aborted(
+    donor: tuple[Replica, StateServer],
+) -> None:
+    """No reader needs the version by the time of the update (seed 1500 of the fuzzer)."""
     replica, server = donor
     server.pin(head_at(3), readers=0)
     server.publish(head_at(3))
@@ -118,8 +118,10 @@ def test_a_donor_learns_of_a_move_from_a_reader_that_has_given_up(donor: tuple[R
     assert set(version.memory.lost) <= replica.registry.movement.within_step
 
 
-def test_the_next_base_is_kept_from_the_boundary_on(donor: tuple[Replica, StateServer]) -> None:
-    """The first joiner comes in vain; from then on a copy is made at each boundary, before anybody asks."""
+def test_after_a_lost_version_the_next_base_is_copied_at_the_boundary(
+    donor: tuple[Replica, StateServer],
+) -> None:
+    """The first joiner's fetch fails. From then on a copy is made at each boundary, before any request."""
     replica, server = donor
     serve(server, head_at(3))
     perturb(replica)
@@ -137,14 +139,14 @@ def test_the_next_base_is_kept_from_the_boundary_on(donor: tuple[Replica, StateS
 
 
 @pytest.mark.parametrize("move", list(MOVES))
-def test_what_was_copied_at_the_boundary_may_move_while_it_is_sent(
+def test_a_tensor_copied_at_the_boundary_may_change_while_it_is_sent(
     donor: tuple[Replica, StateServer], move: str
 ) -> None:
-    """It lies in one piece with what is sent from the training thread's memory (moments, say)."""
+    """The copy shares a piece with tensors that are sent from live memory, such as the optimizer's moments."""
     replica, server = donor
     serve(server, head_at(3))
     MOVES[move](replica)
-    server.before_update()  # it is lost, and known from now on
+    server.before_update()  # This version is lost, and the move is known from now on.
     replica.train(4, 4)
     begin(replica)
     digest = replica.registry.digest()
@@ -155,7 +157,7 @@ def test_what_was_copied_at_the_boundary_may_move_while_it_is_sent(
     assert joiner.registry.digest() == digest
 
 
-def test_another_donor_gives_what_one_cannot(donor: tuple[Replica, StateServer]) -> None:
+def test_a_second_donor_serves_the_version_that_the_first_cannot(donor: tuple[Replica, StateServer]) -> None:
     replica, server = donor
     other = make_replica(1)
     other.train(1, 3)
@@ -171,7 +173,7 @@ def test_another_donor_gives_what_one_cannot(donor: tuple[Replica, StateServer])
     second.close()
 
 
-def test_buffers_that_the_forward_has_changed_come_from_the_copies_that_are_kept(
+def test_buffers_changed_by_the_forward_are_served_from_the_kept_copies(
     donor: tuple[Replica, StateServer],
 ) -> None:
     replica, server = donor
@@ -208,7 +210,7 @@ def _received(joiner: Replica, server: StateServer) -> FetchReport:
     return fetch(joiner.registry, head_at(3), server.address)
 
 
-def test_what_the_loop_writes_while_the_state_arrives_is_found(donor: tuple[Replica, StateServer]) -> None:
+def test_writes_by_the_loop_during_a_fetch_are_detected(donor: tuple[Replica, StateServer]) -> None:
     replica, server = donor
     serve(server, head_at(3))
     joiner = make_replica(2)
@@ -217,11 +219,11 @@ def test_what_the_loop_writes_while_the_state_arrives_is_found(donor: tuple[Repl
     saved = [parameter.detach().clone() for parameter in joiner.net.parameters()]
     with torch.no_grad():
         for parameter, was in zip(joiner.net.parameters(), saved, strict=True):
-            parameter.copy_(was)  # the end of a SAM step: what had come would be lost
+            parameter.copy_(was)  # The end of a SAM step, which would overwrite the received bytes.
     written = joiner.registry.overwritten()
     assert set(written) == {f"model/{name}" for name, _ in joiner.net.named_parameters()}
 
-    # The next fetch comes beside them, whatever the loop does meanwhile.
+    # The next fetch goes into separate memory, so the loop's writes do not matter.
     server.unpin(head_at(3))
     serve(server, head_at(3))
     report = _received(joiner, server)
@@ -231,7 +233,9 @@ def test_what_the_loop_writes_while_the_state_arrives_is_found(donor: tuple[Repl
     assert joiner.registry.digest() == replica.registry.digest()
 
 
-def test_a_forward_at_the_joiner_spoils_no_buffer_that_arrives(donor: tuple[Replica, StateServer]) -> None:
+def test_a_forward_on_the_joiner_does_not_corrupt_received_buffers(
+    donor: tuple[Replica, StateServer],
+) -> None:
     replica, server = donor
     replica.net.seen.add_(3)  # type: ignore[operator]
     begin(replica)
@@ -244,12 +248,14 @@ def test_a_forward_at_the_joiner_spoils_no_buffer_that_arrives(donor: tuple[Repl
     assert joiner.registry.digest() == replica.registry.digest()
 
 
-def test_moves_travel_with_the_manifest_and_do_not_part_donors(donor: tuple[Replica, StateServer]) -> None:
+def test_moves_travel_with_the_manifest_and_do_not_make_donors_differ(
+    donor: tuple[Replica, StateServer],
+) -> None:
     replica, server = donor
     replica.registry.movement.outside["model/first.weight"] = "after the optimizer's step"
     other = make_replica(1)
     other.train(1, 3)
-    second = StateServer(other.registry)  # has come later, and has seen nothing yet
+    second = StateServer(other.registry)  # This donor joined later, and has seen no move yet.
     serve(server, head_at(3))
     serve(second, head_at(3))
     for donors in ((server.address,), (server.address, second.address)):
@@ -263,7 +269,7 @@ def test_moves_travel_with_the_manifest_and_do_not_part_donors(donor: tuple[Repl
     second.close()
 
 
-def test_a_torn_state_has_no_digest_and_is_not_given_away(donor: tuple[Replica, StateServer]) -> None:
+def test_a_torn_state_has_no_digest_and_is_not_published(donor: tuple[Replica, StateServer]) -> None:
     replica, server = donor
     replica.registry.tear("the optimizer's step 4 ended half way")
     with pytest.raises(StateError, match="half way"):

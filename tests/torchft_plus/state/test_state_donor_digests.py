@@ -1,4 +1,4 @@
-"""A joiner never mixes pieces of donors whose digests differ, and what has arrived is what they had (P11)."""
+"""A joiner never mixes pieces of donors whose digests differ, and the received state equals the donors' (P11)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HEAD = head_at(3)
 
 
 def flip(tensor: torch.Tensor) -> None:
-    """One bit, behind the back of all counters of versions."""
+    """Flip one bit without changing the tensor's version counter."""
     tensor.detach().reshape(-1).view(torch.uint8).numpy()[-1] ^= 4
 
 
@@ -61,7 +61,7 @@ def test_stripes_come_from_the_largest_set_of_equal_donors(
     joiner = make_replica(9)
     with donors(1, 1, 1, flipped=(bad,)) as servers:
         addresses = [server.address for server in servers]
-        # The fetch must not end before the odd donor was turned down.
+        # The fetch must not end before the differing donor is rejected.
         report = fetch(
             joiner.registry,
             HEAD,
@@ -77,7 +77,7 @@ def test_stripes_come_from_the_largest_set_of_equal_donors(
 
 
 @pytest.mark.usefixtures("all_donors_are_awaited")
-def test_of_equal_sets_that_with_the_lowest_rank() -> None:
+def test_a_tie_between_donor_sets_goes_to_the_lowest_rank() -> None:
     for flipped in (0, 1):
         joiner = make_replica(9)
         with donors(1, 1, flipped=(flipped,)) as servers:
@@ -89,10 +89,10 @@ def test_of_equal_sets_that_with_the_lowest_rank() -> None:
         assert joiner.registry.digest() == expected(flipped=flipped == 0)
 
 
-def test_a_donor_that_answers_nothing_is_not_waited_for_long() -> None:
+def test_an_unresponsive_donor_delays_the_choice_only_briefly() -> None:
     joiner = make_replica(9)
     with donors(1, 1) as servers:
-        servers[0].withdraw()  # it will not serve it, and says so
+        servers[0].withdraw()  # It now refuses to serve the version.
         report = fetch(
             joiner.registry, HEAD, *(server.address for server in servers), transfer_stall_ms=3_000
         )
@@ -118,7 +118,7 @@ def test_a_donor_whose_memory_changed_after_its_digest_is_noticed_before_the_rep
         server.close()
 
 
-def test_what_each_group_has_for_itself_is_not_in_the_digest() -> None:
+def test_local_state_is_not_in_the_digest() -> None:
     manifests = []
     for own in (1.0, 2.0):
         registry = StateRegistry()
@@ -133,8 +133,8 @@ def test_what_each_group_has_for_itself_is_not_in_the_digest() -> None:
     assert {spec.name: spec.shared for spec in manifests[0].tensors} == {"shared/x": True, "local/x": False}
 
 
-def test_a_digest_is_that_of_the_version_although_training_goes_on() -> None:
-    """It is made as a reader would read: from copies, once the memory has moved on."""
+def test_a_versions_digest_does_not_change_while_training_continues() -> None:
+    """The digest is computed from what a reader would get: the copies, once the live memory has changed."""
     replica = make_replica(1)
     replica.train(1, 3)
     server = StateServer(replica.registry)
@@ -152,7 +152,7 @@ def test_a_digest_is_that_of_the_version_although_training_goes_on() -> None:
         server.close()
 
 
-def test_the_choice_is_made_once_and_for_all() -> None:
+def test_the_choice_of_donors_is_final() -> None:
     assert largest_set({"b": "x", "c": "x", "a": "y"}, ["a", "b", "c"]) == "x"
     assert largest_set({"b": "x", "a": "y"}, ["a", "b", "c"]) == "y"
     assert largest_set({}, ["a"]) is None

@@ -1,4 +1,4 @@
-"""Fetching over real sockets: in place, verified, from donors that die, stall, lie or keep training."""
+"""Fetching over real sockets: in place, verified, from donors that die, stall, send bad data or keep training."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def _zeros_like(tensor: torch.Tensor) -> torch.Tensor:
     return zeros
 
 
-def test_every_dtype_and_layout_in_place() -> None:
+def test_every_dtype_and_layout_is_fetched_in_place() -> None:
     own = {name: _zeros_like(tensor) for name, tensor in ODD.items()}
     donor, joiner = StateRegistry(), StateRegistry()
     donor.register_tensors("odd", lambda: ODD)
@@ -88,8 +88,8 @@ def test_every_dtype_and_layout_in_place() -> None:
     server.close()
 
 
-def test_memory_that_has_two_names_stays_one_memory() -> None:
-    """Tied weights and a buffer that two modules share, while the donor trains on."""
+def test_aliased_tensors_stay_aliased() -> None:
+    """Tied weights and a buffer that two modules share, while the donor keeps training."""
 
     class Tied(torch.nn.Module):
         def __init__(self, seed: int) -> None:
@@ -119,7 +119,7 @@ def test_memory_that_has_two_names_stays_one_memory() -> None:
     server.close()
 
 
-def test_a_whole_replica_and_its_report() -> None:
+def test_a_whole_replica_is_fetched_and_reported() -> None:
     donor, joiner = make_replica(1), make_replica(2)
     donor.train(1, 3)
     server = StateServer(donor.registry)
@@ -138,7 +138,7 @@ def test_a_whole_replica_and_its_report() -> None:
     server.close()
 
 
-def test_nothing_registered_is_a_version_too() -> None:
+def test_an_empty_registry_can_be_fetched() -> None:
     server = StateServer(StateRegistry())
     serve(server, HEAD)
     joiner = StateRegistry()
@@ -147,8 +147,8 @@ def test_nothing_registered_is_a_version_too() -> None:
     server.close()
 
 
-def test_a_version_does_not_change_while_the_donor_trains_on() -> None:
-    """The donor takes four steps after the first stripe, and more beside the others: the reader gets its head."""
+def test_a_version_does_not_change_while_the_donor_keeps_training() -> None:
+    """The donor takes four steps after the first stripe, and more during the rest. The reader still gets its head."""
     donor, joiner = make_replica(1), make_replica(2)
     registry, tensors = big_registry(24, filled=True)
     donor.registry.register_tensors("big", lambda: tensors)
@@ -188,7 +188,7 @@ def test_a_version_does_not_change_while_the_donor_trains_on() -> None:
     server.close()
 
 
-def test_a_tensor_whose_memory_moves_is_sent_from_and_received_into_where_it_lies_now() -> None:
+def test_a_reallocated_tensor_is_sent_from_and_received_into_its_new_memory() -> None:
     def registry_of(value: int) -> tuple[StateRegistry, dict[str, torch.Tensor]]:
         tensors = {
             f"{i:03}": torch.full((1 << 16,), value and i + value, dtype=torch.uint8) for i in range(200)
@@ -212,7 +212,8 @@ def test_a_tensor_whose_memory_moves_is_sent_from_and_received_into_where_it_lie
             for tensor in received.values():
                 tensor.share_memory_()
 
-    others = [torch.full((1 << 16,), 250, dtype=torch.uint8) for _ in range(400)]  # where it lay before
+    # These reuse the old memory.
+    others = [torch.full((1 << 16,), 250, dtype=torch.uint8) for _ in range(400)]
     report = fetch(joiner, HEAD, server.address, on_progress=move, connections_per_donor=1)
     apply(joiner, report)
     assert moved.is_set()
@@ -272,7 +273,7 @@ def test_a_silent_donor_has_a_deadline() -> None:
     listener.close()
 
 
-def test_donors_of_another_head_or_with_another_state_are_told_apart(
+def test_donors_with_another_head_or_state_are_rejected(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     joiner, donor, odd = (
@@ -290,7 +291,7 @@ def test_donors_of_another_head_or_with_another_state_are_told_apart(
     serve(servers[1], head_at(4))
     servers[0].before_update()
     serve(servers[0], head_at(4))
-    # The fetch must not end before the second manifest was looked at.
+    # The fetch must not end before the second manifest has been examined.
     addresses = [server.address for server in servers]
     report = fetch(
         joiner.registry,
@@ -312,7 +313,7 @@ def test_donors_of_another_head_or_with_another_state_are_told_apart(
         server.close()
 
 
-def test_a_mismatch_is_one_sentence_and_changes_nothing() -> None:
+def test_a_mismatch_gets_a_clear_error_and_changes_nothing() -> None:
     donor = make_replica(1, lambda groups: torch.optim.AdamW(groups, lr=0.1, fused=True))
     joiner = make_replica(2)
     before = joiner.registry.digest()
@@ -326,7 +327,7 @@ def test_a_mismatch_is_one_sentence_and_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("tensor", [torch.zeros(1).expand(4), torch.zeros(3, 1).expand(3, 4)])
-def test_an_expanded_tensor_is_sent_and_not_received_into(tensor: torch.Tensor) -> None:
+def test_an_expanded_tensor_can_be_sent_but_not_received_into(tensor: torch.Tensor) -> None:
     donor, whole, joiner = StateRegistry(), StateRegistry(), StateRegistry()
     target = tensor.contiguous() + 1
     donor.register_tensors("x", lambda: {"a": tensor})
@@ -342,7 +343,7 @@ def test_an_expanded_tensor_is_sent_and_not_received_into(tensor: torch.Tensor) 
     server.close()
 
 
-def test_a_reader_that_comes_first_waits_for_the_boundary(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_early_reader_waits_for_the_boundary(monkeypatch: pytest.MonkeyPatch) -> None:
     donor, joiner = make_replica(1), make_replica(2)
     server = StateServer(donor.registry)
     server.publish(head_at(2))
@@ -381,7 +382,7 @@ RESPONSES = st.one_of(
 @pytest.mark.slow
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(RESPONSES, min_size=1, max_size=3))
-def test_any_answer_of_a_hostile_donor_ends_in_a_sentence(responses: list[bytes]) -> None:
+def test_any_response_from_a_hostile_donor_raises_a_state_error(responses: list[bytes]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = join_address("127.0.0.1", listener.getsockname()[1])
 
@@ -416,9 +417,8 @@ def test_any_answer_of_a_hostile_donor_ends_in_a_sentence(responses: list[bytes]
     st.sampled_from(["flip", "cut", "drop", "repeat"]),
     st.integers(0, 7),
 )
-def test_damage_anywhere_is_mended_or_told(where: int, damage: str, bit: int) -> None:
-    """In heads, manifest, data or checksums of one connection: right bytes and right values, or a
-    sentence."""
+def test_corruption_anywhere_is_repaired_or_reported(where: int, damage: str, bit: int) -> None:
+    """Corrupt the headers, manifest, data or checksums of one connection. Expect the correct state or a clear error."""
     donor, joiner = make_replica(1), make_replica(2)
     donor.train(1, 3)
     for replica, filled in ((donor, True), (joiner, False)):

@@ -29,14 +29,14 @@ def _big_donor() -> Iterator[tuple[StateServer, StateRegistry]]:
     server.close()
 
 
-def test_one_flipped_bit_is_found_fetched_again_and_told(
+def test_a_flipped_bit_is_detected_refetched_and_reported(
     big_donor: tuple[StateServer, StateRegistry],
 ) -> None:
     server, registry = big_donor
     flips = count()
 
     def flip_once(data: bytes, offset: int) -> bytes:
-        # Far behind all heads and the manifest, which are short here.
+        # Well past the headers and the manifest, which are short here.
         if offset > 1_000_000 and next(flips) == 0:
             middle = len(data) // 2
             return data[:middle] + bytes([data[middle] ^ 4]) + data[middle + 1 :]
@@ -53,7 +53,7 @@ def test_one_flipped_bit_is_found_fetched_again_and_told(
     proxy.close()
 
 
-def test_a_connection_that_breaks_costs_the_piece_that_was_under_way(
+def test_a_broken_connection_refetches_only_the_piece_in_flight(
     big_donor: tuple[StateServer, StateRegistry],
 ) -> None:
     server, registry = big_donor
@@ -77,7 +77,7 @@ def test_a_connection_that_breaks_costs_the_piece_that_was_under_way(
     proxy.close()
 
 
-def test_a_donor_whose_bytes_are_always_damaged_is_left_out(
+def test_a_donor_whose_bytes_are_always_corrupted_is_dropped(
     big_donor: tuple[StateServer, StateRegistry],
 ) -> None:
     server, registry = big_donor
@@ -95,8 +95,8 @@ def test_a_donor_whose_bytes_are_always_damaged_is_left_out(
     proxy.close()
 
 
-def test_a_joiner_that_is_cut_off_from_everybody_for_a_while_goes_on() -> None:
-    """Each connection breaks, and each new one for a second; what was verified is not fetched again."""
+def test_a_joiner_resumes_after_being_briefly_cut_off_from_all_donors() -> None:
+    """All connections, including new ones, break for a second. Verified pieces are not fetched again."""
     with donor_processes(2, 96, HEAD) as (_, addresses):
         cut_off = threading.Event()
         until: list[float] = []
@@ -121,7 +121,7 @@ def test_a_joiner_that_is_cut_off_from_everybody_for_a_while_goes_on() -> None:
             proxy.close()
 
 
-def test_connections_that_only_break_are_given_up_in_time(
+def test_a_fetch_whose_connections_always_break_fails_in_time(
     big_donor: tuple[StateServer, StateRegistry],
 ) -> None:
     server, _ = big_donor
@@ -159,7 +159,7 @@ def test_a_donor_that_is_not_ready_once_is_asked_again(
     assert "not now" in report.notes[0]
 
 
-def test_our_own_lost_connection_is_made_again(big_donor: tuple[StateServer, StateRegistry]) -> None:
+def test_a_lost_connection_is_reopened(big_donor: tuple[StateServer, StateRegistry]) -> None:
     server, registry = big_donor
     breaks = count()
 
@@ -202,7 +202,7 @@ def test_cancel_ends_a_transfer_at_once(big_donor: tuple[StateServer, StateRegis
 
 
 def _trickle(data: bytes, offset: int) -> bytes:
-    """Heads and the manifest as they come, then next to nothing: no single wait is long."""
+    """Pass the headers and the manifest at full speed, then trickle, so that no single wait is long."""
     if offset > 100_000:
         time.sleep(0.05)
         return data[:1]
@@ -210,8 +210,8 @@ def _trickle(data: bytes, offset: int) -> bytes:
 
 
 @pytest.mark.usefixtures("slow_donors_are_replaced")
-def test_a_donor_that_trickles_is_replaced_by_its_speed(big_donor: tuple[StateServer, StateRegistry]) -> None:
-    """It sends something at any time, so no wait for a byte ever ends; the other donor shows how fast one can be."""
+def test_a_donor_that_trickles_is_replaced_as_too_slow(big_donor: tuple[StateServer, StateRegistry]) -> None:
+    """It keeps sending, so no read times out. The other donor provides the reference speed."""
     server, registry = big_donor
     has_work = threading.Event()
 
@@ -239,7 +239,7 @@ def test_a_donor_that_trickles_is_replaced_by_its_speed(big_donor: tuple[StateSe
     proxy.close()
 
 
-def test_a_single_donor_that_trickles_has_stalled(big_donor: tuple[StateServer, StateRegistry]) -> None:
+def test_a_single_donor_that_trickles_counts_as_stalled(big_donor: tuple[StateServer, StateRegistry]) -> None:
     server, _ = big_donor
     proxy = Proxy(server.address, _trickle)
     joiner, _ = big_registry(48, filled=False)

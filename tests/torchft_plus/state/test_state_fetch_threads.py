@@ -37,7 +37,7 @@ def registry_of(tensor: torch.Tensor, lr: float = 0.1) -> StateRegistry:
 
 
 class Rig:
-    """One joiner and its donors. The fetch's clock stands still, and waits that something should cut short are long."""
+    """One joiner and its donors. The fetch's clock is frozen, and waits that should be interrupted are long."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.patch, self.now_s, self.cancel = patch, 100.0, threading.Event()
@@ -62,7 +62,7 @@ class Rig:
         self.patch.setattr(owner, name, call)
 
     def calls(self, owner: object, name: str) -> list[Any]:
-        """The last argument of each call from now on."""
+        """Return a list that collects the last argument of each later call."""
         seen: list[Any] = []
         self.before(owner, name, lambda *arguments: seen.append(arguments[-1]))
         return seen
@@ -122,7 +122,7 @@ def test_a_fetch_reports_what_it_did_and_returns_without_waiting_for_a_poll(rig:
     assert rig.tensor.tolist() == [1.0] * 16
 
 
-def test_without_a_donor_nothing_is_begun() -> None:
+def test_a_fetch_without_donors_fails_immediately() -> None:
     with pytest.raises(StateError, match="there is no donor"):
         module.fetch_state(StateRegistry(), HEAD, [])
 
@@ -131,14 +131,14 @@ def test_without_a_donor_nothing_is_begun() -> None:
     ("cores", "donors", "given", "width"),
     [(3, 1, None, 2), (2, 1, None, 1), (None, 1, None, 1), (3, 2, None, 2), (2, 2, 3, 6)],
 )
-def test_how_many_connections_share_the_work(
+def test_the_number_of_connections_follows_the_donors_the_cores_and_the_setting(
     rig: Rig, cores: int | None, donors: int, given: int | None, width: int
 ) -> None:
     rig.patient()
     rig.patch.setattr(module, "os", SimpleNamespace(cpu_count=lambda: cores))
     rig.before(
         FetchWorker, "run", lambda _: until(lambda: len(workers) >= width)
-    )  # One alone could end the fetch.
+    )  # A single worker could otherwise finish the fetch.
     workers, plans = rig.calls(FetchWorker, "run"), rig.calls(StateRegistry, "plan_load")
     rig.fetch(*(rig.donor() for _ in range(donors)), connections_per_donor=given)
     assert (len(workers), rig.host.width, len(plans)) == (width, width, 1)
@@ -152,7 +152,7 @@ def test_how_many_connections_share_the_work(
         ({"wait_ms": 1_000}, 1 - 3 / 2048, [1_000, 1, 0], 2.0),
     ],
 )
-def test_a_donor_that_is_not_ready_is_asked_until_the_time_is_over(
+def test_a_donor_that_is_not_ready_is_asked_again_until_the_deadline(
     rig: Rig, options: dict[str, int], each_s: float, waits_ms: list[int], grace_s: float
 ) -> None:
     def not_yet(*_: object) -> None:
@@ -182,7 +182,7 @@ def test_a_donor_that_fails_is_named_and_not_waited_for(
 
 
 @pytest.mark.parametrize(("odd", "what"), [({"value": 2.0}, "state"), ({"lr": 0.7}, "manifest")])
-def test_a_donor_that_differs_gives_nothing(rig: Rig, odd: dict[str, float], what: str) -> None:
+def test_a_donor_that_differs_is_not_used(rig: Rig, odd: dict[str, float], what: str) -> None:
     good, bad = rig.donor(), rig.donor(**odd)
     rig.patch.setattr(module, "CHOICE_GRACE_S", 0)
     rig.before(DonorConnection, "open", lambda _: until(lambda: rig.host._workers), bad)
@@ -191,24 +191,26 @@ def test_a_donor_that_differs_gives_nothing(rig: Rig, odd: dict[str, float], wha
     assert note.startswith(f"donor {bad}: its {what} differs from that of {good}")
 
 
-def test_a_fetch_that_stays_incomplete_says_how_far_it_came(rig: Rig) -> None:
+def test_an_incomplete_fetch_reports_the_bytes_received(rig: Rig) -> None:
     rig.before(DonorConnection, "receive", raising(DonorRefusal(410, "let go")))
     with pytest.raises(StateError, match=r"\(0 of 64 bytes were received\): donor \S+ let go"):
         rig.fetch(rig.donor())
 
 
-def test_memory_that_changes_after_it_was_verified_is_found(rig: Rig) -> None:
+def test_memory_that_changes_after_verification_is_detected(rig: Rig) -> None:
     with pytest.raises(StateError, match="its digest differs from the donors"):
         rig.fetch(rig.donor(), on_progress=lambda *_: rig.tensor.zero_())
 
 
-def test_a_transport_is_asked_for_on_each_connection(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_donor_without_the_requested_transport_falls_back_to_http(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
     rig.fetch(rig.donor(), transport=SimpleNamespace(name="pigeon", accept=None))
     assert "over HTTP instead of pigeon" in caplog.text
 
 
 @pytest.mark.parametrize("bug", [False, True])
-def test_a_silent_donor_holds_up_neither_the_result_nor_an_error(rig: Rig, bug: bool) -> None:
+def test_a_silent_donor_delays_neither_the_result_nor_an_error(rig: Rig, bug: bool) -> None:
     good, asked = rig.donor(), rig.calls(DonorConnection, "manifest")
     rig.patch.setattr(module, "CHOICE_GRACE_S", 0)
     rig.before(FetchWorker, "run", lambda _: until(lambda: len(asked) == 2))
@@ -266,7 +268,7 @@ def test_a_worker_that_pauses_is_woken_when_another_has_fetched_the_rest(rig: Ri
     assert rig.fetch(bad, good).donors == (good,)
 
 
-def test_a_slow_donor_is_replaced_only_when_a_faster_one_has_nothing_to_do(rig: Rig) -> None:
+def test_a_slow_donor_is_replaced_only_when_a_faster_one_is_idle(rig: Rig) -> None:
     slow, fast = rig.donor(), rig.donor()
     rig.patch.setattr("torchft_plus.state.joiner.fetch_worker._GRACE_SECONDS", 0)
     rig.before(DonorConnection, "ask", lambda one, *_: until(lambda: one._stream._aborted), slow)

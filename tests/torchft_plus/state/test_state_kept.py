@@ -1,4 +1,4 @@
-"""What a surviving rank has kept is not fetched again, wherever it is bit for bit what the donors have."""
+"""State that a surviving rank has kept is not fetched again if it is bit-identical to the donors'."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def fetched_bytes() -> int:
     return report.size_bytes
 
 
-def test_the_same_state_is_used_once() -> None:
+def test_kept_state_is_used_for_one_fetch_only() -> None:
     kept.keep(registry_of(THEIRS))
     assert [fetched_bytes(), fetched_bytes()] == [0, 24 + 400 + 160]
 

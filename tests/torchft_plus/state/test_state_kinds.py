@@ -304,7 +304,7 @@ def test_a_subclass_within_a_dtensor_catches_up(one_rank):
     assert_catches_up(lambda: fully_shard(linear(), mesh=mesh), lambda parameters: ByRule(parameters, rule))
 
 
-def test_the_digest_sees_what_an_override_adds():
+def test_the_digest_covers_state_added_by_an_override():
     replica = Replica(0, linear, Counting).train(range(2))
     before = replica.registry.digest()
     replica.optimizer.count += 1
@@ -366,7 +366,7 @@ def properties(tensor):
 
 @pytest.mark.parametrize("has_own", [False, True])
 @pytest.mark.parametrize("kind", TENSORS)
-def test_a_tensor_arrives_as_it_was(kind, has_own):
+def test_a_tensor_arrives_with_its_properties_and_values(kind, has_own):
     sent, received = TENSORS[kind](), {}
     own = {"tensor": torch.zeros(sent.shape, dtype=sent.dtype)} if has_own else {}
     donor, joiner = StateRegistry(), StateRegistry()
@@ -378,7 +378,7 @@ def test_a_tensor_arrives_as_it_was(kind, has_own):
 
 
 @pytest.mark.parametrize("same_at_donor", [False, True])
-def test_tensors_are_one_only_if_they_are_at_the_donor(same_at_donor):
+def test_tensors_are_aliased_only_if_they_are_aliased_on_the_donor(same_at_donor):
     first, own, received = torch.ones(3), torch.zeros(3), {}
     sent = {"a": first, "b": first if same_at_donor else 2 * first}
     donor, joiner = StateRegistry(), StateRegistry()

@@ -44,7 +44,7 @@ def _manifest() -> Manifest:
 GOOD = json.loads(_manifest().to_bytes())
 
 
-def test_round_trip() -> None:
+def test_a_manifest_round_trips() -> None:
     assert parse_manifest(_manifest().to_bytes(), HEAD) == _manifest()
 
 
@@ -95,12 +95,12 @@ def _changed(path: list[Any], value: Any) -> bytes:
         (["tensors", 2, "offset"], False, "malformed tensor entry"),
     ],
 )
-def test_each_lie_has_its_sentence(path: list[Any], value: Any, sentence: str) -> None:
+def test_each_invalid_field_gets_its_own_error(path: list[Any], value: Any, sentence: str) -> None:
     with pytest.raises(StateError, match=sentence):
         parse_manifest(_changed(path, value), HEAD)
 
 
-def test_a_huge_tensor_that_is_consistent_is_bounded() -> None:
+def test_a_huge_but_consistent_tensor_is_refused() -> None:
     sizes = [1 << 50, 1 << 50]
     data = _changed(
         ["tensors"],
@@ -124,7 +124,7 @@ VALUES = st.none() | st.integers() | st.text(max_size=5) | st.lists(st.integers(
 
 @settings(max_examples=300)
 @given(st.data())
-def test_fuzzed_fields_give_a_manifest_or_a_sentence(data: st.DataObject) -> None:
+def test_fuzzed_fields_give_a_valid_manifest_or_a_state_error(data: st.DataObject) -> None:
     document = json.loads(json.dumps(GOOD))
     for _ in range(data.draw(st.integers(1, 3))):
         place: Any = data.draw(st.sampled_from([document, document["head"], *document["tensors"]]))
@@ -143,7 +143,7 @@ def test_fuzzed_fields_give_a_manifest_or_a_sentence(data: st.DataObject) -> Non
 
 
 @given(st.binary(max_size=200), st.integers(0, 2000))
-def test_truncated_or_foreign_bytes_give_a_sentence(noise: bytes, cut: int) -> None:
+def test_truncated_or_foreign_bytes_raise_a_state_error(noise: bytes, cut: int) -> None:
     text = _manifest().to_bytes()
     for data in (noise, text[: min(cut, len(text) - 1)], text[:cut] + noise + b"\xff" + text[cut:]):
         with pytest.raises(StateError):
@@ -151,7 +151,7 @@ def test_truncated_or_foreign_bytes_give_a_sentence(noise: bytes, cut: int) -> N
 
 
 @given(st.integers(0, 2**63), st.integers(0, 2**63), st.sampled_from(["", "0af3", "f" * 32]))
-def test_head_names(step: int, quorum_id: int, digest: str) -> None:
+def test_head_names_round_trip(step: int, quorum_id: int, digest: str) -> None:
     head = Head(step, quorum_id, digest)
     assert parse_head(head_name(head)) == head
 
@@ -159,7 +159,7 @@ def test_head_names(step: int, quorum_id: int, digest: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", "1", "1-2-3-4", "a-1", "1-", "-1-2", "1-2-", "1 -2", "9" * 30 + "-1", "1-٣"]
 )
-def test_no_head_names(text: str) -> None:
+def test_invalid_head_names_parse_to_none(text: str) -> None:
     assert parse_head(text) is None
 
 
@@ -200,13 +200,13 @@ def _with(**changes: Any) -> bytes:
         (lambda n: _with(shape=[n], size_bytes=n), 1 << 50, "out of range"),
     ],
 )
-def test_each_bound_is_reached_and_not_passed(make: Any, bound: int, sentence: str) -> None:
+def test_each_bound_is_accepted_and_one_more_is_refused(make: Any, bound: int, sentence: str) -> None:
     parse_manifest(make(bound), HEAD)
     with pytest.raises(StateError, match=sentence):
         parse_manifest(make(bound + 1), HEAD)
 
 
-def test_too_many_tensors_are_refused_before_one_is_looked_at() -> None:
+def test_too_many_tensors_are_refused_before_any_is_parsed() -> None:
     for count, sentence in ((250_000, "malformed tensor entry"), (250_001, "above the limit")):
         with pytest.raises(StateError, match=sentence):
             parse_manifest(_changed(["tensors"], [0] * count), HEAD)
@@ -224,13 +224,13 @@ def test_wrong_types_in_optional_parts_are_refused() -> None:
             parse_manifest(data, HEAD)
 
 
-def test_half_a_sharding_is_none_and_a_long_device_is_cut() -> None:
+def test_an_incomplete_sharding_is_ignored_and_a_long_device_name_is_truncated() -> None:
     for half in ({"global_shape": [2]}, {"placements": ["R"]}):
         (spec,) = parse_manifest(_with(device="d" * 99, **half), HEAD).tensors
         assert spec == TensorSpec("x", "int8", (1,), "d" * 16, 0, 1)
 
 
-def test_a_shard_that_replicas_do_not_share_comes_back_as_it_was() -> None:
+def test_an_unshared_shard_round_trips() -> None:
     spec = TensorSpec("x", "int8", (1,), "cpu", 0, 1, (2,), ("S(0)",), shared=False)
     manifest = Manifest(HEAD, {}, (spec,), 8, {}, {}, "ab", {"x": "in the loop"})
     parsed = parse_manifest(manifest.to_bytes(), HEAD)
@@ -239,18 +239,18 @@ def test_a_shard_that_replicas_do_not_share_comes_back_as_it_was() -> None:
     assert replace(manifest, tensors=()).size_bytes == 0
 
 
-def test_what_a_reader_would_refuse_as_no_json_is_not_written() -> None:
+def test_a_manifest_that_is_not_valid_json_is_not_written() -> None:
     with pytest.raises(ValueError, match="JSON"):
         replace(_manifest(), values={"v": float("nan")}).to_bytes()
 
 
-def test_the_numbers_of_the_wire_change_only_with_the_format() -> None:
+def test_the_wire_constants_are_fixed_for_this_format() -> None:
     assert (GOOD["format"], GOOD["piece_bytes"], GOOD["state_digest"]) == (5, 4 << 20, "")
     assert bytes(16) == TORN and trailer(b"c" * 16) == b"c" * 16 + bytes(48)
 
 
 @pytest.mark.parametrize("name", ["x", "xy", "xyz", 'a"\\\né😀'])
-def test_the_header_is_aligned_and_gives_a_dtype_that_safetensors_lacks_as_bytes(name: str) -> None:
+def test_the_header_is_aligned_and_writes_dtypes_unknown_to_safetensors_as_bytes(name: str) -> None:
     header = safetensors_header(HEAD, [TensorSpec(name, "complex128", (2,), "cpu", 0, 32)])
     assert len(header) % 8 == 0
     assert json.loads(header[8:]) == {

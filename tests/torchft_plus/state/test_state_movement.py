@@ -17,7 +17,7 @@ from torchft_plus.state import StateRegistry
 
 @pytest.fixture(autouse=True)
 def _one_thread() -> Iterator[None]:
-    """Tiny tensors on a busy machine."""
+    """Use one thread, because the tensors are tiny and the machine may be busy."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
@@ -26,7 +26,7 @@ def _one_thread() -> Iterator[None]:
 
 @dataclass
 class Loop:
-    """A loop around a watched registry; each habit of a script is a function that is called at one place of it."""
+    """A training loop around a watched registry. Each of a script's habits is a function called at one point in it."""
 
     net: nn.Sequential
     other: nn.Module
@@ -34,7 +34,7 @@ class Loop:
     registry: StateRegistry
 
     def run(self, steps: int, **habits: Callable[[Loop, int], object]) -> dict[str, str]:
-        """What was found after ``steps`` steps; habits: ``within``, ``before``, ``after``."""
+        """Run ``steps`` steps and return the detected changes. The habits are ``within``, ``before`` and ``after``."""
         movement = self.registry.movement
         movement.boundary(applied=False)
         movement.begin(catching_up=False, replayed=False)
@@ -145,7 +145,7 @@ HABITS: dict[str, tuple[str, Callable[[Loop, int], None], str]] = {
 
 
 @pytest.mark.parametrize("habit", list(HABITS))
-def test_what_a_replay_would_not_see_is_found_and_named(habit: str) -> None:
+def test_changes_that_a_replay_would_miss_are_detected_and_named(habit: str) -> None:
     place, act, expected = HABITS[habit]
     loop = make()
     found = loop.run(40, **{place: act})
@@ -155,7 +155,7 @@ def test_what_a_replay_would_not_see_is_found_and_named(habit: str) -> None:
     assert f"{expected}/" in obstacles[0]
 
 
-def test_a_pruned_part_that_nobody_steps_is_found() -> None:
+def test_pruning_of_a_module_without_an_optimizer_is_detected() -> None:
     loop = make(nn.Sequential(nn.Linear(4, 8)))
     prune.identity(loop.other[0], "weight")  # type: ignore[index]
     registry = StateRegistry()
@@ -192,20 +192,22 @@ def _restore_by_arithmetic(loop: Loop, step: int) -> None:
 
 
 @pytest.mark.parametrize("restore", [_restore, _restore_data])
-def test_weights_that_are_back_before_the_step_are_no_obstacle(restore: Callable[[Loop, int], None]) -> None:
+def test_weights_restored_before_the_step_do_not_prevent_a_replay(
+    restore: Callable[[Loop, int], None],
+) -> None:
     loop = make()
     assert loop.run(40, within=_perturb, before=restore) == {}
     assert loop.registry.obstacles_to_catch_up() == ()
     assert "model/0.weight" in loop.registry.movement.within_step, "a donor must copy it at the boundary"
 
 
-def test_weights_that_are_nearly_back_are_an_obstacle() -> None:
+def test_weights_restored_only_approximately_prevent_a_replay() -> None:
     loop = make()
     found = loop.run(40, within=_perturb, before=_restore_by_arithmetic)
     assert "before the optimizer's step" in set(found.values())
 
 
-def test_sam_that_begins_late_is_looked_at_closely() -> None:
+def test_sam_that_starts_late_does_not_prevent_a_replay() -> None:
     loop = make()
     found = loop.run(
         60,
@@ -215,7 +217,7 @@ def test_sam_that_begins_late_is_looked_at_closely() -> None:
     assert found == {}
 
 
-def test_what_a_hook_of_the_optimizer_changes_is_no_obstacle() -> None:
+def test_changes_made_by_optimizer_hooks_do_not_prevent_a_replay() -> None:
     loop = make(advanced=True)
     loop.optimizer.register_step_post_hook(lambda *_: _average(loop, 0))
     loop.optimizer.register_step_post_hook(lambda *_: _clip(loop, 0))
@@ -223,14 +225,14 @@ def test_what_a_hook_of_the_optimizer_changes_is_no_obstacle() -> None:
     assert loop.registry.obstacles_to_catch_up() == ()
 
 
-def test_a_module_that_is_declared_and_changed_by_hand_is_found() -> None:
+def test_a_module_declared_as_advanced_by_the_optimizer_but_changed_elsewhere_is_detected() -> None:
     for place in ("before", "after"):
         loop = make(advanced=True)
         found = loop.run(6, **{place: _average})
         assert {name.partition("/")[0] for name in found} == {"other"}
 
 
-def test_frozen_parts_constants_and_buffers_of_the_wrapper_are_no_obstacle() -> None:
+def test_frozen_parts_constants_and_the_wrappers_buffers_do_not_prevent_a_replay() -> None:
     base = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)).requires_grad_(False)
     loop = make(base)
     normed = parametrizations.spectral_norm(nn.Linear(4, 4))
@@ -245,7 +247,7 @@ def test_frozen_parts_constants_and_buffers_of_the_wrapper_are_no_obstacle() -> 
     assert registry.obstacles_to_catch_up() == ()
 
 
-def test_slow_weights_that_an_optimizer_keeps_are_its_own() -> None:
+def test_slow_weights_kept_by_an_optimizer_do_not_prevent_a_replay() -> None:
     class Lookahead(torch.optim.SGD):
         @torch.no_grad()
         def step(self, closure: object = None) -> None:  # type: ignore[override]
@@ -268,7 +270,7 @@ def test_slow_weights_that_an_optimizer_keeps_are_its_own() -> None:
     assert Loop(loop.net, loop.other, optimizer, registry).run(20) == {}
 
 
-def test_optimizers_in_one_step_may_not_have_anything_between_them() -> None:
+def test_a_change_between_two_optimizers_of_one_step_is_detected() -> None:
     loop = make()
     second = torch.optim.SGD(loop.net[3].parameters(), lr=0.1)
     loop.registry.register_optimizer("second", second)
@@ -286,7 +288,7 @@ def test_optimizers_in_one_step_may_not_have_anything_between_them() -> None:
         movement.begin(catching_up=False, replayed=False)
 
 
-def test_bytes_that_arrive_in_the_tensors_of_a_joiner_are_no_move() -> None:
+def test_bytes_received_into_a_joiners_tensors_do_not_count_as_a_move() -> None:
     loop = make()
     movement = loop.registry.movement
     for _ in range(3):
@@ -299,7 +301,7 @@ def test_bytes_that_arrive_in_the_tensors_of_a_joiner_are_no_move() -> None:
     assert movement.outside == {}
 
 
-def test_an_added_parameter_group_is_no_move() -> None:
+def test_an_added_parameter_group_does_not_count_as_a_move() -> None:
     loop = make()
     loop.optimizer = torch.optim.AdamW(loop.net[3].parameters(), lr=0.1)
     registry = loop.registry = StateRegistry()
@@ -314,7 +316,7 @@ def test_an_added_parameter_group_is_no_move() -> None:
     assert loop.run(12, after=add) == {}
 
 
-def test_watching_300_tensors_costs_nothing_that_counts(
+def test_watching_300_tensors_takes_under_3_ms_a_step(
     record_property: Callable[[str, object], None],
 ) -> None:
     net = nn.ModuleList(nn.Linear(4, 4) for _ in range(150))

@@ -27,7 +27,7 @@ def _wire(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["none", "flip", "break", "donor without"])
-def test_pieces_go_beside_http_and_come_whole(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pieces_bypass_http_and_arrive_intact(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (donor, _), (joiner, _) = big_registry(150, filled=True), big_registry(150, filled=False)
     read, reads, passed = nixl_transport._Channel._read, [], []
 
@@ -51,7 +51,9 @@ def test_pieces_go_beside_http_and_come_whole(fault: str, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP, None], ids=["kill", "freeze", "cancel"])
-def test_a_read_that_is_under_way_ends(fault: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_read_in_progress_ends_on_a_cancel_or_a_donor_fault(
+    fault: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     read, cancel, reads = nixl_transport._Channel._read, threading.Event(), []
     abort, aborted = DonorConnection.abort, threading.Event()
     monkeypatch.setattr(DonorConnection, "abort", lambda one: (abort(one), aborted.set()))
@@ -62,9 +64,7 @@ def test_a_read_that_is_under_way_ends(fault: int | None, monkeypatch: pytest.Mo
             if len(reads) == 3:
                 os.kill(donor.pid, fault) if fault else cancel.set()
             if len(reads) == 6 and not fault:
-                assert aborted.wait(
-                    30
-                )  # Otherwise the rest could arrive before the fetch looks at the event.
+                assert aborted.wait(30)  # Otherwise the rest could arrive before the fetch checks the event.
             read(*arguments)
 
         monkeypatch.setattr(nixl_transport._Channel, "_read", disturbed)

@@ -33,7 +33,7 @@ def _small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Touching:
-    """Stands for ``_touch``: the helper waits for a word before each part but the first ``free`` ones."""
+    """Replaces ``_touch``. After the first ``free`` parts, the helper blocks before each part until released."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, free: int = COUNT) -> None:
         self.parts: list[tuple[int, int]] = []
@@ -50,11 +50,11 @@ class Touching:
         return self.works
 
     def wait_in_hand(self) -> None:
-        """Until the helper has touched all that it may, and has the next part in hand."""
+        """Wait until the helper has touched the free parts and is blocked on the next one."""
         assert self.waits.wait(30)
 
     def go_on(self) -> None:
-        """Let it touch all the rest."""
+        """Release the helper for all remaining parts."""
         self._words.release(COUNT)
 
 
@@ -70,11 +70,11 @@ class Donor:
         self.store = VersionStore(registry, linger_ms=60_000)
 
     def start(self) -> None:
-        """A step begins."""
+        """Begin a step."""
         self.store.publish(head_at(self.step))
 
     def finish(self) -> int:
-        """It ends in an update; the bytes that were copied."""
+        """End the step with an update, and return the bytes copied."""
         self.store.publish(head_at(self.step), update_follows=True)
         copied_bytes = self.store.before_update()
         self.step += 1
@@ -83,13 +83,13 @@ class Donor:
         return copied_bytes
 
     def run_one_step(self) -> None:
-        """After it, and in the next step, the store knows how large the state is."""
+        """Run one step and begin the next, so that the store knows the size of the state."""
         self.start()
         self.finish()
         self.start()
 
     def pin(self) -> None:
-        """Readers are announced."""
+        """Announce readers."""
         self.store.pin(head_at(self.step))
 
     def version(self, step: int) -> Version:
@@ -109,7 +109,7 @@ def _block_of(donor: Donor) -> torch.Tensor:
     return made.block
 
 
-def test_prefaulted_memory_is_made_from_the_pin_on_from_the_end_and_taken_for_the_copies(
+def test_a_pin_prefaults_memory_from_the_end_and_the_copies_use_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     touching, donor = Touching(monkeypatch), Donor()
@@ -127,7 +127,7 @@ def test_prefaulted_memory_is_made_from_the_pin_on_from_the_end_and_taken_for_th
     assert _content(version) == bytes([1]) * (COUNT * SIZE)
 
 
-def test_a_version_that_is_captured_ends_it_and_readers_may_have_all_by_then(
+def test_a_capture_stops_prefaulting_and_nothing_is_copied_if_readers_have_finished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     touching, donor = Touching(monkeypatch, free=2), Donor()
@@ -148,9 +148,7 @@ def test_a_version_that_is_captured_ends_it_and_readers_may_have_all_by_then(
 
 
 @pytest.mark.parametrize("end", ["unpin", "withdraw", "void"])
-def test_prefaulted_memory_that_nobody_needs_any_more_is_given_back(
-    monkeypatch: pytest.MonkeyPatch, end: str
-) -> None:
+def test_unneeded_prefaulted_memory_is_freed(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
     touching, donor = Touching(monkeypatch, free=2), Donor()
     donor.run_one_step()
     donor.pin()
@@ -171,7 +169,7 @@ def test_prefaulted_memory_that_nobody_needs_any_more_is_given_back(
     assert donor.finish() == 0
 
 
-def test_a_store_that_is_closed_has_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_closed_store_has_no_prefaulted_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     touching, donor = Touching(monkeypatch, free=2), Donor()
     donor.run_one_step()
     donor.pin()
@@ -184,7 +182,9 @@ def test_a_store_that_is_closed_has_none(monkeypatch: pytest.MonkeyPatch) -> Non
     assert donor.store._prefaulted is None
 
 
-def test_there_is_none_for_a_head_that_is_gone_or_served(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_prefaulted_for_a_head_that_is_gone_or_already_served(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     touching, donor = Touching(monkeypatch), Donor()
     donor.run_one_step()
     donor.store.pin(head_at(0))
@@ -198,8 +198,10 @@ def test_there_is_none_for_a_head_that_is_gone_or_served(monkeypatch: pytest.Mon
     assert len(touching.parts) == made == COUNT
 
 
-def test_there_is_none_before_the_first_update_nor_for_little(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An optimizer makes its state in the first update."""
+def test_nothing_is_prefaulted_before_the_first_update_or_for_a_small_state(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """An optimizer creates its state in the first update."""
     touching, donor = Touching(monkeypatch), Donor()
     donor.start()
     donor.pin()
@@ -212,8 +214,8 @@ def test_there_is_none_before_the_first_update_nor_for_little(monkeypatch: pytes
     assert touching.parts == []
 
 
-def test_a_callable_that_makes_the_state_is_not_called_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may take long, and be a collective."""
+def test_a_state_dict_callable_is_not_called_for_prefaulting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The callable may be slow, or run a collective."""
     calls: list[int] = []
 
     def save() -> dict[str, torch.Tensor]:
@@ -256,7 +258,9 @@ def test_prefaulted_memory_of_another_size_is_not_used(monkeypatch: pytest.Monke
     assert len(_block_of(donor)) == (COUNT + 1) * SIZE, "its size is known now"
 
 
-def test_a_kernel_that_cannot_do_it_costs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prefaulting_stops_after_one_attempt_if_the_kernel_lacks_support(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     touching, donor = Touching(monkeypatch), Donor()
     touching.works = False
     donor.run_one_step()
@@ -267,7 +271,7 @@ def test_a_kernel_that_cannot_do_it_costs_nothing(monkeypatch: pytest.MonkeyPatc
     assert _content(donor.version(1)) == bytes([1]) * (COUNT * SIZE)
 
 
-def test_no_memory_for_it_is_no_reason_to_stop(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_prefault_allocation_does_not_stop_the_copy(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_: DataLayout) -> PrefaultedMemory:
         raise RuntimeError("no memory")
 
@@ -280,7 +284,7 @@ def test_no_memory_for_it_is_no_reason_to_stop(monkeypatch: pytest.MonkeyPatch) 
     assert _content(donor.version(1)) == bytes([1]) * (COUNT * SIZE)
 
 
-def test_a_state_that_cannot_be_read_is_told_to_its_readers_only() -> None:
+def test_unreadable_state_fails_only_its_readers() -> None:
     donor = Donor()
     donor.start()
     donor.finish()
@@ -293,7 +297,7 @@ def test_a_state_that_cannot_be_read_is_told_to_its_readers_only() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Linux only")
-def test_the_kernel_gives_the_memory_and_leaves_its_content() -> None:
+def test_prefaulting_makes_pages_resident_and_keeps_their_content() -> None:
     size_bytes = 64 << 20
     made = PrefaultedMemory(DataLayout(size_bytes, ((0, 32 << 20), (40 << 20, size_bytes))))
     made.block[:5] = torch.arange(5, dtype=torch.uint8)
@@ -309,7 +313,7 @@ def test_the_kernel_gives_the_memory_and_leaves_its_content() -> None:
 
 
 def _resident_pages(memory: torch.Tensor) -> int:
-    """Of the whole pages within ``memory``; what the process has in all changes with what other threads free."""
+    """Count the resident whole pages in ``memory``. The process total would vary with what other threads free."""
     first = -(-memory.data_ptr() // mmap.PAGESIZE) * mmap.PAGESIZE
     pages = (memory.data_ptr() + len(memory) - first) // mmap.PAGESIZE
     found = (ctypes.c_ubyte * pages)()
@@ -318,14 +322,14 @@ def _resident_pages(memory: torch.Tensor) -> int:
     return sum(one & 1 for one in found)
 
 
-def test_another_system_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prefaulting_is_skipped_on_other_platforms(monkeypatch: pytest.MonkeyPatch) -> None:
     prefaulted._madvise.cache_clear()
     monkeypatch.setattr("sys.platform", "darwin")
     assert not prefaulted._touch(torch.empty(1, dtype=torch.uint8), 0, 1)
     prefaulted._madvise.cache_clear()
 
 
-def test_only_what_lies_on_the_host_is_touched() -> None:
+def test_only_host_tensors_are_prefaulted() -> None:
     specs: list[TensorSpec] = []
     offset = 0
     for device, size_bytes in (("cpu", 10), ("cpu", 0), ("cpu", 5), ("cuda", 100), ("cpu", 1), ("cuda", 1)):
@@ -345,8 +349,8 @@ def test_only_what_lies_on_the_host_is_touched() -> None:
 
 @settings(max_examples=40, deadline=None)
 @given(st.data())
-def test_steps_in_quick_succession(data: st.DataObject) -> None:
-    """No word holds anybody back here: the helpers and the training thread meet where they meet."""
+def test_versions_stay_intact_under_rapid_steps_and_pins(data: st.DataObject) -> None:
+    """The helpers and the training thread are not synchronized here, so they interleave freely."""
     donor = Donor()
     for _ in range(data.draw(st.integers(1, 8))):
         donor.start()

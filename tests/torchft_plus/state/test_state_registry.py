@@ -1,4 +1,4 @@
-"""What is registered, what two replicas compare, and what a digest sees."""
+"""What is registered, what two replicas compare, and what a digest covers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _manifest(registry: StateRegistry) -> Manifest:
     return Manifest(head_at(1), registry.signature(), specs, len(header), snapshot.values, snapshot.trees)
 
 
-def test_names_parameters_persistent_buffers_and_optimizer_state() -> None:
+def test_a_snapshot_has_parameters_persistent_buffers_and_optimizer_state() -> None:
     replica = make_replica(1)
     assert [name for name, _ in replica.registry.snapshot().entries if not name.startswith("model/")] == []
     replica.train(1, 1)
@@ -34,7 +34,7 @@ def test_names_parameters_persistent_buffers_and_optimizer_state() -> None:
     assert "model/transient" not in names
 
 
-def test_digest_sees_every_part_and_nothing_else() -> None:
+def test_the_digest_covers_all_registered_state_and_nothing_else() -> None:
     replica = make_replica(1)
     replica.train(1, 3)
     digests = [replica.registry.digest()]
@@ -86,7 +86,7 @@ def test_local_buffers_are_sent_but_not_compared() -> None:
 
 
 def test_digest_is_fast() -> None:
-    """No copies: far above what a pass with a copy per tensor would give on a slow machine."""
+    """The digest must not copy tensors. The bound is well above what a copying pass reaches on a slow machine."""
     registry = StateRegistry()
     tensors = {str(i): torch.ones(1 << 20) for i in range(32)}
     registry.register_tensors("x", lambda: tensors)
@@ -155,7 +155,7 @@ def test_a_manifest_cannot_make_us_allocate_without_bound() -> None:
         joiner.registry.plan_load(_manifest(donor.registry))
 
 
-def test_register_tensors_names_an_entry_that_is_no_tensor() -> None:
+def test_register_tensors_names_an_entry_that_is_not_a_tensor() -> None:
     state = {"weight": torch.ones(2), "_extra_state": {"ticks": 0}}
     with pytest.raises(StateError, match=r"'_extra_state' of 'average' is a dict.*register_state_dict"):
         StateRegistry().register_tensors("average", lambda: state)
@@ -171,7 +171,7 @@ def test_missing_registrations_are_named() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "a\n", "x" * 300])
-def test_names_that_are_refused(name: str) -> None:
+def test_invalid_names_are_refused(name: str) -> None:
     with pytest.raises(StateError, match="cannot be the name"):
         StateRegistry().register_values(name, lambda: 1, lambda _: None)
 
@@ -194,7 +194,7 @@ def test_registration_refuses_what_could_not_be_sent() -> None:
     )
 
 
-def test_digest_is_refused_while_the_memory_is_a_mixture() -> None:
+def test_the_digest_is_refused_during_a_partial_load() -> None:
     replica = make_replica(1)
     replica.registry.begin_load(_manifest(replica.registry))
     assert not replica.registry.holds_state
@@ -278,7 +278,7 @@ def _mesh_of_two() -> Iterator[dist.device_mesh.DeviceMesh]:
 
 
 @pytest.mark.parametrize("kind", ["adamw", "adamw fused", "sgd"])
-def test_shards_of_dtensors(mesh_of_two: dist.device_mesh.DeviceMesh, kind: str) -> None:
+def test_dtensor_shards_are_transferred(mesh_of_two: dist.device_mesh.DeviceMesh, kind: str) -> None:
     make_optimizer = {
         "adamw": lambda parameters: torch.optim.AdamW(parameters, lr=0.1),
         "adamw fused": lambda parameters: torch.optim.AdamW(parameters, lr=0.1, fused=True),
@@ -336,7 +336,7 @@ def test_shards_of_dtensors(mesh_of_two: dist.device_mesh.DeviceMesh, kind: str)
     server.close()
 
 
-def test_only_what_optimizers_advance_can_be_caught_up() -> None:
+def test_only_tensors_advanced_by_an_optimizer_can_be_replayed() -> None:
     replica = make_replica(1, adamw)
     assert replica.registry.obstacles_to_catch_up() == ()
     average = {"w": torch.zeros(2)}

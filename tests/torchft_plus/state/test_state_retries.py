@@ -37,7 +37,7 @@ def test_a_refusal_is_final(error: Exception) -> None:
 
 
 @pytest.mark.parametrize("error", ITS_OWN, ids=repr)
-def test_what_is_its_own_doing_is_forgiven_once(error: Exception) -> None:
+def test_a_donors_own_error_is_retried_a_limited_number_of_times(error: Exception) -> None:
     retries = Retries(10.0)
     for _ in range(3):
         for _ in range(MAX_FAILURES - 1):
@@ -48,10 +48,10 @@ def test_what_is_its_own_doing_is_forgiven_once(error: Exception) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(BROKEN), st.floats(0, 1)), min_size=1), st.floats(0.1, 20))
-def test_connections_that_break_are_made_again_for_a_while(
+def test_broken_connections_are_retried_with_backoff_until_the_deadline(
     failures: list[tuple[Exception, float]], patience_s: float
 ) -> None:
-    """At once, then at intervals that grow and are no longer than a second; never beyond the patience and a pause."""
+    """The first retry is immediate, later pauses grow up to a second, and retries stop after ``patience_s``."""
     retries, now, first, pauses = Retries(patience_s), 100.0, 100.0, []
     for error, took_s in failures:
         pause_s = retries.failed(error, now)

@@ -1,4 +1,4 @@
-"""Every scheduler of torch that holds a wrapped optimizer is found, registered once, and right at a joiner."""
+"""Every scheduler of torch that holds a wrapped optimizer is found, registered once, and correct on a joiner."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def options(optimizer: Optimizer) -> list[dict[str, object]]:
 
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler.*", "ignore:.*epoch.*")
 @pytest.mark.parametrize("kind", list(SCHEDULERS))
-def test_a_joiner_goes_on_as_torch_alone_does(kind: str) -> None:
+def test_a_joiner_continues_the_schedule_like_plain_torch(kind: str) -> None:
     donor, schedule = make(kind)
     joiner, joining = make(kind)
     registries = []
@@ -95,14 +95,14 @@ def test_a_joiner_goes_on_as_torch_alone_does(kind: str) -> None:
     assert registries[0].snapshot().values == registries[1].snapshot().values
 
 
-def test_those_of_others_are_left_alone() -> None:
+def test_schedulers_of_other_optimizers_are_not_registered() -> None:
     optimizer, schedule = make("sequential")
     stranger, other = make("cosine")
     assert schedulers_of([optimizer]) == [schedule], "the parts of a sequence are part of its state"
     assert schedulers_of([stranger, optimizer]) == [other, schedule]
 
 
-def test_one_made_from_the_wrapper_or_put_aside_by_gc_freeze_is_found() -> None:
+def test_a_scheduler_hidden_by_gc_freeze_is_found() -> None:
     optimizer, schedule = make("cosine")
     gc.collect()
     gc.freeze()
@@ -125,7 +125,7 @@ class Holder:
 
 
 @pytest.mark.parametrize("by", ["methods", "functions", "an object", "callables of torchft"])
-def test_what_the_script_has_registered_is_not_registered_twice(by: str) -> None:
+def test_a_scheduler_registered_by_the_script_is_not_registered_twice(by: str) -> None:
     optimizer, schedule = make("cosine")
     registry = StateRegistry()
     if by == "methods":
@@ -141,7 +141,7 @@ def test_what_the_script_has_registered_is_not_registered_twice(by: str) -> None
     assert not any(name.startswith("scheduler") for name in registry.snapshot().values)
 
 
-def test_what_is_not_plain_is_refused_and_can_be_registered_by_hand() -> None:
+def test_a_scheduler_with_non_plain_state_is_refused_and_can_be_registered_manually() -> None:
     class Odd(lrs.LambdaLR):
         def state_dict(self) -> dict[str, object]:
             return {"function": print}
@@ -156,8 +156,8 @@ def test_what_is_not_plain_is_refused_and_can_be_registered_by_hand() -> None:
     register_schedulers(registry, [optimizer])
 
 
-def test_their_order_is_that_of_the_script_in_any_process() -> None:
-    """The collector keeps objects in an order of its own, which differs between processes."""
+def test_schedulers_are_found_in_the_same_order_in_every_process() -> None:
+    """The garbage collector's order of objects differs between processes."""
     orders = []
     for collect in (False, True):
         optimizer, _ = make("cosine")

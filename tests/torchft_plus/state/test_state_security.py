@@ -34,7 +34,7 @@ def ask(address: str, *lines: str) -> bytes:
         return connection.recv(4096)
 
 
-def test_without_the_token_a_401_with_a_sentence() -> None:
+def test_a_request_without_the_token_gets_a_401_with_an_explanation() -> None:
     server = StateServer(StateRegistry(), security=Security(TOKEN))
     for lines in ([], [f"Authorization: Bearer {OTHER_TOKEN}"], [f"Authorization: Bearer {TOKEN}"]):
         answer = ask(server.address, *lines).decode()
@@ -88,7 +88,7 @@ def test_a_fetch_with_token_and_tls_is_bit_for_bit(tmp_path: Path) -> None:
         server.close()
 
 
-def test_every_mismatch_ends_a_fetch_with_a_sentence(tmp_path: Path) -> None:
+def test_every_security_mismatch_ends_a_fetch_with_a_clear_error(tmp_path: Path) -> None:
     ours, theirs = make_tls(tmp_path / "ours"), make_tls(tmp_path / "theirs")
     donor = make_replica(1)
     cases = [
@@ -109,7 +109,7 @@ def test_every_mismatch_ends_a_fetch_with_a_sentence(tmp_path: Path) -> None:
         server.close()
 
 
-def test_a_silent_reader_keeps_nobody_waiting(tmp_path: Path) -> None:
+def test_silent_readers_do_not_block_other_readers(tmp_path: Path) -> None:
     security = make_security(tmp_path)
     donor = make_replica(1)
     server = StateServer(donor.registry, security=security, transfer_stall_ms=1_000)
@@ -125,7 +125,7 @@ def test_a_silent_reader_keeps_nobody_waiting(tmp_path: Path) -> None:
 
 
 def test_a_tls_reader_that_is_aborted_reads_no_cipher_text(tmp_path: Path) -> None:
-    """What is left in the socket must not land in a tensor as if it were plain."""
+    """Bytes left in the socket must not land in a tensor as if they were plaintext."""
     tls = make_tls(tmp_path)
     listener = socket.create_server(("127.0.0.1", 0))
     reader = Stream(socket.create_connection(listener.getsockname()), 10)

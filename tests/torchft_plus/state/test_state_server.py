@@ -73,7 +73,7 @@ def test_the_file_is_read_by_safetensors(donor: tuple[Replica, StateServer, str]
         assert torch.equal(tensors[name], entry.local), name
 
 
-def test_ranges_and_head(donor: tuple[Replica, StateServer, str]) -> None:
+def test_range_and_head_requests_are_served(donor: tuple[Replica, StateServer, str]) -> None:
     _, _, url = donor
     status, headers, whole = _get(f"{url}/3-77")
     assert (status, headers["Accept-Ranges"], int(headers["Content-Length"])) == (200, "bytes", len(whole))
@@ -97,7 +97,7 @@ def test_ranges_and_head(donor: tuple[Replica, StateServer, str]) -> None:
         assert _get(f"{url}/3-77", Range=wrong)[0] == 416, wrong
 
 
-def test_manifest_and_list(donor: tuple[Replica, StateServer, str]) -> None:
+def test_the_manifest_and_the_version_list_are_served(donor: tuple[Replica, StateServer, str]) -> None:
     replica, _, url = donor
     manifest = parse_manifest(_get(f"{url}/3-77/manifest")[2], HEAD)
     assert manifest.signature == replica.registry.signature()
@@ -129,7 +129,7 @@ def test_manifest_and_list(donor: tuple[Replica, StateServer, str]) -> None:
         ("/3-77/manifest?wait_ms=abc", "GET", 400, "wait_ms=N"),
     ],
 )
-def test_refusals_are_a_status_and_a_sentence(
+def test_refusals_have_a_status_and_an_explanation(
     donor: tuple[Replica, StateServer, str], path: str, method: str, status: int, sentence: str
 ) -> None:
     got, headers, body = _get(donor[2] + path, method)
@@ -168,7 +168,9 @@ def test_malformed_requests_end_the_connection_only(
     assert _get(donor[2])[0] == 200
 
 
-def test_a_head_without_end_and_a_silent_client_are_cut_off(donor: tuple[Replica, StateServer, str]) -> None:
+def test_an_endless_header_and_a_silent_client_are_disconnected(
+    donor: tuple[Replica, StateServer, str],
+) -> None:
     donor[1].stall_ms = 1_000
     endless, silent = _raw(donor[1].address), _raw(donor[1].address)
     endless.write([b"GET /" + b"a" * 40_000])
@@ -210,9 +212,9 @@ def test_a_stalled_reader_does_not_slow_the_donor() -> None:
 
 
 @pytest.mark.parametrize("sip_bytes", [0, 20_000], ids=["takes nothing", "trickles"])
-def test_a_reader_that_takes_too_little_is_cut_off(sip_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It must take a megabyte in 300 ms. Otherwise it could keep the donor's copy for ever."""
-    asked = threading.Event()  # The short deadline must not begin before the request is there.
+def test_a_reader_that_is_too_slow_is_disconnected(sip_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It must read a megabyte in 300 ms. Otherwise it could hold the donor's copy forever."""
+    asked = threading.Event()  # The short deadline must not begin before the request arrives.
     monkeypatch.setattr("torchft_plus.state.donor.gate.become_helper", lambda _: asked.wait(30))
     registry, _ = big_registry(60, filled=True)
     server = StateServer(registry, transfer_stall_ms=300)
@@ -233,8 +235,8 @@ def test_a_reader_that_takes_too_little_is_cut_off(sip_bytes: int, monkeypatch: 
 
 
 @pytest.mark.parametrize("reader", ["r", "reader", "a-rather-long-name"])
-def test_tensors_come_where_they_lie_in_their_cache_lines(reader: str) -> None:
-    """Whatever was sent before: some processors copy at half the speed otherwise."""
+def test_tensors_keep_their_cache_line_alignment_in_the_stream(reader: str) -> None:
+    """This holds whatever precedes them. Some processors copy at half speed otherwise."""
     registry = StateRegistry()
     tensors = {
         f"t{i}": torch.full((n,), i, dtype=torch.uint8) for i, n in enumerate([5, 128, 7, 64, 1000, 192])
@@ -263,8 +265,8 @@ def test_tensors_come_where_they_lie_in_their_cache_lines(reader: str) -> None:
     server.close()
 
 
-def test_a_torn_piece_is_marked_and_comes_right_the_second_time() -> None:
-    """The donor goes on in the middle of sending a piece, whose rest then comes from changed memory."""
+def test_a_torn_piece_is_marked_and_is_correct_when_fetched_again() -> None:
+    """The donor updates in the middle of sending a piece, so the rest of the piece comes from changed memory."""
     registry, tensors = big_registry(60, filled=True)
     pieces = 8
     original = b"".join(bytes(t.view(torch.uint8).numpy().data) for t in tensors.values())[
@@ -309,12 +311,12 @@ def _body(stream: Stream) -> bytes:
 
 
 def _wait_for_full_buffers() -> None:
-    """Let the sender fill the socket's buffers, so that it stands in the middle of a piece."""
+    """Let the sender fill the socket's buffers, so that it blocks in the middle of a piece."""
     threading.Event().wait(0.5)
 
 
 def _ask_pieces(stream: Stream, reader: str, first: int, last: int) -> int:
-    """Status of the answer, whose body is not read."""
+    """Return the status of the response, without reading its body."""
     path = f"/v1/state/3-77/pieces?reader={reader}&first={first}&last={last}"
     stream.write([request_head("GET", path, "x")])
     head = stream.read_head()
@@ -322,7 +324,7 @@ def _ask_pieces(stream: Stream, reader: str, first: int, last: int) -> int:
     return parse_response(head).status
 
 
-def test_what_lies_before_a_piece_that_was_let_go_is_sent() -> None:
+def test_pieces_before_a_released_piece_are_still_sent() -> None:
     registry, tensors = big_registry(18, filled=True)
     server = StateServer(registry)
     serve(server, HEAD)
@@ -345,7 +347,7 @@ def test_what_lies_before_a_piece_that_was_let_go_is_sent() -> None:
     server.close()
 
 
-def test_an_answer_from_copies_breaks_off_when_nothing_is_served_any_more() -> None:
+def test_a_withdraw_aborts_a_response_that_is_served_from_copies() -> None:
     registry, _ = big_registry(60, filled=True)
     server = StateServer(registry)
     serve(server, HEAD)
@@ -384,9 +386,7 @@ def test_views_of_many_tensors_are_made_without_the_lock_that_training_needs(
 
 
 @pytest.mark.parametrize("path", ["", "/3-77", "/3-77/manifest", "/4-1"])
-def test_a_connection_is_closed_for_who_asks_for_it(
-    donor: tuple[Replica, StateServer, str], path: str
-) -> None:
+def test_connection_close_is_honoured(donor: tuple[Replica, StateServer, str], path: str) -> None:
     with socket.create_connection(parse_address(donor[1].address), 10) as connection:
         connection.settimeout(4)  # The server itself would end it after 5 s at the earliest.
         head = f"GET /v1/state{path}{'?wait_ms=1' if path else ''} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
@@ -395,7 +395,7 @@ def test_a_connection_is_closed_for_who_asks_for_it(
             pass
 
 
-def test_withdraw_breaks_off_and_publish_serves_again(donor: tuple[Replica, StateServer, str]) -> None:
+def test_withdraw_stops_serving_and_publish_resumes_it(donor: tuple[Replica, StateServer, str]) -> None:
     replica, server, url = donor
     server.withdraw()
     assert _get(f"{url}/3-77?wait_ms=1")[0] == 503
@@ -405,7 +405,7 @@ def test_withdraw_breaks_off_and_publish_serves_again(donor: tuple[Replica, Stat
     assert joiner.registry.digest() == replica.registry.digest()
 
 
-def test_addresses() -> None:
+def test_bind_and_advertised_addresses_are_validated() -> None:
     registry = make_replica(1).registry
     with pytest.raises(StateError, match="is a wildcard: pass advertise"):
         StateServer(registry, bind="0.0.0.0:0")
@@ -421,7 +421,7 @@ def test_addresses() -> None:
 
 
 @pytest.mark.skipif(not socket.has_ipv6 or not Path("/proc/net/if_inet6").exists(), reason="no IPv6 here")
-def test_ipv6() -> None:
+def test_state_is_served_over_ipv6() -> None:
     donor, joiner = make_replica(1), make_replica(2)
     try:
         server = StateServer(donor.registry, bind="[::1]:0")
@@ -470,7 +470,7 @@ def test_any_response_head_parses_or_is_refused(head: bytes) -> None:
     st.none() | st.text(max_size=20) | st.from_regex(r"bytes=\d{0,3}-\d{0,3}", fullmatch=True),
     st.integers(0, 500),
 )
-def test_any_range_lies_inside_or_is_refused(text: str | None, size_bytes: int) -> None:
+def test_any_range_is_within_bounds_or_is_refused(text: str | None, size_bytes: int) -> None:
     try:
         wanted = parse_range(text, size_bytes)
     except HttpError as error:

@@ -30,10 +30,10 @@ def _accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[Accelerator]:
 
 @pytest.mark.parametrize("where", ["donor", "joiner", "both"])
 @pytest.mark.parametrize("fault", ["none", "flip", "break"])
-def test_a_state_comes_whole_from_and_to_an_accelerator(
+def test_state_is_transferred_intact_from_and_to_an_accelerator(
     accelerator: Accelerator, where: str, fault: str
 ) -> None:
-    """Of the tensors every third stays on the host; what came damaged never reaches the accelerator's memory."""
+    """Every third tensor stays on the host. Corrupted bytes never reach the accelerator's memory."""
     registry, tensors = big_registry(36, filled=True)
     joiner, targets = big_registry(36, filled=False)
     for side, owned in (("donor", tensors), ("joiner", targets)):
@@ -64,7 +64,7 @@ def test_a_state_comes_whole_from_and_to_an_accelerator(
     server.close()
 
 
-def test_a_file_of_an_accelerators_tensors_is_whole(accelerator: Accelerator) -> None:
+def test_a_file_of_accelerator_tensors_is_intact(accelerator: Accelerator) -> None:
     registry, tensors = big_registry(12, filled=True)
     accelerator.take(tensors.values())
     store = VersionStore(registry, linger_ms=60_000)
@@ -89,10 +89,10 @@ class _Event:
         self.waits += 1
 
 
-def test_what_is_read_comes_after_what_an_accelerator_has_queued(
+def test_a_read_waits_for_work_queued_on_the_accelerator(
     accelerator: Accelerator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last update, or the copies that the training thread has made."""
+    """That work is the last update, or the copies made by the training thread."""
     events: list[_Event] = []
 
     def written(memory: Iterable[torch.Tensor]) -> tuple[_Event, ...]:
@@ -129,10 +129,10 @@ def test_what_is_read_comes_after_what_an_accelerator_has_queued(
     store.close()
 
 
-def test_new_memory_is_written_after_what_was_queued_before_it_was_taken(
+def test_writes_to_new_memory_wait_for_work_queued_before_its_allocation(
     accelerator: Accelerator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An allocator gives memory again to which kernels that are queued have still to write."""
+    """An allocator may reuse memory that queued kernels have yet to write."""
     event = _Event()
     monkeypatch.setattr(
         "torchft_plus.state.model.load_plan.written", lambda memory: (event,) if list(memory) else ()
@@ -149,14 +149,14 @@ def test_new_memory_is_written_after_what_was_queued_before_it_was_taken(
     server.close()
 
 
-def test_without_pinned_memory_ordinary_memory_does() -> None:
+def test_ordinary_memory_is_used_if_pinning_is_unavailable() -> None:
     assert pinned(10).numel() == 10
 
 
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an NVIDIA or AMD GPU")
-def test_a_state_comes_whole_from_one_gpu_to_itself() -> None:
-    """While the stream of training is busy, and the donor goes on."""
+def test_state_is_transferred_intact_within_one_gpu() -> None:
+    """The training stream is busy meanwhile, and the donor keeps updating."""
     device = torch.device("cuda")
     tensors = {str(index): torch.randn(1 << 20, device=device) for index in range(20)}
     targets = {name: torch.zeros_like(tensor) for name, tensor in tensors.items()}

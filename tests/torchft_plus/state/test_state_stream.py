@@ -30,7 +30,7 @@ def _sender(stream: Stream, *parts: bytes) -> threading.Thread:
     return thread
 
 
-def test_after_fast_parts_small_ones_are_read_as_soon_as_they_are_there() -> None:
+def test_small_reads_after_large_ones_return_as_soon_as_the_data_arrives() -> None:
     """A reader that waits for a megabyte at a time must not wait for one that will not come."""
     reader, sender = _streams(10.0)
     sizes = [8 * MB, 8 * MB, 1, MB - 1, MB, MB + 1, 8 * MB + 7, 3]
@@ -51,7 +51,7 @@ def test_after_fast_parts_small_ones_are_read_as_soon_as_they_are_there() -> Non
 
 
 @pytest.mark.parametrize("arrived_bytes", [0, 1, MB - 1, MB + 1])
-def test_after_fast_parts_an_end_is_noticed_at_once_and_silence_in_time(arrived_bytes: int) -> None:
+def test_after_large_reads_eof_is_detected_immediately_and_silence_times_out(arrived_bytes: int) -> None:
     for ends in (True, False):
         reader, sender = _streams(10.0)
         for _ in range(2):
@@ -71,7 +71,7 @@ def test_after_fast_parts_an_end_is_noticed_at_once_and_silence_in_time(arrived_
         sender.close()
 
 
-def test_between_answers_that_are_on_the_way_a_megabyte_is_waited_for_and_behind_them_no_more() -> None:
+def test_the_low_water_mark_is_a_megabyte_only_while_large_responses_are_expected() -> None:
     reader, sender = _streams(10.0)
 
     def low_water_bytes() -> int:
@@ -91,7 +91,7 @@ def test_between_answers_that_are_on_the_way_a_megabyte_is_waited_for_and_behind
     sender.close()
 
 
-def test_a_refusal_in_place_of_much_is_read_within_a_tick() -> None:
+def test_a_short_refusal_instead_of_a_large_response_is_read_promptly() -> None:
     refusal = b"HTTP/1.1 410 Gone\r\nContent-Length: 0\r\n\r\n"
 
     def delay_s() -> float:
@@ -109,7 +109,7 @@ def test_a_refusal_in_place_of_much_is_read_within_a_tick() -> None:
 
 
 def _delay_s(first_bytes: int, then_bytes: int) -> float:
-    """How long after the last bytes are sent a read of all ends, that has most times taken the first ones before."""
+    """Return the delay from the last send to the end of a read that has usually consumed the first bytes already."""
     reader, sender = _streams(10.0)
     ended: list[float] = []
     reader.expect(first_bytes + then_bytes)
@@ -133,12 +133,12 @@ def _delay_s(first_bytes: int, then_bytes: int) -> float:
 @pytest.mark.parametrize(
     ("first_kb", "then_kb"), [(600, 900), (900, 500), (500, 500), (1100, 1000), (1900, 500)]
 )
-def test_the_end_of_an_answer_is_not_slept_through(first_kb: int, then_kb: int) -> None:
-    """A read that has taken a part before it waits must not be woken for a megabyte that does not come."""
+def test_the_end_of_a_response_wakes_the_reader_promptly(first_kb: int, then_kb: int) -> None:
+    """A read that has already consumed part of a response must not wait for another full megabyte."""
     assert min(_delay_s(1024 * first_kb, 1024 * then_kb) for _ in range(10)) < 0.05
 
 
-def test_a_slow_connection_tells_of_every_byte() -> None:
+def test_a_slow_connection_reports_every_byte() -> None:
     reader, sender = _streams(10.0)
     told: list[int] = []
     failed: list[BaseException] = []
@@ -165,7 +165,7 @@ def test_a_slow_connection_tells_of_every_byte() -> None:
 
 
 @given(st.lists(st.binary(max_size=20)), st.integers(1, 7))
-def test_memory_is_gone_through_in_full_parts_and_in_order(memory: list[bytes], most_bytes: int) -> None:
+def test_views_advance_in_order_and_in_full_parts(memory: list[bytes], most_bytes: int) -> None:
     views = Views([memoryview(one) for one in memory])
     parts = [[bytes(view) for view in part] for part in iter(lambda: views.advance(most_bytes), [])]
     assert views.done
@@ -186,7 +186,7 @@ class _Elsewhere:
         return self._listener.accept()[0], ("192.0.2.1", 1)
 
 
-def test_only_peers_on_this_host_are_not_paced_for() -> None:
+def test_tcp_pacing_is_disabled_only_for_local_peers() -> None:
     def algorithm(of: socket.socket) -> bytes:
         return of.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0")
 

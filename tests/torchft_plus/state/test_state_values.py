@@ -51,7 +51,7 @@ PLAIN = st.recursive(
 
 
 def _same(a: Any, b: Any) -> bool:
-    """Equality that also sees types and the sign of zero."""
+    """Equality that also compares types and the sign of zero."""
     if type(a) is not type(b):
         return False
     if isinstance(a, dict):
@@ -73,7 +73,7 @@ def test_canonical_does_not_depend_on_order(value: dict[Any, Any]) -> None:
     assert canonical(encode(value, "x")) == canonical(encode(backwards, "x"))
 
 
-def test_floats_that_json_lacks() -> None:
+def test_infinities_nan_and_negative_zero_round_trip() -> None:
     encoded = encode([math.inf, -math.inf, math.nan, -0.0], "x")
     plus, minus, nan, zero = decode(parse_json(json.dumps(encoded, allow_nan=False).encode(), "x"), "x")
     assert (plus, minus) == (math.inf, -math.inf)
@@ -83,7 +83,7 @@ def test_floats_that_json_lacks() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64, torch.bool, torch.int64])
 @pytest.mark.parametrize("shape", [(), (0,), (2, 3)])
-def test_small_tensors_go_by_value(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
+def test_small_tensors_are_encoded_by_value(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
     tensor = torch.arange(math.prod(shape), dtype=torch.float32).reshape(shape).to(dtype)
     got = decode(parse_json(json.dumps(encode({"lr": tensor}, "x")).encode(), "x"), "x")["lr"]
     assert got.dtype == dtype
@@ -223,7 +223,7 @@ LONG_RANGE = {"!": "made", "class": "range", "items": [0, 10**6, 1]}
         {"!": "made", "class": "Decimal", "items": ["1e999999"]},
     ],
 )
-def test_a_short_value_cannot_expand(node: dict[str, Any]) -> None:
+def test_a_short_encoded_value_cannot_allocate_much_memory(node: dict[str, Any]) -> None:
     tracemalloc.start()
     try:
         with pytest.raises(StateError):
@@ -245,7 +245,7 @@ def test_a_short_value_cannot_expand(node: dict[str, Any]) -> None:
         ({torch.zeros(()): 1}, "use a string or a number as the key"),
     ],
 )
-def test_the_rest_is_refused(value: Any, sentence: str) -> None:
+def test_unsupported_values_are_refused(value: Any, sentence: str) -> None:
     with pytest.raises(StateError, match=sentence):
         encode(value, "values")
 
@@ -293,13 +293,13 @@ JSON = st.recursive(
 
 
 @given(JSON)
-def test_decoding_what_others_send_gives_a_value_or_a_sentence(value: Any) -> None:
+def test_decoding_arbitrary_input_gives_a_value_or_a_state_error(value: Any) -> None:
     try:
         decode(value, "x", lambda name: torch.zeros(1))
     except StateError as error:
         assert str(error)
 
 
-def test_constants_that_are_no_json_are_refused() -> None:
+def test_non_json_constants_are_refused() -> None:
     with pytest.raises(StateError, match="not a valid JSON number"):
         parse_json(b"[NaN]", "x")

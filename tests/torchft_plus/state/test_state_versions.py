@@ -23,7 +23,7 @@ from torchft_plus.state.transport.stripes import Stripes
 
 
 class Donor:
-    """A store with a clock that stands still, over two tensors of 100 bytes."""
+    """A store with a frozen clock, over two tensors of 100 bytes."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -35,7 +35,7 @@ class Donor:
         self.store = VersionStore(registry, linger_ms=10_000, clock=lambda: self.now)
 
     def update(self) -> int:
-        """An optimizer step; gives the bytes that were copied first."""
+        """Run an optimizer step, and return the bytes copied before it."""
         copied = self.store.before_update()
         for tensor in self.tensors.values():
             tensor.add_(1)
@@ -50,7 +50,7 @@ def _content(version: Version, start: int = 0, end: int = 200) -> bytes:
     return bytes_of_piece(version.memory.read(start, end, copy=False))
 
 
-def test_nothing_is_captured_or_copied_when_nobody_reads() -> None:
+def test_nothing_is_captured_or_copied_without_readers() -> None:
     donor = Donor()
     for step in range(3):
         donor.store.publish(head_at(step))
@@ -131,7 +131,7 @@ def test_a_response_that_is_being_sent_holds_what_it_has_not_sent() -> None:
     assert donor.store.served()[1] == ()
 
 
-def test_memory_that_went_back_to_training_is_told() -> None:
+def test_a_piece_from_live_memory_is_not_intact_after_an_update() -> None:
     donor = Donor()
     donor.store.pin(head_at(0))
     donor.store.publish(head_at(0))
@@ -190,7 +190,7 @@ def test_a_version_that_is_withdrawn_while_it_is_copied_stays_gone(monkeypatch: 
         version.memory.read(0, 200, copy=False)
 
 
-def test_a_version_is_given_up_when_there_is_no_memory_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_version_is_dropped_when_there_is_no_memory_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     donor = Donor()
     donor.store.pin(head_at(0))
     donor.store.publish(head_at(0))
@@ -204,7 +204,7 @@ def test_a_version_is_given_up_when_there_is_no_memory_for_it(monkeypatch: pytes
         donor.acquire(0)
 
 
-def test_an_accelerator_without_memory_is_helped_out_by_the_host() -> None:
+def test_a_copy_falls_back_to_the_host_if_the_accelerator_is_out_of_memory() -> None:
     class Full(torch.Tensor):
         def clone(self, **_: object) -> torch.Tensor:  # type: ignore[override]
             raise torch.OutOfMemoryError
@@ -214,7 +214,7 @@ def test_an_accelerator_without_memory_is_helped_out_by_the_host() -> None:
 
 
 def test_two_responses_of_the_same_range_are_two_holds() -> None:
-    """The end of one left the other without its hold, or a hold without its response, for ever."""
+    """Regression: the end of one response removed the other's hold, or leaked its own."""
     donor = Donor()
     donor.store.pin(head_at(0))
     donor.store.publish(head_at(0))
@@ -229,7 +229,7 @@ def test_two_responses_of_the_same_range_are_two_holds() -> None:
     assert not version.is_held()
 
 
-def test_unpin_expiry_and_withdraw_let_go() -> None:
+def test_unpin_expiry_and_withdraw_release_a_version() -> None:
     donor = Donor()
     for end in ("unpin", "expiry", "withdraw"):
         donor.now = 0.0
@@ -301,7 +301,7 @@ def test_a_skipped_step_keeps_the_version_live() -> None:
     assert donor.update() == 200
 
 
-def test_waiting_readers_are_woken_by_the_boundary_and_by_its_passing() -> None:
+def test_waiting_readers_are_woken_when_their_boundary_is_reached_or_passed() -> None:
     donor = Donor()
     donor.store.publish(head_at(0))
     here = InBackground(lambda: donor.store.acquire(head_at(1), 10_000, "r"))
@@ -315,14 +315,14 @@ def test_waiting_readers_are_woken_by_the_boundary_and_by_its_passing() -> None:
 
 
 def _wait_until(condition: object, donor: Donor) -> None:
-    """The training thread passes boundaries until readers that came late have been seen."""
+    """Pass step boundaries until late readers have been seen."""
     deadline = time.monotonic() + 10
     while not condition() and time.monotonic() < deadline:  # type: ignore[operator]
         donor.store.publish(head_at(1))
         threading.Event().wait(0.01)
 
 
-def test_a_state_that_cannot_be_read_is_said_to_the_reader_and_does_not_stop_training() -> None:
+def test_unreadable_state_is_reported_to_the_reader_and_does_not_stop_training() -> None:
     donor = Donor()
     donor.store.pin(head_at(0))
     donor.schedule = object()  # type: ignore[assignment]
@@ -345,7 +345,7 @@ def test_buffers_are_copied_when_they_are_captured() -> None:
     assert _content(version, 0, version.size_bytes) == before
 
 
-def test_publishing_costs_nothing_when_nobody_reads() -> None:
+def test_publishing_without_readers_takes_under_100_microseconds() -> None:
     """A step of a 150-tensor model: below 0.1 ms for the boundary, finish_step and the update together."""
     net = torch.nn.Sequential(*[torch.nn.Linear(8, 8) for _ in range(75)])
     registry = StateRegistry()
@@ -385,7 +385,7 @@ def test_stripes_hand_out_every_piece_until_it_is_verified(
     seen = RangeSet()
     failures = 10
     while not stripes.complete:
-        # Without a wanted piece take() would wait for those under way, which are ours.
+        # Without a wanted piece, take() would wait for those in flight, which this test holds.
         may_take = len(under_way) < connections and bool(stripes._wanted)
         if may_take and (not under_way or data.draw(st.booleans())):
             waiting = sum(last - first for first, last in stripes._wanted)
@@ -408,7 +408,7 @@ def test_stripes_hand_out_every_piece_until_it_is_verified(
 
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_whatever_happens_a_version_reads_as_it_was_or_not_at_all(data: st.DataObject) -> None:
+def test_under_any_schedule_a_version_is_read_unchanged_or_not_at_all(data: st.DataObject) -> None:
     donor = Donor()
     step = 0
     content = {0: bytes(200)}
