@@ -107,7 +107,7 @@ def train(probe):
         restore_callback_states_from_checkpoint=True,
         train_sampling_strategy=options.get("sampling", "random"),
         accelerator_config=options.get("loading"),
-        **({"fsdp": True} if options.get("fsdp") else {}),
+        **({"fsdp": "full_shard auto_wrap", "fsdp_config": {"version": 2}} if options.get("fsdp") else {}),
     )
     trainer = Subclass(
         make_model(options), arguments, train_dataset=loader.dataset, callbacks=[Hooks(), counter]

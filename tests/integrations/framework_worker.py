@@ -135,7 +135,12 @@ def fsdp_arguments(options):
     if not options.get("fsdp"):
         return {}
     allow_fsdp_on_cpus()
-    return {"fsdp": True, "fsdp_config": {"state_dict_type": f"{options['fsdp'].upper()}_STATE_DICT"}}
+    # Older versions of transformers take the format only from this variable.
+    kind = os.environ["FSDP_STATE_DICT_TYPE"] = f"{options['fsdp'].upper()}_STATE_DICT"
+    return {
+        "fsdp": "full_shard auto_wrap",
+        "fsdp_config": {"version": 2, "state_dict_type": kind},
+    }
 
 
 class Tally:
@@ -238,7 +243,9 @@ def run_accelerate(options, probe):
     stock, own_counter, plugin = options.get("stock"), options.get("own_counter"), None
     if fsdp := fsdp_arguments(options):
         plugin = accelerate.FullyShardedDataParallelPlugin(
-            fsdp_version=2, auto_wrap_policy="transformer_based_wrap", **fsdp["fsdp_config"]
+            fsdp_version=2,
+            auto_wrap_policy="transformer_based_wrap",
+            state_dict_type=fsdp["fsdp_config"]["state_dict_type"],
         )
     accelerator = (accelerate.Accelerator if stock else Accelerator)(
         cpu=True,

@@ -28,7 +28,7 @@ from torchft_plus.integrations.sharding import failing_together, plain_optimizer
 from torchft_plus.integrations.staging import Staging, files_in, local_path, move_files, remove
 from torchft_plus.integrations.step_counter import StepCounterGuard
 from torchft_plus.integrations.storage import unchanged
-from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.integrations.support import check_hooks, refuse
 from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.storage_errors import is_failure
@@ -65,7 +65,7 @@ class Accelerator(_Accelerator):
     def __init__(
         self, *args: Any, manager: Manager | None = None, batch: BatchMode | None = None, **kwargs: Any
     ) -> None:
-        check_version("accelerate")
+        check_hooks("accelerate", accelerate.Accelerator, Accelerator, ("is_fsdp2", "parallelism_config"))
         plugins = ("deepspeed_plugin", "deepspeed_plugins", "megatron_lm_plugin")
         refuse({name: kwargs.get(name) for name in (*plugins, "parallelism_config")})
         variables = (f"ACCELERATE_USE_{name}" for name in ("DEEPSPEED", "MEGATRON_LM"))

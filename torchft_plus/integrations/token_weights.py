@@ -8,6 +8,7 @@ Neither shows in a signature, so the first batch is observed.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any, ClassVar
@@ -93,9 +94,12 @@ class TokenWeights:
         return self._tokens if by_tokens else None, self._groups if by_world_size else 1
 
     def _observed(self) -> tuple[bool, bool]:
-        # Other losses read the world size to average what they have gathered. Only Trainer's factor has get_tp_size().
+        # Other losses read the world size to average what they have gathered. Trainer's factor is in its
+        # compute_loss(), and copies of it have get_tp_size().
         by_tokens = _Watched.was_used
-        by_world_size = "world size" in self._reads and (by_tokens or "get_tp_size" in self._reads)
+        by_world_size = "world size" in self._reads and (
+            by_tokens or bool({"get_tp_size", "transformers.trainer.compute_loss"} & self._reads)
+        )
         if by_tokens and not by_world_size and self._groups > 1:
             self._warn(
                 "the loss is divided by num_items_in_batch, but not multiplied by accelerator.num_processes. As under "
@@ -108,7 +112,12 @@ class TokenWeights:
         trainer, _Watched.was_used = self._trainer, False
 
         def noting(name: str, read: Callable[..., Any]) -> Callable[..., Any]:
-            return lambda *args: (self._reads.add(name), read(*args))[1]
+            def noted(*args: Any) -> Any:
+                caller = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
+                self._reads |= {name, f"{caller.f_globals.get('__name__')}.{caller.f_code.co_name}"}
+                return read(*args)
+
+            return noted
 
         with ExitStack() as stack:
             for kind, name in (

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
+import accelerate
 import torch
 import transformers
 import transformers.trainer
@@ -26,13 +27,14 @@ from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.sharding import failing_together, plain_optimizers
 from torchft_plus.integrations.staging import complete_update, local_path
-from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.integrations.support import check_hooks, refuse
 from torchft_plus.integrations.token_weights import TokenWeights
 from torchft_plus.integrations.trainer_data import TrainerLoaders
 from torchft_plus.integrations.trainer_turns import TrainerTurns, obstacle_in
 from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.process.patching import replaced
 from torchft_plus.state.errors import StateError
 from torchft_plus.torchft_api.manager import Manager
 
@@ -40,6 +42,7 @@ logger = logging.getLogger(__name__)
 
 _STATE_FILE = "trainer_state.json"
 _PREFIX = "checkpoint-"
+_REPLACED_ON_INSTANCE = ("_track_num_input_tokens", "store_flos", "get_tp_size", "is_world_process_zero")
 _Base: Any = object
 """A placeholder for the trainer class that follows the mixin in the MRO."""
 
@@ -76,8 +79,8 @@ class FaultTolerantMixin(_Base):
     def __init__(
         self, *args: Any, manager: Manager | None = None, batch: BatchMode | None = None, **kwargs: Any
     ) -> None:
-        check_version("transformers")
-        check_version("accelerate")
+        check_hooks("transformers", transformers.Trainer, FaultTolerantMixin, _REPLACED_ON_INSTANCE)
+        check_hooks("accelerate", accelerate.Accelerator, uses=("is_fsdp2", "parallelism_config"))
         self._given_manager, self._given_batch = manager, batch
         self._loaders: TrainerLoaders | None = None
         self._turns: TrainerTurns | None = None
@@ -89,7 +92,9 @@ class FaultTolerantMixin(_Base):
                 "device_map with several devices": self.is_model_parallel,
                 "DeepSpeed": self.is_deepspeed_enabled,
                 "FSDP1": self.is_fsdp_enabled and not self.accelerator.is_fsdp2,
-                "a model loaded with distributed_config": self.is_distributed_loading_by_transformers,
+                "a model loaded with distributed_config": getattr(
+                    self.model, "is_distributed_loading_by_transformers", False
+                ),
                 "parallelism_config": self.accelerator.parallelism_config,
             }
         )
@@ -194,7 +199,7 @@ class FaultTolerantMixin(_Base):
         prepared = self._prepare_job(*args, **kwargs)
         if self._resume_from and not self._job.storage.from_peers:
             self._job.load_progress(self._progress)
-        self._counted_step = self.state.global_step
+        self._counted_step = self._initial_global_step = self.state.global_step
         self._take_over_batches()
         return prepared
 
@@ -287,7 +292,10 @@ class FaultTolerantMixin(_Base):
             else:
                 self._turns.epoch_begins()
             self.control.should_epoch_stop = False
-            super()._run_epoch(*args, **(kwargs | {"steps_trained_in_current_epoch": 0}))
+            length = _EpochLength(kwargs["steps_in_epoch"])
+            with replaced(self, get_batch_samples=length.counting(self.get_batch_samples)):
+                position = {"steps_in_epoch": length, "steps_trained_in_current_epoch": 0}
+                super()._run_epoch(*args, **(kwargs | position))
             if not job.refused:
                 return
             kwargs["resume_from_checkpoint"] = None
@@ -354,6 +362,11 @@ class FaultTolerantMixin(_Base):
         return self._job_loss(last)
 
     def _backward_in_step(self, loss: torch.Tensor, **kwargs: Any) -> None:
+        if not self._job.models:
+            raise SettingsError(
+                f"{type(self).__name__} runs a backward outside Trainer's training loop, which torchft_plus extends: use "
+                "the inherited train() and _inner_training_loop(), or port its loop to torchft_plus's Accelerator"
+            )
         tokens, factor = self._token_weights.scale()
         loss = loss if factor == 1 else loss * factor
         if self._turns is not None:
@@ -405,9 +418,18 @@ class FaultTolerantMixin(_Base):
             if best and self.args.load_best_model_at_end:
                 self._load_best_model()
             self.state.best_model_checkpoint = None
+        if "_initial_global_step" not in transformers.Trainer._finalize_training.__code__.co_names:
+            self._extend_loss_to_all_steps()
         output = super()._finalize_training(*args, **kwargs)
         self.state.best_model_checkpoint = best
         return output
+
+    def _extend_loss_to_all_steps(self) -> None:
+        """Older versions of Trainer divide the sum of this process's losses by the steps of the whole run."""
+        steps = self.state.global_step
+        total = self._total_loss_scalar + self._tr_loss.item()
+        self._total_loss_scalar = total * steps / max(steps - self._initial_global_step, 1)
+        self._tr_loss.zero_()
 
     def _load_best_model(self) -> None:
         with self._job.storage.within_group():
@@ -598,6 +620,30 @@ class FaultTolerantMixin(_Base):
 
 class Trainer(FaultTolerantMixin, transformers.Trainer):
     """A fault-tolerant replacement for ``transformers.Trainer``. See ``FaultTolerantMixin``."""
+
+
+class _EpochLength(int):
+    """Trainer's ``steps_in_epoch``, which also equals the number of the last batch of each step.
+
+    Older versions of Trainer end a step with fewer batches only if their count of batches equals this number. But the
+    count starts at 0 when a group joins within an epoch, and a stream has no length.
+    """
+
+    _drawn = 0
+    __hash__ = int.__hash__
+
+    def __eq__(self, count: object) -> bool:
+        return count == self._drawn
+
+    def counting(self, get_batch_samples: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a ``get_batch_samples`` that tells this object where each step ends."""
+
+        def draw(*args: Any, **kwargs: Any) -> Any:
+            batches, items = get_batch_samples(*args, **kwargs)
+            self._drawn += len(batches)
+            return batches, items
+
+        return draw
 
 
 class _Callbacks(CallbackHandler):
