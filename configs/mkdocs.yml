@@ -13,6 +13,7 @@ nav:
   - Home: index.md
   - Train:
       - Quickstart: quickstart.md
+      - How it works: how-it-works.md
       - PyTorch: pytorch.md
       - Data: data.md
       - Frameworks: frameworks.md
@@ -47,6 +48,7 @@ nav:
   - Evaluate:
       - Limits: limits.md
       - Benchmarks: benchmarks.md
+      - Benchmark tables: benchmark-tables.md
   - Develop:
       - Architecture: architecture.md
       - Protocol: protocol.md

@@ -1,7 +1,7 @@
-"""Updates the tables and plots of ``benchmarks.md`` from the benchmarks' JSON results.
+"""Updates ``benchmarks.md`` and its appendix from the benchmarks' JSON results.
 
-The page's prose is written by hand. Each benchmark has one generated block in it, between ``<!-- begin NAME -->`` and
-``<!-- end NAME -->``, and rows in the summary. A benchmark without results keeps what the page has.
+Their prose is not generated. Each benchmark has rows in the page's summary, and one block in the appendix, between
+``<!-- begin NAME -->`` and ``<!-- end NAME -->``. A benchmark without results keeps what they have.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from benchmarks.benches import BENCHES
 from benchmarks.harness import plots, report, summary
 from benchmarks.harness.bench import Bench, Result
 
-PAGE, PICTURES = "benchmarks.md", "benchmarks"
+PAGE, APPENDIX, PICTURES = "benchmarks.md", summary.APPENDIX, "benchmarks"
 SUMMARY = "summary"
 _MISFIT = (KeyError, IndexError, TypeError, ValueError, AttributeError, ZeroDivisionError)
 """The errors that results in another version's format cause."""
@@ -25,7 +25,7 @@ _PLACE = re.compile(r"(?<![\w.:/])/(?:[\w.+-]+/)+([\w.+-]*)")
 
 
 def write(folder: Path, docs: Path) -> list[str]:
-    """Update or create the page in ``docs``, and return a message for each problem.
+    """Update or create the page and its appendix in ``docs``, and return a message for each problem.
 
     Results in ``folder`` replace those stored beside the page's plots.
     """
@@ -38,10 +38,14 @@ def write(folder: Path, docs: Path) -> list[str]:
         return [*failed, f"{folder} has no benchmark results: run scripts/bench NAME first"]
     stored.mkdir(parents=True, exist_ok=True)
     text = (docs / PAGE).read_text(encoding="utf-8") if (docs / PAGE).exists() else _empty_page()
+    appendix = (
+        (docs / APPENDIX).read_text(encoding="utf-8") if (docs / APPENDIX).exists() else _empty_appendix()
+    )
     for name in BENCHES:
         if name in results:
             try:
-                text = _with_result(text, name, _own_rows(results[name]), stored)
+                result = _own_rows(results[name])
+                text, appendix = _with_rows(text, name, result), _with_block(appendix, name, result, stored)
             except _MISFIT as error:
                 failed.append(f"{name}.json has the format of another version ({error!r}): measure it again")
                 continue
@@ -52,6 +56,7 @@ def write(folder: Path, docs: Path) -> list[str]:
             failure = json.loads(path.read_text(encoding="utf-8"))
             failed.append(f"`{failure['command']}` gave no results at {failure['time']}: {failure['reason']}")
     (docs / PAGE).write_text(text, encoding="utf-8")
+    (docs / APPENDIX).write_text(appendix, encoding="utf-8")
     print(docs / PAGE)
     return failed
 
@@ -87,7 +92,11 @@ def _own_rows(result: Result) -> Result:
 def _empty_page() -> str:
     _, header, rows = summary.table({name: one.of_page("lines", {}) or [] for name, one in BENCHES.items()})
     lines = ["# Benchmarks", "", "## Summary", "", _marked(SUMMARY, report.markdown_table(header, rows))]
-    return "\n".join([*lines, *map(_empty_section, BENCHES)]) + "\n"
+    return "\n".join(lines) + "\n"
+
+
+def _empty_appendix() -> str:
+    return "\n".join(["# Benchmark tables", *map(_empty_section, BENCHES)]) + "\n"
 
 
 def _empty_section(name: str) -> str:
@@ -108,10 +117,9 @@ def _split(text: str, name: str) -> tuple[str, list[str], str]:
     return before, block.strip().splitlines(), after
 
 
-def _with_result(text: str, name: str, result: Result, pictures: Path) -> str:
-    """Return the page with this benchmark's block and summary rows replaced, and draw its plot."""
+def _with_block(text: str, name: str, result: Result, pictures: Path) -> str:
+    """Return the appendix with this benchmark's block replaced, and draw its plot."""
     listing = BENCHES[name]
-    _, header, rows = summary.table({name: listing.of_page("lines", result) or []})
     picture = pictures / f"{name}.png"
     drawn = plots.available() and listing.of_page("draw", result)
     block = _measured(listing.bench, result, picture.name if drawn else "")
@@ -121,8 +129,14 @@ def _with_result(text: str, name: str, result: Result, pictures: Path) -> str:
     if f"<!-- begin {name} -->" not in text:
         text += _empty_section(name) + "\n"
     before, _, after = _split(text, name)
-    before, table, after = _split(before + _marked(name, block) + after, SUMMARY)
-    own = [at for at, line in enumerate(table) if line.endswith(f"(#{name}) |")]
+    return before + _marked(name, block) + after
+
+
+def _with_rows(text: str, name: str, result: Result) -> str:
+    """Return the page with this benchmark's summary rows replaced."""
+    _, header, rows = summary.table({name: BENCHES[name].of_page("lines", result) or []})
+    before, table, after = _split(text, SUMMARY)
+    own = [at for at, line in enumerate(table) if line.endswith(f"#{name}) |")]
     table = [line for at, line in enumerate(table) if at not in own]
     at = own[0] if own else len(table)
     table[at:at] = report.markdown_table(header, rows)[2:]

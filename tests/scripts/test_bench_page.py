@@ -194,12 +194,15 @@ GOODPUT = {
 
 
 def _make(folder: Path, **results: dict[str, Any]) -> tuple[str, list[str]]:
-    """The page of these results, and what was said to be wrong."""
+    """Return the page and appendix of these results, and the problems that were reported."""
     for name, result in results.items():
         report.write(folder, name, ABOUT, result, [], ["a note"])
     failed = page.write(folder, folder / "docs")
-    text = (folder / "docs" / page.PAGE).read_text()
-    return text, failed
+    return _both_pages(folder / "docs"), failed
+
+
+def _both_pages(docs: Path) -> str:
+    return (docs / page.PAGE).read_text() + (docs / page.APPENDIX).read_text()
 
 
 def _row(text: str, what: str) -> list[str]:
@@ -246,27 +249,29 @@ def test_the_page_has_every_bench_its_origin_and_its_failures(tmp_path: Path) ->
 def test_the_committed_results_rebuild_the_committed_page(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(plots, "save", lambda *_: None)
     shutil.copytree(DOCS / page.PICTURES, tmp_path / page.PICTURES)
-    committed = (DOCS / page.PAGE).read_text()
+    shutil.copy(DOCS / page.PAGE, tmp_path)
+    committed = (DOCS / page.APPENDIX).read_text()
     emptied = committed
     for stored in (DOCS / page.PICTURES).glob("*.json"):
         emptied = re.sub(
             rf"(?s)(?<=<!-- begin {stored.stem} -->).*(?=<!-- end {stored.stem} -->)", "", emptied
         )
     assert emptied != committed
-    (tmp_path / page.PAGE).write_text(emptied)
+    (tmp_path / page.APPENDIX).write_text(emptied)
     assert page.write(tmp_path / "no new results", tmp_path) == []
     without_plots = re.compile(r"!\[.*\n\n")  # matplotlib is optional
-    assert without_plots.sub("", (tmp_path / page.PAGE).read_text()) == without_plots.sub("", committed)
+    assert without_plots.sub("", _both_pages(tmp_path)) == without_plots.sub("", _both_pages(DOCS))
 
 
 def test_a_new_result_changes_only_its_own_block_and_summary_rows(tmp_path: Path) -> None:
     (tmp_path / "docs").mkdir()
-    before = (DOCS / page.PAGE).read_text()
-    (tmp_path / "docs" / page.PAGE).write_text(before)
+    before = _both_pages(DOCS)
+    for name in (page.PAGE, page.APPENDIX):
+        shutil.copy(DOCS / name, tmp_path / "docs")
     after, failed = _make(tmp_path, windows=WINDOWS)
     assert failed == []
     assert _row(after, "The survivor's stall in that sync, s")[4] == "40.0 x"
-    own = re.compile(r"(?s:<!-- begin windows -->.*<!-- end windows -->)|.*\(#windows\) \|\n")
+    own = re.compile(r"(?s:<!-- begin windows -->.*<!-- end windows -->)|.*#windows\) \|\n")
     assert own.sub("", after) == own.sub("", before)
     assert (tmp_path / "docs" / page.PICTURES / "windows.json").exists()
 
@@ -275,15 +280,15 @@ def test_goodput_in_the_summary_takes_each_system_at_its_best(tmp_path: Path) ->
     text, failed = _make(tmp_path, goodput=GOODPUT)
     assert failed == []
     tokens = _row(text, "Committed tokens/s with periodic kills")
-    assert tokens[:5] == ["72.0", "failed, see below", "40.0", "50.0", "1.80 x"]
+    assert tokens[:5] == ["72.0", "failed, see the details", "40.0", "50.0", "1.80 x"]
     launched = _row(text, "With our launcher, which restarts from a preloaded process")
-    assert launched[:5] == ["80.0", "failed, see below", "40.0", "50.0", "2.00 x"]
+    assert launched[:5] == ["80.0", "failed, see the details", "40.0", "50.0", "2.00 x"]
     corrected = _row(text, "The same, corrected for absent groups")
-    assert corrected[:4] == ["0.900", "failed, see below", "0.500", "0.625"]
+    assert corrected[:4] == ["0.900", "failed, see the details", "0.500", "0.625"]
     (fault,) = [
         line for line in text.splitlines() if line.startswith("| Lighthouse killed, back after 10 s: ")
     ]
-    assert "| 1.00 | 0, all ended after 60.1 s | failed, see below | - | - |" in fault
+    assert "| 1.00 | 0, all ended after 60.1 s | failed, see the details | - | - |" in fault
     assert "/scratch/" not in text
     assert "**Failed:** torchft default: it does not train, see y.log" in text
     assert "it does not train, see y.log" in (tmp_path / "docs" / page.PICTURES / "goodput.json").read_text()
@@ -375,6 +380,6 @@ def _anchors(path: Path) -> set[str]:
 
 def test_the_page_of_any_figures_has_whole_links(tmp_path: Path) -> None:
     text, _ = _make(tmp_path, recovery=RECOVERY, windows=WINDOWS)
-    anchors = _anchors(tmp_path / "docs" / page.PAGE)
-    for anchor in re.findall(r"\]\(#([^)]+)\)", text):
-        assert anchor in anchors
+    anchors = _anchors(tmp_path / "docs" / page.APPENDIX)
+    linked = set(re.findall(rf"\]\({page.APPENDIX}#([^)]+)\)", text))
+    assert linked and linked <= anchors

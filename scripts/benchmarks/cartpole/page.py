@@ -1,4 +1,4 @@
-"""The plot of ``bench cartpole`` is on docs/benchmarks.md, too."""
+"""The plot of ``bench cartpole`` is in docs/benchmark-tables.md, too."""
 
 from benchmarks.cartpole.bench import draw
 

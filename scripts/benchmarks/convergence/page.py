@@ -1,4 +1,4 @@
-"""The plot that ``bench convergence`` writes is on docs/benchmarks.md, too."""
+"""The plot that ``bench convergence`` writes is in docs/benchmark-tables.md, too."""
 
 from benchmarks.convergence.bench import draw
 

@@ -1,4 +1,4 @@
-"""The plot of ``bench experiment`` is on docs/benchmarks.md, too."""
+"""The plot of ``bench experiment`` is in docs/benchmark-tables.md, too."""
 
 from benchmarks.experiment.bench import draw
 

@@ -14,8 +14,9 @@ from typing import Any
 from benchmarks.harness.bench import Table
 from benchmarks.harness.figures import summarize
 
+APPENDIX = "benchmark-tables.md"
 NOT_MEASURED = "not measured"
-FAILED = "failed, see below"
+FAILED = "failed, see the details"
 NOTHING = "-"
 """Marks a comparison that does not apply."""
 
@@ -69,7 +70,7 @@ def table(of_benches: Mapping[str, list[Line]]) -> Table:
             line.what,
             *map(str, (line.here, line.torchft, line.tuned, line.plain)),
             ratio(line),
-            f"[{bench}](#{bench})",
+            f"[{bench}]({APPENDIX}#{bench})",
         ]
         for bench, lines in of_benches.items()
         for line in lines

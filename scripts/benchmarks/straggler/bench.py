@@ -16,7 +16,6 @@ STEP_S = 0.14
 SHARDS, WINDOW = 21, 6
 PHASE_STEPS, SETTLING_STEPS = 11, 4
 CALM_STEP_S, JITTER = 0.07, 0.1
-TARGET = 0.72
 MODES = {
     "constant": "constant batch",
     "timed": "DiLoCo with sync_seconds",
@@ -101,8 +100,7 @@ def failures(result: Result) -> list[str]:
 
 NOTES = [
     f"{GROUPS} single-process groups alternate between calm phases and phases in which one is {FACTOR} times slower, "
-    f"{PHASE_STEPS} steps each. Sleeping simulates the device, for {STEP_S} s in a calm step. The ideal share is 0.78, "
-    f"and the target for the first two modes is {TARGET}.",
+    f"{PHASE_STEPS} steps each. Sleeping simulates the device, for {STEP_S} s in a calm step. The ideal share is 0.78.",
     f"The constant batch has {SHARDS} shards, and a DiLoCo window {WINDOW} inner steps. sync_seconds is an hour.",
     f"median and range leave out the first {SETTLING_STEPS} steps of each phase. The last column includes them, and "
     "so the time until the straggler is detected.",

@@ -108,8 +108,8 @@ def measure(options: Namespace) -> Result:
     return figures | {"size_mb": options.size_mb}
 
 
-def _row(what: str, values: Sequence[float], target: str = "") -> list[str]:
-    return [what, f"{median(values):.3f}", f"{min(values):.3f}..{max(values):.3f}", target]
+def _row(what: str, values: Sequence[float]) -> list[str]:
+    return [what, f"{median(values):.3f}", f"{min(values):.3f}..{max(values):.3f}"]
 
 
 def tables(result: Result) -> list[Table]:
@@ -118,26 +118,24 @@ def tables(result: Result) -> list[Table]:
     def ratios(key: str, kind: str, baseline: str) -> list[float]:
         return [one[kind][key] / one[baseline][key] for one in rounds]
 
-    targets = [
+    main = [
         _row(
             "step with 8 readers, one frozen and one killed / without",
             ratios("step_s", "faults", "none"),
-            "<= 1.1",
         ),
         _row("step with 8 healthy readers / without", ratios("step_s", "eight", "none")),
         _row(
             "reader's throughput / broadcast's",
             [one["broadcast_s"] / one["update_s"] for one in transfers],
-            ">= 0.8",
         ),
         _row(
             "the same without the copy into the model",
             [one["broadcast_s"] / one["download_s"] for one in transfers],
         ),
-        _row("bytes sent by the learners, 8 readers / 2", ratios("sent_copies", "eight", "two"), "<= 2"),
+        _row("bytes sent by the learners, 8 readers / 2", ratios("sent_copies", "eight", "two")),
         _row("the same with one frozen and one killed", ratios("sent_copies", "faults", "two")),
-        _row("copies in a learner's memory", result["memory"]["learner"], "2"),
-        _row("copies in a reader's memory", result["memory"]["reader"], "<= 2"),
+        _row("copies in a learner's memory", result["memory"]["learner"]),
+        _row("copies in a reader's memory", result["memory"]["reader"]),
     ]
     details = [
         _row("update(), GB/s", [size_gb / one["update_s"] for one in transfers]),
@@ -150,8 +148,8 @@ def tables(result: Result) -> list[Table]:
         _row("copies sent per version, 8 readers", [one["eight"]["sent_copies"] for one in rounds]),
     ]
     return [
-        (f"{result['size_mb']} MB, 2 learners", ["", "median", "range", "target"], targets),
-        ("Details", ["", "median", "range"], [row[:3] for row in details]),
+        (f"{result['size_mb']} MB, 2 learners", ["", "median", "range"], main),
+        ("Details", ["", "median", "range"], details),
     ]
 
 
