@@ -11,6 +11,9 @@ from torchft_plus.pb import peer_pb2 as pb
 class Role:
     """Elects the writer: the first member of the quorum that committed the last step.
 
+    Members keep their order from quorum to quorum, and a group that returns goes last. So the writer is the process that
+    has gone longest without missing a step, which matters for state that a script has not registered.
+
     Args:
         replica_id: the name of this group.
     """
