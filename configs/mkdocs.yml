@@ -22,6 +22,7 @@ nav:
       - Lightning: lightning.md
       - TorchTitan: torchtitan.md
       - From torchft: from-torchft.md
+      - Verify a script: verify.md
       - Checkpoints: checkpoints.md
       - DiLoCo and LocalSGD: diloco.md
       - Constant batch: constant-batch.md

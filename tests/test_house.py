@@ -25,6 +25,7 @@ FLOORS = [
     "semi_sync data",
     "script titan simulator",
     "launch goodput render",
+    "verify",
     "commands",
     "cli torchft_api preload",
     "integrations",

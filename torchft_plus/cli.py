@@ -11,7 +11,7 @@ from lighthouse.common.command_line import GOOD, PROGRAM, STATUSES, BadUse, hint
 from lighthouse.tools import Command
 
 _SECTIONS = {
-    "Train": ("run", "check", "chaos", "examples"),
+    "Train": ("run", "check", "verify", "chaos", "examples"),
     "Monitor and control": (
         "top",
         "dashboard",
@@ -29,6 +29,7 @@ _SECTIONS = {
 _EARLIER_NAMES = {"page": "dashboard", "gone": "mark-dead"}
 _HOMES = (
     "commands.running",
+    "commands.verifying",
     "commands.watching",
     "commands.completion",
     "commands.rendering",

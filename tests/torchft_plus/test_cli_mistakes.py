@@ -21,6 +21,7 @@ GOOD = '[fault_tolerance]\nenable = true\n[launch]\nreplicas = 2\ncommand = ["py
 WITH_FILE = [
     "run",
     "check",
+    "verify",
     "chaos",
     "slurm",
     "kubernetes --image image",

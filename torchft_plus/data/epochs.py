@@ -58,6 +58,7 @@ class EpochLoop(ABC):
         """The draw of the last step, until ``_settle`` has seen the outcome."""
         self._warned_of_mismatch = False
         self._phase = LoopPhase()
+        self._is_cut_off, self._was_cut_off = job_of(manager).is_cut_off, False
         manager.follow(self)
         self._held = job_of(manager).held_values.register(manager.state)
 
@@ -94,7 +95,7 @@ class EpochLoop(ABC):
         if (unclosed := self._unclosed_epoch()) is not None and start <= unclosed < stop:
             yield from self._close(unclosed, last=unclosed + 1 == stop)
         self._held.begun[self._inside] = -1
-        while self.epoch < stop:
+        while self.epoch < stop and not self._is_cut_off():
             self._locate()
             if (epoch := self.epoch) >= stop:
                 return
@@ -230,6 +231,9 @@ class EpochLoop(ABC):
     def _start_draw(self, epoch: int) -> Draw | None:
         """Begin the next step of ``epoch``. Return None if that epoch is over."""
         self._settle()
+        if not self._was_cut_off and self._is_cut_off():
+            self._was_cut_off = True  # A loop that tries another epoch is stopped when its step begins.
+            return None
         if self._loop_epoch > epoch:
             return None  # No step begins, so the script's end-of-epoch code runs before peers read the state.
         held, name = self._held, self._source.name

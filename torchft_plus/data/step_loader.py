@@ -210,7 +210,7 @@ class StepLoader(EpochLoop):
         if stop is None or self._yields_nothing:
             yield from self._steps(None)
             return
-        while self._manager.current_step() < stop:
+        while self._manager.current_step() < stop and not self._is_cut_off():
             self._held.begun[self._inside] = -1  # This loop has no code between two epochs.
             self._locate()
             self.set_epoch(self.epoch)

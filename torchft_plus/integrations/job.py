@@ -325,7 +325,7 @@ class Job:
         if outcome.refused:
             self._held.hold(self.manager.state)
             return
-        if notes.total(_STOP):
+        if notes.total(_STOP) or self.services.is_cut_off():
             self.stopping, self._stop_requested = True, False
         if offered := notes.chosen(_DECISIONS):
             self._decisions = offered

@@ -19,7 +19,7 @@ import xxhash
 from lighthouse.common.messages import Head
 from torchft_plus.communicators.base import Backend
 from torchft_plus.device.threads import note_training_thread
-from torchft_plus.manager import process_end
+from torchft_plus.manager import process_end, verify_observer
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.shards import common_policy
@@ -124,7 +124,7 @@ class Manager:
         self._data = StepData(self.events)
         self._job = JobServices(self, self._runtime, lambda: bool(self._activity))
         self.ranks = GroupRanks(self._runtime, self._job.group)
-        self._observers: list[StepObserver] = [self.ranks]
+        self._observers: list[StepObserver] = [*verify_observer.observers(self, self._job), self.ranks]
         self._generators = GlobalGenerators()
         self._publishing = Publishing(self._runtime, lambda: self.state.holds_state and not self._unapplied)
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
@@ -459,7 +459,7 @@ class Manager:
         Raises:
             UnsupportedLoopError: an iteration did not finish its step, or the script uses DiLoCo or LocalSGD.
         """
-        return iterate_steps(self, stop, start, reseed, self._data.iteration)
+        return iterate_steps(self, stop, start, reseed, self._data.iteration, self._job.is_cut_off)
 
     def average_scalars(self, scalars: Mapping[str, float | torch.Tensor]) -> None:
         """Average numbers over all ranks of the contributing groups, together with the running or else the next step.

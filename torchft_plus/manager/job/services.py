@@ -69,6 +69,10 @@ class JobServices:
         """False if all output goes through ``saving``, so that nothing depends on how the writer's process ends."""
         self.finished = False
         """``finish`` was called: the group attends the board until its process exits."""
+        self.is_cut_off: Callable[[], bool] = lambda: False
+        """Whether ``verify`` wants no further step. Loops then end, so that the script reaches its final save."""
+        self.on_event: Callable[[str, dict[str, Any]], None] = lambda kind, fields: None
+        """Called before an event is logged."""
         self._left = False
         """The Manager has left the quorum, and its event log is closed."""
 
@@ -169,6 +173,7 @@ class JobServices:
 
     def emit(self, kind: str, **fields: Any) -> None:
         """Log an event, also after the Manager has shut down."""
+        self.on_event(kind, fields)
         if self._left:
             exit_report.emit_after_shutdown(self.settings, kind, **fields)
         else:

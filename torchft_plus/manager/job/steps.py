@@ -36,7 +36,12 @@ class Stepping(Protocol):
 
 
 def iterate_steps(
-    manager: Stepping, stop: int | None, start: int, reseed: bool, phase: LoopPhase
+    manager: Stepping,
+    stop: int | None,
+    start: int,
+    reseed: bool,
+    phase: LoopPhase,
+    is_cut_off: Callable[[], bool],
 ) -> Iterator[int]:
     """See ``Manager.steps``. ``phase`` counts the steps of an iteration."""
     if manager.windowed:
@@ -51,7 +56,7 @@ def iterate_steps(
             )
         manager.restore_head(Head(start), manager.positions, manager.reader_states)
     seed = _seeder(manager.replica_id()) if reseed else None
-    while stop is None or manager.current_step() < stop:
+    while (stop is None or manager.current_step() < stop) and not is_cut_off():
         if not manager.in_step:
             manager.start_step()  # A group that is catching up jumps to the run's step here.
         step, before = manager.current_step(), manager.last_outcome

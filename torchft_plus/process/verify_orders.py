@@ -1,0 +1,72 @@
+"""What ``torchft-plus verify`` asks of the ranks of one run, and the files through which they report back."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+VARIABLE = "TORCHFT_PLUS_VERIFY"
+"""Names the folder of the ``Marks``. Only ``verify`` sets it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Kill:
+    """One planned kill."""
+
+    step: int
+    """The earliest committed step after which it happens. For a kill in a save, exactly the step of that save."""
+    group: str = ""
+    """The victim. If empty, it is whichever group writes the save of ``step``."""
+    last: bool = False
+    """The save is a final one, so the victim need not return."""
+
+
+@dataclass(frozen=True, slots=True)
+class Orders:
+    """The instructions for one run."""
+
+    groups: int
+    kills: tuple[Kill, ...] = ()
+    contributors: int = 2
+    """A kill waits for a step with this many contributors, so that another group holds the state."""
+    last_step: int = 0
+    """The committed step at which training is cut off. 0: none, unless ``cut_after_s`` chooses one."""
+    cut_after_s: float = 0.0
+    """Cut training off after this time, but not before ``least_steps`` steps."""
+    least_steps: int = 0
+    perturb_from: int = 0
+    """From this step on, gradients change by about a rounding error. 0: never."""
+
+
+class Marks:
+    """JSON values by name, which all processes of a run share. The first value that is put under a name stays."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def put(self, name: str, value: object = True) -> None:
+        """Store ``value`` atomically, unless ``name`` has one."""
+        if not self.has(name):
+            partial = self.folder / f".{name}.{os.getpid()}"
+            partial.write_text(json.dumps(value))
+            partial.replace(self.folder / name)
+
+    def has(self, name: str) -> bool:
+        """Return whether ``name`` has a value."""
+        return (self.folder / name).exists()
+
+    def get(self, name: str) -> Any:
+        """Return the value of ``name``, or None."""
+        return json.loads((self.folder / name).read_text()) if self.has(name) else None
+
+    def put_orders(self, orders: Orders) -> None:
+        """Store the run's orders."""
+        self.put("orders", asdict(orders))
+
+    def orders(self) -> Orders:
+        """Return the run's orders."""
+        values = self.get("orders")
+        return Orders(**values | {"kills": tuple(Kill(**one) for one in values["kills"])})

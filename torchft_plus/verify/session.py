@@ -1,0 +1,149 @@
+"""The order of the runs of ``verify``, and the checks before them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.config.cluster import ClusterOptions
+from torchft_plus.config.run_file import LighthouseTable
+from torchft_plus.launch.check import check
+from torchft_plus.launch.run_paths import for_launcher
+from torchft_plus.process.verify_orders import Orders
+from torchft_plus.verify.outputs import Output, compare_outputs
+from torchft_plus.verify.plan import plan_kills, steps_wanted
+from torchft_plus.verify.trial import Trials
+from torchft_plus.verify.verdict import Evidence, Outcome, Verdict, judge, judge_undisturbed, needs_control
+
+TRAINING_S = 60.0
+"""Without ``--steps``, training is cut off after this time, once there is room for the kills."""
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The command's own options."""
+
+    steps: int | None = None
+    outputs: Sequence[Path] = ()
+    ignored: Sequence[str] = ()
+    tolerance: float = 0.0
+    in_place: bool = False
+
+
+def verify(run: RunFile, options: Options) -> Outcome:
+    """Run the command two or three times, and print the verdict. Raises ConfigError if it cannot start."""
+    named = for_launcher(run, os.environ).launch.folder
+    run = _on_this_machine(run)
+    check(for_launcher(run, os.environ), thorough=False)
+    trials = _make_trials(replace(run, warnings=()), named, options)
+    _say(f"folder: {trials.folder}")
+    if not trials.in_place:
+        _say("The runs change none of your files. The network is not isolated, so uploads still happen.")
+    verdict = _run_and_judge(trials, options)
+    if verdict.outcome is Outcome.SAFE:
+        for files in trials.folder.glob("*/files"):
+            shutil.rmtree(files, ignore_errors=True)
+    else:
+        _say(f"Each run's logs and files are in {trials.folder}.")
+    _say("\n".join(["", *verdict.lines()]))
+    return verdict.outcome
+
+
+def _run_and_judge(trials: Trials, options: Options) -> Verdict:
+    def start(name: str, title: str, orders: Orders) -> Output:
+        _say(title)
+        record, files = trials.start(name, orders)
+        output = Output.of(record, files, options.ignored)
+        _say(f"  {record.last_step - record.first_step} steps, {len(output.files)} files")
+        return output
+
+    groups = trials.run.replica_ids
+    orders = Orders(len(groups), least_steps=options.steps or 0)
+    if options.steps is None:
+        orders = replace(orders, cut_after_s=TRAINING_S, least_steps=steps_wanted(len(groups)))
+    undisturbed = start("undisturbed", "Run 1, undisturbed:", orders)
+    record, written_s = undisturbed.record, undisturbed.checkpoint_times_s()
+    if verdict := judge_undisturbed(record, len(written_s)):
+        return verdict
+
+    orders = Orders(len(groups), last_step=record.last_step if record.cut_off else 0)
+    kills = plan_kills(groups, record, written_s)
+    killed = start(
+        "killed", "Run 2, with kills:", replace(orders, kills=kills, contributors=min(2, record.contributors))
+    )
+    comparison = compare_outputs(undisturbed, killed, options.ignored)
+    evidence = Evidence(groups, record, killed.record, comparison, tolerance=options.tolerance)
+    if needs_control(evidence):
+        title = "Run 3, undisturbed, to see which differences come from rounding or chance:"
+        control = start("control", title, replace(orders, perturb_from=kills[0].step))
+        comparison = compare_outputs(undisturbed, control, options.ignored)
+        evidence = replace(evidence, control=control.record, control_comparison=comparison)
+    return judge(evidence)
+
+
+def _on_this_machine(run: RunFile) -> RunFile:
+    """Return a run that shares nothing with a real one of the same file: no Lighthouse, store, port or host."""
+    launch = run.launch
+    if launch.replicas < 2:
+        raise ConfigError(
+            "verify needs at least 2 replica groups, so that one survives a kill: raise launch.replicas."
+        )
+    if not launch.is_local:
+        _say(f'launch.backend is "{launch.cluster.backend}", but verify runs all groups on this machine.')
+    restarts = replace(launch.restarts, standbys=0, spare_hosts=0, max_run_failures=0, on_slow="report")
+    launch = replace(launch, cluster=ClusterOptions(), restarts=restarts, folder="", http_bind="")
+    return replace(
+        run,
+        launch=launch,
+        chaos=(),
+        fault_tolerance=replace(run.fault_tolerance, lighthouse=""),
+        lighthouse=LighthouseTable(
+            min_replicas=run.lighthouse.min_replicas, join_timeout_ms=run.lighthouse.join_timeout_ms
+        ),
+    )
+
+
+def _make_trials(run: RunFile, named: str, options: Options) -> Trials:
+    outputs = [Path(os.path.realpath(path.expanduser())) for path in options.outputs]
+    for path in outputs:
+        if Path.cwd().is_relative_to(path):
+            raise ConfigError(
+                f"--output {path} contains the working directory: name only what the command writes."
+            )
+        if options.in_place and os.path.lexists(path):
+            raise ConfigError(
+                f"--output {path} exists, and --in-place would overwrite it: make the command write elsewhere."
+            )
+    if options.in_place and not outputs:
+        raise ConfigError("--in-place needs --output for each file or folder that the command writes.")
+    name = f"verify-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+    parent = Path(named or "outputs").resolve()
+    if options.in_place and any(parent.is_relative_to(path) for path in outputs):
+        parent = Path(tempfile.gettempdir()).resolve()
+    obstacle = ""
+    # The kernel cannot keep an overlay's changes on a network file system, or on another overlay.
+    for folder in (parent / name, Path(tempfile.gettempdir()).resolve() / name, Path("/var/tmp", name)):
+        try:
+            folder.mkdir(mode=0o750, parents=True)
+        except OSError as error:
+            obstacle = obstacle or f"{folder} cannot be created: {error.strerror}"
+            continue
+        trials = Trials(run, folder, outputs, options.in_place)
+        if options.in_place or not (found := trials.obstacle()):
+            return trials
+        obstacle = found
+        shutil.rmtree(folder, ignore_errors=True)
+    raise ConfigError(
+        f"verify cannot protect your files on this machine ({obstacle}). It needs Linux 5.12, user namespaces or root, and"
+        " launch.folder on a local disk. Or make the command write to a new folder, and pass --in-place --output FOLDER."
+    )
+
+
+def _say(text: str) -> None:
+    print(text, flush=True)

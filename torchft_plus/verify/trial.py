@@ -1,0 +1,211 @@
+"""Runs the user's command once for ``verify``, in a child process, and collects its files and facts."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from rich.console import Console
+
+from lighthouse.history.event import parse_event, source_of
+from lighthouse.history.summary import ExitCode
+from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.config.paths import escape
+from torchft_plus.launch.host import prctl
+from torchft_plus.launch.run import supervise
+from torchft_plus.process.verify_orders import VARIABLE, Marks, Orders
+from torchft_plus.verify import isolation
+from torchft_plus.verify.record import Landed, Record, record_of
+from torchft_plus.verify.watch import Watch
+
+_CACHES = (
+    "HF_HOME",
+    "HF_DATASETS_CACHE",
+    "HF_HUB_CACHE",
+    "TORCH_HOME",
+    "TORCHINDUCTOR_CACHE_DIR",
+    "TRITON_CACHE_DIR",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Trials:
+    """Runs a command several times from the same files.
+
+    Args:
+        run: what to run.
+        folder: holds a folder for each run.
+        outputs: what each run starts without. Absolute.
+        in_place: do not isolate the runs. ``outputs`` do not exist, and are moved away after each run.
+    """
+
+    run: RunFile
+    folder: Path
+    outputs: Sequence[Path] = ()
+    in_place: bool = False
+
+    def obstacle(self) -> str:
+        """Return why runs cannot be isolated in ``folder``, or an empty string."""
+        place = self.folder / "probe"
+        (place / "run").mkdir(parents=True)
+        try:
+            return _in_child(lambda: self._isolate(place))
+        finally:
+            isolation.remove(place / "layers")
+            shutil.rmtree(place, ignore_errors=True)
+
+    def start(self, name: str, orders: Orders) -> tuple[Record, dict[str, Path]]:
+        """Run the command. Return its facts, and where each file that it wrote is kept, by the name that the user knows.
+
+        Raises:
+            ConfigError: the run could not start.
+        """
+        place = self.folder / name
+        marks = Marks(place / "run" / "verify")
+        marks.folder.mkdir(parents=True, mode=0o750)
+        marks.folder.parent.chmod(0o750)
+        marks.put_orders(orders)
+        try:
+            if error := _in_child(lambda: self._supervise(place, marks)):
+                raise ConfigError(error)
+        finally:
+            files = self._collect(place)
+        return _record(place / "run", marks, orders), files
+
+    def _isolate(self, place: Path) -> None:
+        launch = self.run.launch
+        words = (
+            *launch.command,
+            *launch.env.values(),
+            *self.run.trainer_arguments,
+            "~",
+            tempfile.gettempdir(),
+        )
+        paths = [Path(os.path.realpath(os.path.expanduser(word.rpartition("=")[2]))) for word in words]
+        wanted = [
+            next(one for one in (path, *path.parents) if os.path.isdir(one))
+            for path in (Path.cwd(), *self.outputs, *paths)
+        ]
+        # No run may find the files of an earlier one.
+        isolation.enter(place / "layers", place / "run", [*self.outputs, self.folder], wanted)
+
+    def _supervise(self, place: Path, marks: Marks) -> None:
+        variables = {VARIABLE: str(marks.folder), "WANDB_MODE": "offline"}
+        if not self.in_place:
+            variables["TMPDIR"] = str(_temporary_folder())
+            self._isolate(place)
+            os.makedirs(variables["TMPDIR"], exist_ok=True)
+        run = replace(self.run, launch=replace(self.run.launch, folder=escape(str(place / "run"))))
+        watch = Watch(marks, run.replica_ids, lambda text: print(f"  {text}", flush=True))
+        with (place / "run" / "console.log").open("w", errors="replace") as log:
+            supervise(run, {**os.environ, **variables}, Console(file=log), watch)
+
+    def _collect(self, place: Path) -> dict[str, Path]:
+        """Move what the run has written to ``files/``, under its absolute path."""
+        environment = {**os.environ, **self.run.launch.env}
+        caches = [
+            _temporary_folder(),
+            *(Path(environment[one]).resolve() for one in _CACHES if environment.get(one)),
+        ]
+        found = self._move_outputs(place / "files") if self.in_place else isolation.written(place / "layers")
+        files: dict[str, Path] = {}
+        for path, stored in list(found):
+            if not any(path.is_relative_to(one) and not Path.cwd().is_relative_to(one) for one in caches):
+                kept = place / "files" / path.relative_to("/")
+                kept.parent.mkdir(parents=True, exist_ok=True)
+                name = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+                files[str(name)] = stored.rename(kept)
+        isolation.remove(place / "layers")
+        return files
+
+    def _move_outputs(self, target: Path) -> Iterator[tuple[Path, Path]]:
+        for output in filter(os.path.lexists, self.outputs):
+            kept = target / output.relative_to("/")
+            kept.parent.mkdir(parents=True, exist_ok=True)
+            shutil.move(output, kept)
+            for path in (kept, *kept.rglob("*")):
+                if path.is_symlink() or path.is_file():
+                    yield Path("/") / path.relative_to(target), path
+
+
+def _temporary_folder() -> Path:
+    """Return the runs' ``TMPDIR``. It exists only in their view, and is short because it holds sockets."""
+    return Path(tempfile.gettempdir()).resolve() / "torchft-verify"
+
+
+def _in_child(action: Callable[[], None]) -> str:
+    """Run ``action`` in a fork that cannot outlive this process. Return its ConfigError or OSError as text."""
+    for stream in (sys.stdout, sys.stderr):
+        stream.flush()
+    parent, (reading, writing) = os.getpid(), os.pipe()
+    if (pid := os.fork()) == 0:
+        status = 1
+        try:
+            os.setsid()  # Ctrl-C reaches only the parent, which ends everything at once.
+            if prctl.die_with(parent):
+                action()
+                status = 0
+        except (ConfigError, OSError) as error:
+            os.write(writing, str(error).encode(errors="replace")[:4000])
+        except BaseException:  # noqa: BLE001 - The fork must never return to the caller's code.
+            traceback.print_exc()
+        finally:
+            os._exit(status)
+    os.close(writing)
+    os.set_blocking(reading, False)
+    with os.fdopen(reading, "rb", buffering=0) as pipe:
+        try:
+            status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        except BaseException:
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+            raise
+        error = (pipe.read(4000) or b"").decode(errors="replace")
+    return error or (f"the launcher ended with status {status}" if status else "")
+
+
+def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
+    events = [
+        event
+        for log in (folder / "events").glob("*.jsonl*")
+        for line in log.read_bytes().splitlines()
+        if (event := parse_event(*source_of(log.name.partition(".jsonl")[0]), line)) is not None
+    ]
+    record = record_of(sorted(events, key=lambda event: event.time))
+    record.planned = orders.kills
+    for number, kill in enumerate(orders.kills):
+        if mark := marks.get(f"killed-{number}"):
+            returned = marks.has(f"returned-{number}")
+            record.landed.append(Landed(kill, mark["group"], mark["step"], mark["time"], returned))
+    record.stopped = any(marks.folder.glob("stopped-*"))
+    record.cut_off = 0 < (orders.last_step or marks.get("last-step") or 0) <= record.last_step
+    settings = marks.get("settings") or {}
+    record.exact, record.windowed = settings.get("exact", False), settings.get("windowed", False)
+    record.first_weights, record.last_weights = (
+        marks.get(f"{one}-weights") or [] for one in ("first", "last")
+    )
+    record.failure = marks.get("failure") or ("" if record.stopped else _failure(folder))
+    return record
+
+
+def _failure(folder: Path) -> str:
+    if not (folder / "summary.json").exists():
+        return "the Lighthouse did not start"
+    summary = json.loads((folder / "summary.json").read_text())
+    status = summary["exit_code"]
+    if status in (ExitCode.GOOD, ExitCode.STEPS_LOST):
+        return ""
+    if status == ExitCode.REPLICAS_DIFFER:
+        return "the groups' states differ, or could not be compared"
+    if summary["abandoned"]:
+        return f"{summary['abandoned']} was given up"
+    unsaved = "the last checkpoint could not be written" if status == ExitCode.NOT_SAVED else ""
+    return (summary["lost_output"] or unsaved or summary["reason"]).rstrip(".")
