@@ -30,6 +30,7 @@ FLOORS = [
     "cli torchft_api preload",
     "integrations",
     "rl",
+    "autopatch",
     "checkpointing coordination ddp futures local_sgd optim otel parameter_server process_group work",
     "__init__ __main__",
 ]

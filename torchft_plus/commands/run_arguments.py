@@ -40,7 +40,7 @@ _REFUSED = {
     "--exit-barrier-timeout": "use --launch.finish_timeout_s",
 }
 """torchrun's flags whose effect would be missed, with the way forward."""
-_PLAIN_KEYS = ("replicas", "gpus_per_rank", "max_restarts")
+_PLAIN_KEYS = ("replicas", "gpus_per_rank", "max_restarts", "patch_trainers")
 
 
 def add_run_flags(parser: Parser) -> None:
@@ -50,6 +50,12 @@ def add_run_flags(parser: Parser) -> None:
     own.add_argument("--ranks-per-replica", type=whole, metavar="N", help="processes per group (default: 1)")
     own.add_argument(
         "--gpus-per-rank", type=whole, metavar="N", help="request GPUs, and give each group its own"
+    )
+    own.add_argument(
+        "--patch-trainers",
+        action="store_const",
+        const="true",
+        help="make the command's Hugging Face or Lightning Trainer fault tolerant, with no change to its code",
     )
     torchrun = parser.add_argument_group("torchrun's flags, which describe one group")
     torchrun.add_argument("--nproc-per-node", type=_processes, metavar="N", help="processes per host")
@@ -218,7 +224,8 @@ def _program(options: argparse.Namespace, command: list[str]) -> list[str]:
     if command[0].endswith(".py") and not options.no_python:
         return ["python", *command]
     program = Path(command[0]).name
-    if program == "deepspeed" or [program, *command[1:2]] == ["accelerate", "launch"]:
+    is_accelerate = [program, *command[1:2]] == ["accelerate", "launch"]
+    if program == "deepspeed" or (is_accelerate and not options.patch_trainers):
         raise BadUse(
             f"{program} would start ranks of its own in each rank: give the script itself as the command, and the"
             " number of processes with --ranks-per-replica"

@@ -110,6 +110,8 @@ class Launch(OldLaunch):
     """Instead of ``module``: program and arguments; "python" is the launcher's own interpreter."""
     expand_command: bool = True
     """Whether ``~`` and ``$VAR`` are expanded in the paths of ``command``."""
+    patch_trainers: bool = False
+    """Make every ``transformers.Trainer`` and Lightning ``Trainer`` that the ranks create fault tolerant."""
     env: dict[str, str] = field(default_factory=dict[str, str])
     folder: str = ""
     """The folder for logs, events and the summary. Defaults to a new folder under ``outputs/``."""
@@ -533,6 +535,8 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         raise ConfigError(
             "fault_tolerance.enable is false, but [launch] starts replica groups: set it to true."
         )
+    if launch.patch_trainers and launch.runs_titan:
+        raise ConfigError("launch.patch_trainers is for launch.command, and not for TorchTitan: remove it.")
     if table.lighthouse and has_lighthouse_table and launch.cluster.backend != "kubernetes":
         raise ConfigError(
             "fault_tolerance.lighthouse names a Lighthouse that is already running, but [lighthouse] describes one"

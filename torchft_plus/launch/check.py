@@ -135,6 +135,13 @@ def _check_program(run: RunFile) -> None:
         _check_command("launch.host_check", launch.restarts.host_check, launch.env, is_local=True)
     if launch.command:
         _check_command("launch.command", launch.command, launch.env, launch.is_local)
+        options = launch.command[1 : entry_point(launch.command)[1]]
+        if launch.patch_trainers and (
+            found := [one for one in options if re.match(r"-[bBdiOPqRsuvx]*[EIS]", one)]
+        ):
+            raise ConfigError(
+                f"launch.patch_trainers needs PYTHONPATH, which {found[0]} turns off: remove it."
+            )
     else:
         _check_module("launch.module is", launch.module, folders, whole=launch.is_local)
     for index, pool in enumerate(launch.workers):

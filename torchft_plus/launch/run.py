@@ -199,6 +199,9 @@ def supervise(
     console.print(
         Text(f"to watch it: torchft-plus top {folder}, or torchft-plus dashboard {folder}"), soft_wrap=True
     )
+    if run_file.launch.patch_trainers:
+        text = "every transformers.Trainer and Lightning Trainer of the command is made fault tolerant"
+        console.print(Text(text), soft_wrap=True)
     try:
         with view:
             outcome = supervisor.run()

@@ -6,12 +6,17 @@ from lighthouse.history.event import Event
 
 PATIENCE_S = 30.0
 _NAMED = 4
+UNPATCHED = (
+    "--patch-trainers covers only transformers.Trainer and Lightning's Trainer, in a Python that keeps the launcher's"
+    " PYTHONPATH; port any other loop (docs/pytorch.md)"
+)
 
 
 class StartWatch:
     """Warns once about groups that have never created a Manager. It stops none, because they may be loading a model."""
 
-    def __init__(self) -> None:
+    def __init__(self, patch_trainers: bool = False) -> None:
+        self._advice = UNPATCHED if patch_trainers else "create a torchft_plus.Manager (docs/pytorch.md)"
         self._spawned_s: dict[str, float] = {}
         """When each group without a Manager was started, oldest first."""
         self._settled = {"lighthouse"}
@@ -37,5 +42,5 @@ class StartWatch:
         return (
             f"WARNING: no Manager after {PATIENCE_S:.0f} s in {names}. If the program is still loading, ignore this."
             " If it is training, each group trains a separate copy with no fault tolerance:"
-            " create a torchft_plus.Manager (docs/pytorch.md)."
+            f" {self._advice}."
         )

@@ -75,7 +75,7 @@ from torchft_plus.launch.policy.interface import (
 from torchft_plus.launch.remote_fleet import Superseded
 from torchft_plus.launch.slow_watch import SlowWatch
 from torchft_plus.launch.stack_collector import StackCollector
-from torchft_plus.launch.start_watch import StartWatch
+from torchft_plus.launch.start_watch import UNPATCHED, StartWatch
 from torchft_plus.launch.watchdog import Watchdog
 from torchft_plus.launch.workers import Workers
 from torchft_plus.pb import host_pb2 as pb
@@ -187,7 +187,7 @@ class Supervisor:
             workers=self._workers.names,
             running_workers=self._workers.running,
         )
-        self._start_watch = StartWatch()
+        self._start_watch = StartWatch(run.launch.patch_trainers)
         self._stacks = StackCollector(self._fleet, self._incarnations, history.progress, self._log, run)
         self._finish = FinishWatch(history, run.commits, run.launch.restarts.finish_timeout_s)
         self._watchdog = Watchdog(
@@ -276,8 +276,13 @@ class Supervisor:
         """Log the end of the run and return its summary. ``number`` is the signal that ended it, or 0."""
         assert self._end is not None
         end = self._finish.judge(self._end, self._policy.groups)
-        if end.finished and not self._history.progress.step:
-            end = End(False, "the program ended without a committed step: does it create a Manager?")
+        progress, is_patched = self._history.progress, self._run.launch.patch_trainers
+        if end.finished and not progress.step:
+            advice = UNPATCHED if is_patched else "does it create a Manager?"
+            end = End(False, f"the program ended without a committed step: {advice}")
+        elif end.finished and is_patched and not any(one.done for one in progress.replicas.values()):
+            # A wrapper may hide that its child has died.
+            end = End(False, "the command exited with status 0 before its trainer had finished")
         if self._leaves_ranks:
             return self._history.summary(end, number)
         self._backlog.work(math.inf)
@@ -592,6 +597,9 @@ class Supervisor:
         # If this incarnation is no longer current, another rank's exit has already promoted the standby.
         if self._incarnations.current[incarnation.replica_id] is incarnation:
             announced = self._history.progress.replicas[incarnation.replica_id].status
+            if status > 0 and self._run.launch.patch_trainers:  # A wrapper replaces its child's status.
+                told = (one.integer("status") for one in incarnation.errors if one.group_rank == exit_.rank)
+                announced = announced or next(told, 0)
             is_done = self._is_done(incarnation)
             self._decide(
                 RankExited(

@@ -84,7 +84,7 @@ def listen(state: StateRegistry, communicator: Callable[[], Communicator | None]
     if not (os.environ.get(fault_orders.VARIABLE) and os.environ.get(ENVIRONMENT_VARIABLE)):
         return
     if not _target:
-        pipe = fault_orders.pipe_of(Path(os.environ[ENVIRONMENT_VARIABLE]), os.getpid())
+        pipe = fault_orders.pipe_of(Path(os.environ[ENVIRONMENT_VARIABLE]), fault_orders.rank_pid())
         with contextlib.suppress(FileExistsError):
             os.mkfifo(pipe, 0o600)
         threading.Thread(target=_serve, args=(os.open(pipe, os.O_RDWR),), name="chaos", daemon=True).start()

@@ -15,6 +15,11 @@ def pipe_of(folder: Path, pid: int) -> Path:
     return folder / f"faults-{pid}"
 
 
+def rank_pid() -> int:
+    """Return the process id by which the agent knows this rank. A wrapper may have started this process."""
+    return os.getsid(0) if os.environ.get("TORCHFT_PLUS_LAUNCHED") else os.getpid()
+
+
 def send_fault(folder: Path, pid: int, action: str, for_s: float, factor: float = 0.0) -> None:
     """Send a fault to a rank without blocking. A rank that has no Manager yet misses it."""
     with contextlib.suppress(OSError):

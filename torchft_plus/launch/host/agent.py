@@ -31,7 +31,7 @@ from torchft_plus.launch.host.rank_environment import (
 )
 from torchft_plus.launch.host.stack_reader import StackReader
 from torchft_plus.launch.host.worker_environment import worker_process
-from torchft_plus.launch.host.zygote import python_arguments
+from torchft_plus.launch.host.zygote import python_arguments, script_arguments
 from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
 from torchft_plus.pb import host_pb2 as pb
 from torchft_plus.process import own_stacks, standby
@@ -64,8 +64,10 @@ class HostAgent:
         self._held: list[pb.HostOrder] = []
         """Orders to signal or discard ranks, which wait until the stacks of those ranks have been read."""
         self._zygote: ZygoteKeeper | None = None
-        if run.launch.zygote and (arguments := python_arguments(self._command)):
-            common = common_environment(environment, run)
+        common, arguments = common_environment(environment, run), python_arguments(self._command)
+        if run.launch.patch_trainers:
+            arguments = arguments or script_arguments(self._command, common.get("PATH"))
+        if run.launch.zygote and arguments:
             self._zygote = ZygoteKeeper(
                 arguments, preload_of(run), common, self._waiting_log, self._log_zygote
             )
@@ -104,6 +106,8 @@ class HostAgent:
             case "begin" if incarnation := self._incarnations.get(order.begin.incarnation):
                 incarnation.begin(order.begin.number)
             case "signal" if incarnation := self._incarnations.get(order.signal.incarnation):
+                for child in incarnation.children() if self._run.launch.patch_trainers else ():
+                    child.training_pid = self._stacks.pid_with_manager(child.pid)
                 incarnation.signal(signal.Signals[order.signal.signal], _rank_of(order.signal))
             case "inject" if incarnation := self._incarnations.get(order.inject.incarnation):
                 for child in incarnation.children(_rank_of(order.inject)):

@@ -87,6 +87,8 @@ class ChildProcess:
                 )
                 pid = self._popen.pid
         self.pid = pid
+        self.training_pid: int | None = None
+        """The descendant that gets SIGTERM in this process's place, because a wrapper would not pass it on."""
         _owned.add(pid)
         self._status: int | None = None
         self._reaped = False
@@ -133,7 +135,10 @@ class ChildProcess:
         """
         if not self._reaped:
             with contextlib.suppress(ProcessLookupError):
-                (os.kill if number == signal.SIGTERM else os.killpg)(self.pid, number)
+                if number == signal.SIGTERM:
+                    os.kill(self.training_pid or self.pid, number)
+                else:
+                    os.killpg(self.pid, number)
 
     def last_lines(self, count: int = 5) -> list[str]:
         """Return the last lines of the process's output."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -13,6 +14,8 @@ from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
 from torchft_plus.process import fault_orders
 from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
+
+_STARTUP_FOLDER = Path(__file__).absolute().parents[2] / "autopatch" / "startup"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,11 +85,17 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         "PYTHONUNBUFFERED": "1",
         "TORCHFT_PLUS_LAUNCHED": "1",
         **sizes,
+        **(_patching_path({**base, **run.launch.env}) if run.launch.patch_trainers else {}),
         **run.fault_tolerance.variables(),
         **run.fault_tolerance.batching.variables(),
         # "gloo" is also the default, which must not keep a script on GPUs from NCCL.
         **({backends.VARIABLE: chosen} if backends.BACKENDS[chosen].needs_gpu else {}),
     }
+
+
+def _patching_path(environment: Mapping[str, str]) -> dict[str, str]:
+    entries = (str(_STARTUP_FOLDER), environment.get("PYTHONPATH"))
+    return {"PYTHONPATH": os.pathsep.join(filter(None, entries))}
 
 
 def host_environment(base: Mapping[str, str], run: RunFile, slot: int) -> dict[str, str]:

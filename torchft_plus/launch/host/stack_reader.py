@@ -102,6 +102,11 @@ class StackReader:
                     self._links[session].socket.close()
                 self._links[session] = _Link(connection, pid)
 
+    def pid_with_manager(self, rank: int) -> int | None:
+        """Return the living process in the session ``rank`` that has a Manager, if there is one."""
+        link = self._links.get(rank)
+        return link.pid if link is not None and _session_of(link.pid) == rank else None
+
     def start(self, request: str, host: str, ranks: Mapping[RankName, ChildProcess]) -> None:
         """Read the stacks on other threads, append them to the ranks' logs, and emit ``host_stacks``."""
         work = [(name, child, self._links.get(child.pid)) for name, child in ranks.items()]

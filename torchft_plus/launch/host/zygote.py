@@ -11,11 +11,13 @@ then outlives the zygote, dies with the launcher, and gives the launcher its exi
 from __future__ import annotations
 
 import builtins
+import contextlib
 import importlib
 import json
 import os
 import runpy
 import select
+import shutil
 import socket
 import sys
 from collections.abc import Sequence
@@ -40,6 +42,21 @@ def python_arguments(command: Sequence[str]) -> list[str] | None:
         return None
     is_module = arguments[0] == "-m" and len(arguments) > 1
     return arguments if is_module or (arguments[0].endswith(".py") and os.path.isfile(arguments[0])) else None
+
+
+def script_arguments(command: Sequence[str], path: str | None) -> list[str] | None:
+    """Like ``python_arguments``, for a console script of this interpreter that is found on ``path``."""
+    with (
+        contextlib.suppress(OSError),
+        open(script := shutil.which(command[0], path=path) or "", "rb") as file,
+    ):
+        interpreter = os.fsdecode(file.readline(4096)).removeprefix("#!").strip()
+        # All virtual environments link to one interpreter, and only their folders tell them apart.
+        if os.path.dirname(interpreter) == os.path.dirname(sys.executable) and os.path.samefile(
+            interpreter, sys.executable
+        ):
+            return [script, *command[1:]]
+    return None
 
 
 def main(launcher_pid: int, preload: list[str], arguments: list[str]) -> None:

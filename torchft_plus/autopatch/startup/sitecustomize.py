@@ -1,0 +1,85 @@
+"""Patches the trainer classes when, and if, this process imports them. Then runs the user's own ``sitecustomize``.
+
+Any Python that a rank starts imports this, also one without torchft_plus. So it needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+_PATCHES = {
+    "transformers.trainer": "hf_trainer",
+    "lightning.pytorch.trainer.connectors.accelerator_connector": "lightning_trainer",
+    "pytorch_lightning.trainer.connectors.accelerator_connector": "lightning_trainer",
+    "torch.distributed.launcher.api": "nested_torchrun",
+}
+"""For each module, the module of ``torchft_plus.autopatch`` whose ``patch`` receives it."""
+
+
+class _Finder:
+    """Lets the other finders find a module, and patches it once it has been executed."""
+
+    def __init__(self) -> None:
+        self._searching: set[str] = set()
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if name not in _PATCHES or name in self._searching:
+            return None
+        self._searching.add(name)
+        try:
+            specs = (one.find_spec(name, path, target) for one in sys.meta_path if hasattr(one, "find_spec"))
+            spec = next((one for one in specs if one is not None), None)
+        finally:
+            self._searching.discard(name)
+        if spec is not None and spec.loader is not None:
+            _patch_after(spec.loader, name)
+        return spec
+
+
+def _patch_after(loader: Any, name: str) -> None:
+    execute = loader.exec_module
+
+    def exec_module(module: ModuleType) -> None:
+        execute(module)
+        if module.__name__ == name:  # An archive's modules share one loader.
+            _patch(module)
+
+    loader.exec_module = exec_module
+
+
+def _patch(module: ModuleType) -> None:
+    try:
+        patches = importlib.import_module(f"torchft_plus.autopatch.{_PATCHES[module.__name__]}")
+    except ImportError as error:
+        # An ImportError could be taken for a missing optional package, and training would go on unprotected.
+        print(
+            f"torchft-plus: --patch-trainers needs torchft-plus in {sys.executable}: install it there ({error})",
+            file=sys.stderr,
+        )
+        raise SystemExit(2) from error
+    patches.patch(module)
+
+
+def _install() -> None:
+    sys.meta_path.insert(0, _Finder())
+    for name in _PATCHES.keys() & sys.modules.keys():  # A .pth file has imported it.
+        _patch(sys.modules[name])
+    folder = os.path.dirname(__file__)
+    sys.path[:] = [entry for entry in sys.path if entry != folder]
+    this = sys.modules.pop(__name__)
+    try:
+        importlib.import_module(__name__)
+    except ModuleNotFoundError as error:
+        if error.name != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, this)
+
+
+if __name__ == "sitecustomize":
+    _install()
