@@ -1,4 +1,4 @@
-"""A run of real trainers under the real launcher, on whichever backend, as seen from its folder."""
+"""A run of real trainers under the real launcher, on any backend, observed through its run folder."""
 
 from __future__ import annotations
 

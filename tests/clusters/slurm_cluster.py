@@ -96,7 +96,7 @@ class SlurmCluster:
         self._until(lambda: "UP" in self.ask("scontrol", "ping"))
 
     def start_node(self, node: str) -> None:
-        """slurmstepd hangs unless the path is absolute, and not in the environment."""
+        """Pass the configuration as an absolute path on the command line, or slurmstepd hangs."""
         self._start(node, node, "slurmd", "-D", "-N", node, "-f", self.environment["SLURM_CONF"])
 
     def ask(self, *words: str, **options: object) -> str:

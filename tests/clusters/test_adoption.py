@@ -39,7 +39,9 @@ LIMITS = Limits(OPTIONS, stop_grace_ms=10**9, min_replicas=1, busy_timeout_ms=1)
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_successors_decide_as_one_launcher_would(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restored_policies_decide_as_a_single_launcher_would(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(
         "torchft_plus.launch.policy.core.KILL_DEADLINE_MS", 10**9
     )  # A successor extends deadlines.

@@ -33,7 +33,7 @@ def wheel(folder: Path, name: str, version: str, source: str = "", requires: str
         ("", "", "2.14.1"),
     ],
 )
-def test_the_torch_of_the_base_is_never_replaced(
+def test_the_base_images_torch_is_never_replaced(
     tmp_path: Path, base: str, gpu: str, result: str | None
 ) -> None:
     def shell(command: str) -> subprocess.CompletedProcess[str]:

@@ -85,7 +85,7 @@ def validate(made: dict[str, Any]) -> None:
         *(pytest.param(VARIANTS[k], marks=pytest.mark.long) for k in ("plain", "workers", "one")),
     ],
 )
-def test_every_object_fits_its_schema_and_a_mistake_would_not(render: Render, options: str) -> None:
+def test_every_object_fits_its_schema_and_a_misspelled_field_does_not(render: Render, options: str) -> None:
     objects = render(options.replace("demo", "d" * 36))
     for made in objects:
         validate(made)
@@ -98,7 +98,7 @@ def test_every_object_fits_its_schema_and_a_mistake_would_not(render: Render, op
             validate(wrong)
 
 
-def test_the_commands_in_the_pods_are_ours(render: Render) -> None:
+def test_the_pod_commands_are_valid_for_our_command_line(render: Render) -> None:
     objects = {made["kind"]: made for made in render(VARIANTS["all"])}
     hosts = objects["JobSet"]["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
     assert hosts["containers"][0]["resources"] == {
@@ -190,7 +190,9 @@ def test_the_chart_refuses_wrong_values(
 
 @needs_helm
 @pytest.mark.parametrize("options", VARIANTS.values(), ids=VARIANTS)
-def test_the_chart_makes_the_same_objects(render: Render, options: str, tmp_path: Path) -> None:
+def test_the_chart_renders_the_same_objects_as_the_command(
+    render: Render, options: str, tmp_path: Path
+) -> None:
     ours, (values,) = render(options), render(f"{options} --values")
     token = next((made["stringData"]["token"] for made in ours if made["kind"] == "Secret"), "")
     assert values.keys() == yaml.safe_load((ROOT / "configs/helm/values.yaml").read_text()).keys()
@@ -259,7 +261,7 @@ def apply(server: ApiServer, run: ClusterRun, *words: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_a_real_api_server_takes_the_objects_and_lets_their_accounts_do_what_we_do(
+def test_a_real_api_server_accepts_the_objects_and_their_roles_allow_our_calls(
     server: ApiServer, make_run: Callable[..., ClusterRun], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = make_run(0)

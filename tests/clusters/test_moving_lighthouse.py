@@ -47,7 +47,7 @@ def listening(run: ClusterRun) -> list[str]:
 @pytest.mark.parametrize(
     "faults", [["both"], pytest.param(["etcd", "lighthouse", "both"], marks=pytest.mark.long)]
 )
-def test_etcd_s_leader_or_the_lighthouse_is_killed(
+def test_training_continues_when_the_etcd_leader_or_the_lighthouse_is_killed(
     make_run: MakeRun, tmp_path: Path, faults: list[str]
 ) -> None:
     addresses = [f"127.0.0.1:{PORTS.pick()}" for _ in range(2)]
@@ -91,7 +91,7 @@ def test_etcd_s_leader_or_the_lighthouse_is_killed(
 
 
 @needs_etcd
-def test_a_write_depends_on_the_epoch_also_when_its_answer_is_lost(tmp_path: Path) -> None:
+def test_a_write_checks_the_epoch_even_if_its_response_is_lost(tmp_path: Path) -> None:
     with contextlib.closing(Etcd(tmp_path, 1)) as etcd, socket.socket() as dead:
         dead.bind(("127.0.0.1", 0))
         registers = open_registers(f"etcd://127.0.0.1:{dead.getsockname()[1]},{etcd.addresses[0]}/test")
@@ -140,7 +140,7 @@ def test_renewals_add_no_revisions_and_a_full_etcd_is_reported(tmp_path: Path, c
 
 
 @needs_etcd
-def test_etcd_with_authentication(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_store_works_with_etcd_authentication(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with contextlib.closing(Etcd(tmp_path, 1, "--bcrypt-cost=4")) as etcd:
         etcd.leader()
         url = f"etcd://{etcd.addresses[0]}/test"
@@ -193,7 +193,9 @@ def test_a_standby_that_is_pid_1_exits_on_sigterm(make_run: MakeRun, tmp_path: P
 
 
 @pytest.mark.long
-def test_it_comes_back_elsewhere_with_an_empty_store(make_run: MakeRun, tmp_path: Path) -> None:
+def test_groups_find_a_lighthouse_that_restarts_elsewhere_with_an_empty_store(
+    make_run: MakeRun, tmp_path: Path
+) -> None:
     run = make_run(2, fault_tolerance=f'lighthouse = "file:{tmp_path}/address"')
     publish(tmp_path / "address", address := f"127.0.0.1:{PORTS.pick()}")
     first = lighthouse(run, address, "memory")
@@ -210,7 +212,7 @@ def test_it_comes_back_elsewhere_with_an_empty_store(make_run: MakeRun, tmp_path
     assert run.launcher.wait(60) == 0
 
 
-def test_forms_of_an_address(tmp_path: Path) -> None:
+def test_every_form_of_lighthouse_address_is_parsed(tmp_path: Path) -> None:
     publish(tmp_path / "address", "a:1,[::1]:2")
     assert candidates(f"file:{tmp_path}/address") == ["a:1", "[::1]:2"] and candidates("file:1") == ["file:1"]
     for wrong in ("a:1,", "a:1,b", ""):

@@ -1,4 +1,4 @@
-"""Agents by hand as SkyPilot's task starts them, by a real sshd, and by the real Monarch."""
+"""Agents started manually as in SkyPilot's task, by a real sshd, and by the real Monarch."""
 
 from __future__ import annotations
 
@@ -62,7 +62,8 @@ def test_the_launcher_dies_or_is_cut_off_and_the_groups_keep_training(make_run: 
         == 2
     )
 
-    since = kill([agents[0].pid], signal.SIGSTOP)  # Its ranks train, so its silence costs nothing.
+    # Its ranks keep training, so the agent's silence has no effect.
+    since = kill([agents[0].pid], signal.SIGSTOP)
     run.until(lambda: run.events("replica_1.0", "commit", since + 4), "more than the heartbeat limit to pass")
     kill([agents[0].pid], signal.SIGCONT)
     kill([run.launcher.pid])
@@ -112,7 +113,7 @@ def test_a_successor_keeps_a_drain_and_the_ranks_find_its_lighthouse(make_run: M
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a PID namespace needs root")
-def test_an_agent_resolves_an_interface_and_gives_up_its_pod_without_a_launcher(make_run: MakeRun) -> None:
+def test_an_agent_resolves_an_interface_and_exits_its_pod_without_a_launcher(make_run: MakeRun) -> None:
     run, server = make_run(1, "zygote = false"), AgentServer("127.0.0.1:0", Security(TOKEN))
     run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
     command = [
@@ -145,7 +146,7 @@ def test_an_agent_resolves_an_interface_and_gives_up_its_pod_without_a_launcher(
 
 
 @pytest.mark.parametrize(("bind", "expected"), [("lo", "lo"), ("127.0.0.1", None), ("localhost", None)])
-def test_the_hosts_get_an_interface_but_not_the_launcher_s_address(
+def test_the_hosts_inherit_a_bind_interface_but_not_the_launchers_address(
     make_run: MakeRun, bind: str, expected: str
 ) -> None:
     run = make_run(2, 'backend = "slurm"\nhost_python = "/opt/python"')
@@ -157,7 +158,7 @@ def test_the_hosts_get_an_interface_but_not_the_launcher_s_address(
 
 
 @pytest.mark.long
-def test_the_task_for_skypilot_runs_as_its_nodes_would_run_it(make_run: MakeRun) -> None:
+def test_the_skypilot_task_trains_and_recovers_when_run_as_its_nodes_would(make_run: MakeRun) -> None:
     run = make_run(2)
     text = run.tool("skypilot", "run.toml", "--port", str(PortPicker().pick()))
     if python := os.environ.get("SKYPILOT_PYTHON"):  # It takes 570 MB, so it has an environment of its own.
@@ -186,7 +187,9 @@ def test_the_task_for_skypilot_runs_as_its_nodes_would_run_it(make_run: MakeRun)
 @pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("sshd"), reason="needs root, and Debian's openssh-server"
 )
-def test_hosts_by_ssh(make_run: MakeRun, tmp_path: Path) -> None:
+def test_the_ssh_backend_starts_hosts_and_reports_an_unreachable_one(
+    make_run: MakeRun, tmp_path: Path
+) -> None:
     port, key = PortPicker().pick(), str(tmp_path / "key")
     subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", key], check=True)
     ssh = [
@@ -234,7 +237,9 @@ def test_hosts_by_ssh(make_run: MakeRun, tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.skipif(importlib.util.find_spec("monarch") is None, reason="needs the extra monarch")
-def test_monarch_a_killed_process_a_killed_mesh_and_an_excluded_host(make_run: MakeRun) -> None:
+def test_the_monarch_backend_survives_a_killed_process_a_killed_mesh_and_an_excluded_host(
+    make_run: MakeRun,
+) -> None:
     run = make_run(2, 'backend = "monarch"\nspare_hosts = 1\nmax_host_failures = 1')
     run.launch()
     run.await_all()
@@ -258,7 +263,7 @@ def test_monarch_a_killed_process_a_killed_mesh_and_an_excluded_host(make_run: M
 
 
 @pytest.mark.parametrize("trouble", ["run file", "directory", "interpreter"])
-def test_an_agent_that_cannot_start_proves_nothing_of_its_predecessor(
+def test_an_agent_that_fails_to_start_does_not_prove_that_its_predecessor_is_gone(
     make_run: MakeRun, trouble: str
 ) -> None:
     """The predecessor may have outlived its connection, and its ranks may train."""

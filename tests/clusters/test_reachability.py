@@ -15,7 +15,7 @@ from torchft_plus.pb import host_pb2 as pb
 
 
 def lost(silent: str, members: str, silence_s: float = 6, ending: str = "", step: int = 5) -> str:
-    """Groups a and b run on hosts 1 and 2; host 3 is a spare, and host 4 has never come."""
+    """Groups a and b run on hosts 1 and 2; host 3 is a spare, and host 4 has never connected."""
     progress = RunProgress({name: ReplicaProgress(name) for name in "ab"})
     progress.members, progress.step = set(members), step
     for replica in progress.replicas.values():
@@ -49,7 +49,7 @@ def test_a_silent_host_is_lost_only_when_the_run_continues_without_it(
 
 
 class Hosts:
-    """Takes orders, and does nothing."""
+    """Records orders without carrying them out."""
 
     def __init__(self) -> None:
         self.orders: list[tuple[str, str]] = []
@@ -96,7 +96,9 @@ def test_an_end_is_reported_only_when_it_is_certain_on_every_host() -> None:
 
 
 @pytest.mark.parametrize("certain", [True, False])
-def test_an_agent_on_another_machine_proves_nothing_about_its_predecessor_s_ranks(certain: bool) -> None:
+def test_an_agent_on_another_machine_does_not_prove_that_its_predecessors_ranks_are_gone(
+    certain: bool,
+) -> None:
     hosts, incarnation = started()
     assert hosts.incarnations.arrived("2", set(), certain) == [incarnation]
     hosts.tell(incarnation, "1", over=True, gone=True)

@@ -96,7 +96,7 @@ def test_a_slow_group_is_named_or_evicted(make_run: MakeRun, policy: str, action
 
 
 @pytest.mark.long
-def test_ssh_hosts_bound_the_number(make_run: MakeRun) -> None:
+def test_the_number_of_ssh_hosts_limits_scaling(make_run: MakeRun) -> None:
     ssh = ["sh", "-c", 'for remote; do :; done; exec sh -c "$remote"', "ssh"]
     hosts = '["127.0.0.1", "127.0.0.2"]'
     run = make_run(1, f'max_replicas = 3\nbackend = "ssh"\nhosts = {hosts}\nssh_command = {json.dumps(ssh)}')
@@ -109,7 +109,7 @@ def test_ssh_hosts_bound_the_number(make_run: MakeRun) -> None:
 
 
 @pytest.mark.long
-def test_a_loader_that_cannot_follow_makes_the_launcher_refuse(make_run: MakeRun, tmp_path: Path) -> None:
+def test_scaling_is_refused_if_the_loader_does_not_support_it(make_run: MakeRun, tmp_path: Path) -> None:
     run, file = make_run(2), tmp_path / "run.toml"
     file.write_text(file.read_text().replace("stand_in.py", "scaled_trainer.py"))
     (tmp_path / "hold").touch()
@@ -121,7 +121,7 @@ def test_a_loader_that_cannot_follow_makes_the_launcher_refuse(make_run: MakeRun
 
 
 @pytest.mark.long
-def test_agents_come_late_and_the_next_launcher_keeps_the_number(make_run: MakeRun) -> None:
+def test_scaling_waits_for_late_agents_and_the_next_launcher_keeps_the_group_count(make_run: MakeRun) -> None:
     bind = f"127.0.0.1:{PortPicker().pick()}"
     run = make_run(
         2, f'max_replicas = 4\nbackend = "agents"\nadopt = true\nbind = "{bind}"\nhost_check = ["true"]'

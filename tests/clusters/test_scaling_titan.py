@@ -55,7 +55,9 @@ runpy.run_module("torchft_plus.titan", run_name="__main__")
 
 
 @pytest.mark.parametrize("batch", ["elastic", "constant", "diloco"])
-def test_two_to_four_to_three_groups(make_run: Callable[..., ClusterRun], tmp_path: Path, batch: str) -> None:
+def test_torchtitan_scales_from_two_to_four_to_three_groups(
+    make_run: Callable[..., ClusterRun], tmp_path: Path, batch: str
+) -> None:
     run = make_run(2)
     assets.make(tmp_path / "outputs/assets")
     (tmp_path / "recorder.py").write_text(RECORDER)
@@ -111,6 +113,6 @@ def test_two_to_four_to_three_groups(make_run: Callable[..., ClusterRun], tmp_pa
         by_step[line["step"]] += len(line["drawn"])
     positions = max(lines, key=lambda line: line["step"])["positions"]
     assert set(drawn.values()) == {1} and len(positions) == 4
-    # A killed group may have committed its last step without writing it down.
+    # A killed group may have committed its last step without logging it.
     assert 0 <= sum(positions.values()) - len(drawn) <= 4
     assert batch != "constant" or set(positions.values()) == {max(by_step)}

@@ -18,7 +18,7 @@ from slurm_cluster import CONTROLLER, SlurmCluster, why_no_slurm
 from torchft_plus.config import RunFile
 from torchft_plus.render.slurm import SlurmOptions, batch_script
 
-# One worker runs all that have namespaces.
+# One xdist worker runs all tests that use network namespaces.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.xdist_group("network")]
 SILENCE_S, SLACK_S = 2.5, 4.0
 """The heartbeat limit of these runs, and how much longer than its limit something may take on a busy machine."""
@@ -64,7 +64,7 @@ def check(run: ClusterRun, what: str, since: float, back_s: float, limit_s: floa
     assert gap_s < limit_s + SLACK_S
 
 
-def test_a_task_a_node_a_cut_the_lighthouse_and_the_controller(
+def test_a_run_survives_losing_a_task_a_node_a_link_the_lighthouse_and_the_controller(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
     run = make_run(2, f"spare_hosts = 2\nsrun_options = ['--job-name=named']\n{ENVIRONMENT}")
@@ -259,7 +259,7 @@ def test_a_failed_query_is_not_taken_for_a_missing_allocation(make_run: MakeRun,
 
 
 @pytest.mark.long
-def test_chaos_within_an_allocation(slurm: SlurmCluster, make_run: MakeRun) -> None:
+def test_chaos_passes_within_an_allocation(slurm: SlurmCluster, make_run: MakeRun) -> None:
     run = make_run(2, ENVIRONMENT)
     chaos = [
         "chaos",
@@ -287,6 +287,6 @@ def test_workers_get_the_last_node_and_are_restarted_there(slurm: SlurmCluster, 
     assert (summary["failures"], summary["workers"]) == ([], {"a_0": {"state": "stopped", "restarts": 1}})
 
 
-def test_without_an_allocation_it_is_refused(make_run: MakeRun) -> None:
+def test_the_slurm_backend_is_refused_without_an_allocation(make_run: MakeRun) -> None:
     message = make_run(2).tool("run", "run.toml", "--launch.backend", "slurm", status=2)
     assert "there is no allocation" in message

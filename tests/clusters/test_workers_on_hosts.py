@@ -106,7 +106,7 @@ def test_workers_outlive_a_launcher_and_a_silent_agent(make_run: MakeRun) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("backend", ["skypilot", "ssh"])
-def test_a_pool_s_own_host_is_started_and_restarted(make_run: MakeRun, backend: str) -> None:
+def test_a_pools_own_host_is_started_and_restarted(make_run: MakeRun, backend: str) -> None:
     shell = json.dumps(["sh", "-c", 'for remote; do :; done; exec sh -c "$remote"', "ssh"])
     ssh = f'backend = "ssh"\nhosts = ["127.0.0.2", "127.0.0.3", "127.0.0.4"]\nssh_command = {shell}\n'
     run = make_run(2, ssh * (backend == "ssh") + POOLS)

@@ -21,7 +21,7 @@ def python(*words, folder, environment=ENVIRONMENT):
 
 @pytest.mark.parametrize("file", ["lighthouse.py", "lighthouse/__init__.py"])
 @pytest.mark.parametrize("source", ["", "__version__ = '0.1'", "from torchft_plus import Manager"])
-def test_another_module_is_named(file, source, tmp_path):
+def test_a_clashing_module_is_named_in_the_error(file, source, tmp_path):
     (tmp_path / file).parent.mkdir(exist_ok=True)
     (tmp_path / file).write_text(source)
     last_line = python("-c", "import torchft_plus", folder=tmp_path).stderr.splitlines()[-1]

@@ -66,7 +66,7 @@ def test_the_single_calls_are_still_in_the_client_module(warned, name):
     assert messages(warned) == [f"lighthouse.client.{name} is deprecated: use lighthouse.calls.{name}"]
 
 
-def test_names_that_moved_or_were_renamed(warned):
+def test_moved_and_renamed_names_still_import(warned):
     from torchft_plus.manager.outcome import ManagerError as OldError
     from torchft_plus.process_group.lane import LaneError
 
@@ -88,7 +88,7 @@ def test_the_simulator_runs_under_its_old_name(warned, monkeypatch, capsys):
     ]
 
 
-def test_behind_is_catching_up(warned):
+def test_behind_is_a_deprecated_alias_of_catching_up(warned):
     assert [StepPlan(1, value).behind for value in (True, False)] == [True, False]
     assert [StepOutcome(Head(), catching_up=value).behind for value in (True, False)] == [True, False]
     assert [one.partition(" is deprecated: ")[::2] for one in messages(warned)] == [
@@ -107,7 +107,7 @@ def test_security_compares_tokens_as_before():
     assert not security.accepts_bearer(security.authorization), "a server still needs TLS for it"
 
 
-def test_a_process_group_takes_and_shows_its_lane():
+def test_a_process_group_still_accepts_and_exposes_lane():
     inner, lane = ProcessGroupGloo(), object()
     outer = ErrorSwallowingProcessGroupWrapper(inner)
     assert outer.lane is None
@@ -117,7 +117,7 @@ def test_a_process_group_takes_and_shows_its_lane():
         inner.install(lane=lane, communicator=lane)
 
 
-def test_a_loop_by_the_managers_old_methods(warned):
+def test_a_loop_that_uses_the_managers_old_methods_still_trains(warned):
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with lone_manager(catch_up_max_mb=0.001) as manager:

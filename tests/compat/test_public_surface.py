@@ -18,7 +18,7 @@ SNAPSHOTS = Path(__file__).with_name("snapshots")
 
 
 @pytest.mark.parametrize("release", STORED_RELEASES)
-def test_nothing_of_a_release_is_gone(release):
+def test_no_public_name_of_a_release_is_missing(release):
     assert breaks(json.loads((SNAPSHOTS / f"{release}.json").read_text())) == []
 
 

@@ -20,7 +20,7 @@ FIXTURES = Path(__file__).with_name("fixtures")
     ("release", "quorum_id"),
     [("5e2441e", 7723537655635378177), ("bf1a26e", 7723537661138305025), ("0.2.0", QUORUM_ID)],
 )
-def test_the_sqlite_store_of_a_release_opens_whole(tmp_path, release, quorum_id):
+def test_the_sqlite_store_of_a_release_loads_completely(tmp_path, release, quorum_id):
     path = tmp_path / "store"
     path.write_bytes(gzip.decompress((FIXTURES / release / "lighthouse.sqlite.gz").read_bytes()))
     store = SqliteStorage(path)
@@ -30,7 +30,7 @@ def test_the_sqlite_store_of_a_release_opens_whole(tmp_path, release, quorum_id)
 
 
 @pytest.mark.parametrize(("release", "quorum_id"), [("bf1a26e", 7723537669875040257), ("0.2.0", QUORUM_ID)])
-def test_the_etcd_record_of_a_release_opens_whole(release, quorum_id):
+def test_the_etcd_record_of_a_release_loads_completely(release, quorum_id):
     stored = (FIXTURES / release / "lighthouse-etcd-record.json").read_text()
     assert SharedStorage(OneRegister(stored), "etcd").load("job") == record_of(quorum_id)
 

@@ -66,7 +66,7 @@ def test_newer_formats_are_refused():
 
 
 @pytest.mark.parametrize("check", ["{damaged", '{"format":2,"state":"text","tensors":[]}'])
-def test_a_damaged_check_entry_costs_only_the_comparison(check, caplog):
+def test_a_damaged_check_entry_only_disables_the_comparison(check, caplog):
     reader = titan_reader(Numbers())
     reader.adopt({"0 (check)": [16, check]})
     reader.seek(24)

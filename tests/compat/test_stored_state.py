@@ -65,7 +65,7 @@ def test_a_titan_checkpoint_has_a_version():
 
 
 @pytest.mark.parametrize("found", [0, -1, True, 1.5, "2", [1]])
-def test_a_version_that_is_no_positive_integer_is_refused(found):
+def test_a_version_that_is_not_a_positive_integer_is_refused(found):
     with pytest.raises(FormatError, match="the store is damaged"):
         check_format("the store", found, 3)
 

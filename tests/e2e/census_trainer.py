@@ -23,7 +23,7 @@ class MallocInfo(ctypes.Structure):
 
 
 def sample() -> dict[str, int]:
-    """The resident size is of no use here: it also grows as the allocator touches free pages."""
+    """The resident size is not used, because it also grows as the allocator touches free pages."""
     mallinfo = ctypes.CDLL(None).mallinfo2
     mallinfo.restype = MallocInfo
     time.sleep(0.02)
@@ -38,7 +38,7 @@ def sample() -> dict[str, int]:
 
 
 def census() -> None:
-    samples = [sample() for _ in range(20)]  # The least of each leaves out what a running step holds.
+    samples = [sample() for _ in range(20)]  # The minimum of each excludes what a running step holds.
     events = EventLog.from_environment("census", "census")
     events.emit("census", **{name: min(one[name] for one in samples) for name in samples[0]})
     events.close()

@@ -118,7 +118,7 @@ class Cluster:
         }
 
     def words(self) -> list[str]:
-        """What ``python`` runs in each rank."""
+        """Return the arguments that ``python`` runs in each rank."""
         return [str(self.script)]
 
     def start_lighthouse(self) -> None:

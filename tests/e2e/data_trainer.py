@@ -53,7 +53,7 @@ class Numbers(torch.utils.data.Dataset[int]):
 
 
 class Stream(IterableDataset[int]):
-    """This group's share in order; with one worker, whose samples are in order as well."""
+    """This group's share, in order. With one worker the samples also arrive in order."""
 
     def __init__(self, group: int, groups: int) -> None:
         self._share = range(group, SAMPLES, groups)

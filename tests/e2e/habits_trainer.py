@@ -67,7 +67,7 @@ def ema_of(model: nn.Module) -> swa_utils.AveragedModel:
 
 
 class Boom(Exception):
-    """A mistake in a script."""
+    """Simulates a bug in a script."""
 
 
 def boom(*_: object) -> None:
@@ -142,7 +142,7 @@ class Broken(torch.utils.data.Dataset[torch.Tensor]):
 
 
 class Loop:
-    """One habit."""
+    """A training loop with one habit."""
 
     def __init__(self) -> None:
         torch.manual_seed(0)

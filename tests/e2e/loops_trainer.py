@@ -32,7 +32,7 @@ def main() -> None:
     )
     manager.state.register_module("model", model)
     wrapped = DistributedDataParallel(manager, model)
-    # "bypass": the wrapper is not called, so a step begins within its backward
+    # With "bypass" the wrapper is not called, so a step begins within its backward.
     called = model if loop == "bypass" else wrapped
     body = Optimizer(manager, torch.optim.AdamW(list(model[:3].parameters()), lr=0.05))
     head = Optimizer(manager, torch.optim.SGD(model[3].parameters(), lr=0.01, momentum=0.9))

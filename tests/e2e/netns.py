@@ -74,7 +74,7 @@ class Network:
         self._ip(HUB, "link", "set", self._ports[host], "down")
 
     def cut(self, host: str, others: Sequence[str]) -> None:
-        """Nothing passes between ``host`` and ``others``, silently and in both directions."""
+        """Silently drop all packets between ``host`` and ``others``, in both directions."""
         for other in others:
             self._filter(host, "INPUT", "-s", self._addresses[other], "-j", "DROP")
             self._filter(host, "OUTPUT", "-d", self._addresses[other], "-j", "DROP")
@@ -91,7 +91,7 @@ class Network:
         loss = ["-m", "statistic", "--mode", "random", "--probability", str(share), "-j", "DROP"]
         self._filter(host, "INPUT", "-i", "eth0", *loss)
         for other in self._addresses:
-            if other != host:  # not in OUTPUT of the host itself: its kernel would know of each loss
+            if other != host:  # Not in the host's own OUTPUT chain, where its kernel would see each loss.
                 self._filter(other, "INPUT", "-s", self._addresses[host], *loss)
 
     def limit(self, host: str, bytes_per_s: int) -> None:
@@ -124,7 +124,7 @@ class Network:
 
 @functools.cache
 def why_impossible() -> str:
-    """Why there can be no :class:`Network` on this machine; empty if there can."""
+    """Return why this machine cannot create a :class:`Network`, or an empty string if it can."""
     missing = [tool for tool in ("ip", "tc", "nsenter", "iptables") if shutil.which(tool) is None]
     if missing:
         return f"{', '.join(missing)} not found: install iproute2, util-linux and iptables"

@@ -40,9 +40,7 @@ def main() -> None:
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         dist.init_process_group("gloo", timeout=timedelta(seconds=60))
     model = build_model(setting("WIDTH", 32))
-    teacher = nn.BatchNorm1d(
-        64
-    )  # its buffers are not averaged: those of a wrapped model are, with whatever they hold
+    teacher = nn.BatchNorm1d(64)  # Its buffers are not averaged, unlike those of a wrapped model.
     if fsdp:
         shard(model)
     every = os.environ.get("TRAINER_DIGEST_EVERY", "1")
@@ -59,7 +57,7 @@ def main() -> None:
     inner = torch.optim.AdamW(model.parameters(), lr=0.01)
     optimizer = Optimizer(manager, inner)
     ballast = torch.zeros(setting("STATE_MB", 0) * 262_144)
-    if len(ballast):  # It must make the download last, although it is constant.
+    if len(ballast):  # The ballast must lengthen the download, although it is constant.
         SYSTEM.fetch_state = partial(SYSTEM.fetch_state, only_differing=False)
     manager.state.register_tensors("ballast", lambda: {"ballast": ballast}, advanced_by_optimizer=True)
     seed = sum(manager.replica_id().encode())
@@ -100,7 +98,7 @@ def main() -> None:
 
 
 def break_half(manager: Manager, model: nn.Module, step: int) -> None:
-    """As if the optimizer had done half of its work when something raised."""
+    """Simulate an optimizer that raises halfway through its step."""
     if manager.current_step() == step:
         with torch.no_grad():
             model[0].weight.add_(1.0)

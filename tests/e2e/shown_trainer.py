@@ -1,6 +1,6 @@
 """A training loop on the low-level calls that copies the averages out before the vote. One rank of one replica group.
 
-Environment: what Manager reads, and TRAINER_LOOK (how it looks at results: whole, parts, futures, early, poll or ddp),
+Environment: what Manager reads, and TRAINER_LOOK (how it reads results: whole, parts, futures, early, poll or ddp),
 TRAINER_STEP_MS (sleep in each step), TRAINER_TIMEOUT_MS. With more than one rank the ranks meet in a collective of their
 own after every few results.
 """
@@ -42,7 +42,7 @@ def whole(manager: Manager, flat: torch.Tensor) -> torch.Tensor:
 
 
 def parts(manager: Manager, flat: torch.Tensor) -> torch.Tensor:
-    """One after the other, each copied before the next is started."""
+    """Reduce the parts one by one, copying each before the next starts."""
     copies: list[torch.Tensor] = []
     for index, part in enumerate(flat.chunk(PARTS)):
         manager.allreduce(part).wait()
@@ -62,7 +62,7 @@ def copy_of(future: Any) -> torch.Tensor:
 
 
 def early(manager: Manager, flat: torch.Tensor) -> torch.Tensor:
-    """Gives up after 2 ms, and continues with whatever the tensor holds."""
+    """Wait only 2 ms, and continue with whatever the tensor holds."""
     copies: list[torch.Tensor] = []
     for part in flat.chunk(4):
         manager.allreduce(part).wait(timedelta(milliseconds=2))
@@ -71,7 +71,7 @@ def early(manager: Manager, flat: torch.Tensor) -> torch.Tensor:
 
 
 def poll(manager: Manager, flat: torch.Tensor) -> torch.Tensor:
-    """As torch allows: once a work is done, its result is in the tensor."""
+    """Poll the work, and read the tensor once it is done, as torch allows."""
     works = [(manager.allreduce(part), part) for part in flat.chunk(4)]
     copies: list[torch.Tensor] = []
     for work, part in works:
@@ -97,10 +97,11 @@ def wrap(manager: Manager, model: nn.Module) -> nn.Module:
         process_group=ProcessGroupDummy(0, 1),
         init_sync=False,
         bucket_cap_mb=0.01,
-        find_unused_parameters=True,  # it never rebuilds its buckets, which would differ in a restarted group
+        # It then never rebuilds its buckets, which would differ in a restarted group.
+        find_unused_parameters=True,
     )
 
-    def average(state, bucket):  # torch looks at annotations, which are strings here, and refuses them
+    def average(state, bucket):  # torch inspects annotations, and refuses them as strings
         return state.allreduce(bucket.buffer()).get_future().then(lambda done: done.value()[0])
 
     wrapped.register_comm_hook(manager, average)

@@ -31,7 +31,7 @@ def count_record(*arguments, **named):
 
 
 def fetch_slowly(*arguments, **named):
-    """Ends when enough steps are recorded, or when none comes because the others wait."""
+    """Return when enough steps are recorded, or when no step comes because the others wait."""
     global last_record_s, recorded, patience_s
     report = fetch_state(*arguments, **named)
     last_record_s, recorded = time.monotonic(), 0

@@ -105,7 +105,7 @@ def test_diloco_survives_its_kills(assets: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_ctrl_c_leaves_nothing_behind(assets: Path, tmp_path: Path) -> None:
+def test_ctrl_c_leaves_no_process_behind(assets: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     run = subprocess.Popen(
         launch("llama3_debug_cpu.toml", assets, folder),

@@ -29,7 +29,7 @@ def prepared(make: MakeCluster, groups: int, noisy: int = 0, **options: object) 
 
 
 def bring_in(cluster: Cluster, groups: str, ranks: int = 1, **settings: object) -> None:
-    """Start groups, and wait until each works or stands by."""
+    """Start groups, and wait until each contributes or is a spare."""
     for group in groups:
         cluster.start(group, ranks, **settings)
 
@@ -48,7 +48,7 @@ def committed(cluster: Cluster) -> dict[int, dict]:
 
 
 def assert_each_batch_once(cluster: Cluster, ranks: int = 1) -> None:
-    """The scripts say in their scalars what they have read, apart from the Manager's own accounts."""
+    """Check the batches that the scripts report in their scalars, independently of the Manager's accounting."""
     read: Counter[str] = Counter()
     for one in committed(cluster).values():
         read.update({name: times for name, times in one["scalars"].items() if name.startswith("read")})
@@ -76,7 +76,7 @@ def assert_as_without_failures(cluster: Cluster, ranks: int = 1) -> None:
         pytest.param("abcdefghij", 1, 6, marks=LONG),
     ],
 )
-def test_kills_and_returns_change_nothing(
+def test_kills_and_restarts_do_not_change_the_result(
     make_cluster: MakeCluster, groups: str, ranks: int, kills: int
 ) -> None:
     cluster, chance = prepared(make_cluster, len(groups)), random.Random(kills)
@@ -119,7 +119,9 @@ def until_shares(cluster: Cluster, **shares: int) -> None:
 
 
 @pytest.mark.parametrize(("ranks", "kills"), [(1, 3), pytest.param(2, 20, marks=LONG)])
-def test_a_straggler_and_kills_change_nothing(make_cluster: MakeCluster, ranks: int, kills: int) -> None:
+def test_a_straggler_and_kills_do_not_change_the_result(
+    make_cluster: MakeCluster, ranks: int, kills: int
+) -> None:
     cluster, chance = prepared(make_cluster, 3), random.Random(kills)
     bring_in(cluster, "abc", ranks)
     for slow in "ab":
@@ -139,7 +141,7 @@ def test_a_straggler_and_kills_change_nothing(make_cluster: MakeCluster, ranks: 
     assert_as_without_failures(cluster, ranks)
 
 
-def test_a_group_dies_while_it_tops_up_for_another(make_cluster: MakeCluster) -> None:
+def test_a_death_during_a_top_up_does_not_change_the_result(make_cluster: MakeCluster) -> None:
     cluster = prepared(make_cluster, 2)
     bring_in(cluster, "ab")
     bring_in(cluster, "c", die_in_top_up=1)
@@ -163,7 +165,9 @@ def test_a_hot_spare_has_the_lost_shards_in_the_next_step(make_cluster: MakeClus
 @pytest.mark.parametrize(
     ("tolerance", "times"), [(0, 3), pytest.param(1e-5, 2, marks=LONG), pytest.param(0, 50, marks=LONG)]
 )
-def test_an_audit_names_who_computes_wrong(make_cluster: MakeCluster, tolerance: float, times: int) -> None:
+def test_an_audit_names_the_group_with_wrong_gradients(
+    make_cluster: MakeCluster, tolerance: float, times: int
+) -> None:
     """With an audit in each step no wrong gradient is ever used."""
     cluster = prepared(make_cluster, 3, audit_every=1, audit_tolerance=tolerance)
     bring_in(cluster, "abc")
@@ -179,7 +183,7 @@ def test_an_audit_names_who_computes_wrong(make_cluster: MakeCluster, tolerance:
 
 
 @pytest.mark.parametrize("audits", [20, pytest.param(1_000, marks=LONG)])
-def test_dropout_is_no_false_alarm(make_cluster: MakeCluster, audits: int) -> None:
+def test_dropout_does_not_fail_an_audit(make_cluster: MakeCluster, audits: int) -> None:
     cluster = prepared(make_cluster, 3, noisy=1, audit_every=1)
     bring_in(cluster, "abc")
     cluster.until_step("a", audits, timeout_s=600)

@@ -22,7 +22,7 @@ def three_groups(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def pace(folder: Path, step_ms: int) -> None:
-    """How long a step takes from now on: long while somebody is away, so that data is left for who comes back."""
+    """Set the step time. Slow steps while a group is away leave data for it to read after it returns."""
     (folder / "pace.new").write_text(str(step_ms))
     (folder / "pace.new").replace(folder / "pace")
 
@@ -38,14 +38,14 @@ def started(make: MakeCluster, folder: Path, **settings: object) -> Cluster:
 
 
 def back(cluster: Cluster, victim: str) -> None:
-    """Kill a group at whatever it does, start it again, and wait until it counts."""
+    """Kill a group at an arbitrary point, restart it, and wait until it contributes."""
     when = cluster.kill(victim)
     cluster.start(victim)
     cluster.until_event(victim, "in_sync", timeout_s=180, after=when)
 
 
 def counts(cluster: Cluster, folder: Path, epochs: int) -> torch.Tensor:
-    """How often each sample was committed, as every group has it at the end."""
+    """Return how often each sample was committed, which all groups agree on at the end."""
     pace(folder, FAST_MS)
     for group in GROUPS:
         assert cluster.wait(group, 240) == 0, cluster.logs()
@@ -78,10 +78,10 @@ def test_every_sample_of_an_epoch_is_committed_once_through_kills(
     assert (found == 1).all(), {i: n for i, n in enumerate(found.tolist()) if n != 1}
 
 
-def test_a_group_that_is_left_behind_goes_on_where_it_was_committed(
+def test_an_evicted_group_resumes_from_its_last_committed_batch(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    """The same process: what it had drawn when the others went on without it is given again."""
+    """The process survives. Batches that it had drawn when it was evicted are yielded again."""
     cluster = started(make_cluster, tmp_path, samples=2003, timeout_ms=12_000)
     when = cluster.signal("replica_1", signal.SIGSTOP)
     step = cluster.step("replica_0")
@@ -92,10 +92,10 @@ def test_a_group_that_is_left_behind_goes_on_where_it_was_committed(
     assert (found == 1).all(), {i: n for i, n in enumerate(found.tolist()) if n != 1}
 
 
-def test_a_restart_of_the_whole_job_goes_on_at_the_checkpoint(
+def test_a_restart_of_the_whole_job_resumes_from_the_checkpoint(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    """What was trained after the checkpoint is trained again, from the same state: it counts once."""
+    """Samples after the checkpoint are trained again from the same state, so they count once."""
     cluster = started(make_cluster, tmp_path, samples=603, epochs=2, checkpoint_at=7)
     pace(tmp_path, SLOW_MS // 7)
     until(lambda: (tmp_path / "checkpoint.pt").exists(), 180, "no checkpoint", cluster)
@@ -112,8 +112,8 @@ def test_a_restart_of_the_whole_job_goes_on_at_the_checkpoint(
     assert (found == 2).all(), {i: n for i, n in enumerate(found.tolist()) if n != 2}
 
 
-def test_samples_of_a_skipped_step_are_told(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """A gradient that is not finite would not be so at a second try: the data moves on, and the report says from where."""
+def test_samples_of_a_skipped_step_are_reported(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """A retry would give the same non-finite gradient, so the batch is skipped and its range is reported."""
     cluster = started(make_cluster, tmp_path, samples=203, epochs=2, spoiled=150)
     found = counts(cluster, tmp_path, 2)
     lost = {i for i, n in enumerate(found.tolist()) if n != 2}

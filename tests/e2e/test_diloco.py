@@ -15,14 +15,14 @@ FOUR = ["replica_0", "replica_1", "replica_2", "replica_3"]
 
 
 def end_together(cluster: Cluster, groups: list[str], survivors: list[str], ranks: int = 1) -> None:
-    """A few more syncs with everybody, then SIGTERM; checks what must hold."""
+    """Run a few more syncs with all groups, stop them with SIGTERM, and check the invariants."""
     finish(cluster, groups, survivors, ranks)
     for survivor in survivors:
         assert_no_inner_step_lost(cluster, survivor)
 
 
 def assert_no_inner_step_lost(cluster: Cluster, survivor: str) -> None:
-    """Each window has its full number of inner steps, and each sync of the group's life is one that it contributed to."""
+    """Each window has its full number of inner steps, and the group contributed to every sync."""
     events = cluster.read(f"{survivor}.0.inner.jsonl")
     sync_every, fragments = (
         int(cluster.trainer.get(f"TRAINER_{name}", default))
@@ -30,7 +30,7 @@ def assert_no_inner_step_lost(cluster: Cluster, survivor: str) -> None:
     )
     window = sync_every // fragments
     for event in events:
-        # The event after a sync has zero inner steps, and a head that is further by one.
+        # The event after a sync has zero inner steps, and a head that has advanced by one.
         assert event["total"] == event["sync"] * window + event["inner_steps"], event
 
 
@@ -57,7 +57,9 @@ def test_undisturbed_replicas_share_one_global_copy(
 
 
 @pytest.mark.parametrize("phase", ["launch", pytest.param("finish", marks=pytest.mark.smoke), "apply"])
-def test_one_of_two_dies_in_a_sync(make_cluster: MakeCluster, phase: str) -> None:
+def test_a_survivor_loses_no_inner_step_when_one_of_two_dies_in_a_sync(
+    make_cluster: MakeCluster, phase: str
+) -> None:
     more = {"codec": "int8"} if phase == "finish" else {}
     cluster = make_cluster(expected=2, script=SCRIPT, step_ms=10, fragments=2, delay=1, **more)
     cluster.start("replica_0")
@@ -71,7 +73,9 @@ def test_one_of_two_dies_in_a_sync(make_cluster: MakeCluster, phase: str) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("phase", ["launch", "finish", "apply"])
-def test_two_of_four_die_in_a_sync(make_cluster: MakeCluster, phase: str) -> None:
+def test_survivors_lose_no_inner_step_when_two_of_four_die_in_a_sync(
+    make_cluster: MakeCluster, phase: str
+) -> None:
     cluster = make_cluster(expected=4, script=SCRIPT, step_ms=10, fragments=2, delay=1)
     for group in ("replica_0", "replica_2"):
         cluster.start(group)
@@ -86,7 +90,7 @@ def test_two_of_four_die_in_a_sync(make_cluster: MakeCluster, phase: str) -> Non
     end_together(cluster, FOUR, ["replica_0", "replica_2"])
 
 
-def test_two_of_four_die_between_syncs_and_nobody_notices_before_the_next(make_cluster: MakeCluster) -> None:
+def test_survivors_lose_no_inner_step_when_two_of_four_die_between_syncs(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, FOUR, script=SCRIPT, step_ms=20, sync_every=20)
     cluster.kill("replica_1")
     cluster.kill("replica_3")
@@ -103,7 +107,7 @@ def test_two_of_four_die_between_syncs_and_nobody_notices_before_the_next(make_c
 def test_a_joiner_is_in_sync_between_two_syncs_and_counts_from_its_first_full_window(
     make_cluster: MakeCluster,
 ) -> None:
-    """With windows of 4 s nobody could wait for a boundary: the quorum changes within the window."""
+    """Windows of 4 s are too long to wait for a boundary, so the quorum changes within the window."""
     cluster = started(make_cluster, TWO, script=SCRIPT, step_ms=40, sync_every=100)
     cluster.kill("replica_1")
     step = cluster.step("replica_0")
@@ -113,7 +117,7 @@ def test_a_joiner_is_in_sync_between_two_syncs_and_counts_from_its_first_full_wi
     commits = cluster.events("replica_0", "commit")
     before = [event for event in commits if event["time"] < in_sync["time"]][-1]
     cluster.until_step("replica_1", before["step"] + 2)
-    # From when it came: on a slow machine that may be just before the others' sync, and it is in sync just behind it.
+    # Count from its arrival. On a slow machine it may arrive just before the others' sync and be in sync just after.
     catching_up = cluster.events("replica_1", "catching_up")[-1]
     mine = [event for event in cluster.events("replica_1", "commit") if event["time"] > catching_up["time"]]
     assert [event["contributed"] for event in mine[:2]] == [False, True]
@@ -134,7 +138,7 @@ def test_a_group_of_two_ranks_with_fsdp_dies_and_returns(make_cluster: MakeClust
 
 
 def test_groups_of_different_speed_synchronise_by_time(make_cluster: MakeCluster) -> None:
-    """The slow group's windows are shorter in inner steps; nobody waits for a full number of them."""
+    """The slow group's windows have fewer inner steps, and no group waits for the full number."""
     cluster = make_cluster(expected=2, script=SCRIPT, sync_every=1_000, sync_ms=400)
     cluster.start("replica_0", step_ms=10)
     cluster.start("replica_1", step_ms=60)

@@ -24,7 +24,7 @@ WAITED_FOR = "all groups will wait"
         ("sam", False),
     ],
 )
-def test_a_group_that_comes_back_is_right_in_all_that_it_holds(
+def test_a_restarted_group_is_bit_identical_in_all_its_state(
     make_cluster: MakeCluster, habit: str, waits: bool
 ) -> None:
     groups = GROUPS[:2] if habit == "sam" else GROUPS  # so that the only donor moves its weights
@@ -45,8 +45,10 @@ def test_a_group_that_comes_back_is_right_in_all_that_it_holds(
     finish(cluster, groups, [group for group in groups if group != victim])
 
 
-def test_an_obstacle_of_one_rank_is_that_of_its_group(make_cluster: MakeCluster) -> None:
-    """Stages of a pipeline: an average by hand is on one of them. None may take a step without the state that it waits for."""
+def test_one_rank_that_cannot_replay_makes_its_whole_group_wait_for_the_state(
+    make_cluster: MakeCluster,
+) -> None:
+    """As in a pipeline, only one rank keeps a manual average. No rank may step before the state has arrived."""
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, ranks=2, script=SCRIPT, habit="average by hand", habit_rank=1)
     for _ in range(3):

@@ -27,7 +27,7 @@ def test_a_hang_is_named_and_repaired(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("layout", "rank"), list(itertools.product(LAYOUTS, (0, 1))))
-def test_a_hang_in_every_place(layout: str, rank: int, tmp_path: Path) -> None:
+def test_a_hang_is_named_and_repaired_wherever_it_occurs(layout: str, rank: int, tmp_path: Path) -> None:
     play(tmp_path, [(place, rank) for place in PLACES], **LAYOUTS[layout])
 
 

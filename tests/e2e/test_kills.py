@@ -27,7 +27,7 @@ def test_undisturbed_replicas_stay_equal(make_cluster: MakeCluster) -> None:
 
 
 @pytest.mark.parametrize("rank", [0, 2])
-def test_a_killed_group_costs_nothing_and_comes_back(make_cluster: MakeCluster, rank: int) -> None:
+def test_survivors_lose_no_step_and_a_killed_group_rejoins(make_cluster: MakeCluster, rank: int) -> None:
     cluster = started(make_cluster, GROUPS)
     members = cluster.events("replica_0", "quorum")[-1]["members"]
     victim = members[rank]
@@ -37,13 +37,13 @@ def test_a_killed_group_costs_nothing_and_comes_back(make_cluster: MakeCluster, 
     for survivor in survivors:
         cluster.until_step(survivor, step + 3)
     gaps = [cluster.longest_gap(survivor, when, when + 1) for survivor in survivors]
-    assert max(gaps) < 3, gaps  # the bench holds it to 0.3 s; a heartbeat timeout would take 5 s
+    assert max(gaps) < 3, gaps  # The benchmark expects 0.3 s. A heartbeat timeout would take 5 s.
     cluster.start(victim)
     cluster.until_event(victim, "in_sync", after=when)
     finish(cluster, GROUPS, survivors)
 
 
-def test_a_kill_under_the_low_in_sync_calls(make_cluster: MakeCluster) -> None:
+def test_a_loop_on_the_low_level_calls_survives_kills(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, manual=1)
     for victim in ("replica_0", "replica_2"):
         when = cluster.kill(victim)
@@ -52,7 +52,7 @@ def test_a_kill_under_the_low_in_sync_calls(make_cluster: MakeCluster) -> None:
     finish(cluster, GROUPS, GROUPS)
 
 
-def test_two_of_three_killed_at_once(make_cluster: MakeCluster) -> None:
+def test_training_continues_when_two_of_three_are_killed_at_once(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS)
     cluster.kill("replica_0")
     cluster.kill("replica_2")
@@ -63,7 +63,7 @@ def test_two_of_three_killed_at_once(make_cluster: MakeCluster) -> None:
     finish(cluster, GROUPS, ["replica_1"])
 
 
-def test_a_group_killed_while_it_heals(make_cluster: MakeCluster) -> None:
+def test_a_group_killed_while_it_heals_rejoins(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, state_mb=64)
     when = cluster.kill("replica_2")
     cluster.start("replica_2")
@@ -74,7 +74,7 @@ def test_a_group_killed_while_it_heals(make_cluster: MakeCluster) -> None:
     finish(cluster, GROUPS, ["replica_0", "replica_1"])
 
 
-def test_the_lighthouse_alone_is_not_missed(make_cluster: MakeCluster) -> None:
+def test_training_continues_while_the_lighthouse_is_down(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS)
     cluster.kill_lighthouse()
     step = cluster.step("replica_0")
@@ -87,7 +87,9 @@ def test_the_lighthouse_alone_is_not_missed(make_cluster: MakeCluster) -> None:
     )
 
 
-def test_the_lighthouse_and_a_group_together(make_cluster: MakeCluster) -> None:
+def test_training_continues_when_the_lighthouse_and_a_group_are_killed_together(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = started(make_cluster, GROUPS)
     cluster.kill_lighthouse()
     cluster.kill("replica_1")
@@ -98,7 +100,7 @@ def test_the_lighthouse_and_a_group_together(make_cluster: MakeCluster) -> None:
     finish(cluster, GROUPS, ["replica_0", "replica_2"])
 
 
-def test_a_frozen_group_is_left_behind_and_rejoins(make_cluster: MakeCluster) -> None:
+def test_a_frozen_group_is_evicted_and_rejoins(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, timeout_ms=12_000)
     when = cluster.signal("replica_1", signal.SIGSTOP)
     step = cluster.step("replica_0")
@@ -109,7 +111,7 @@ def test_a_frozen_group_is_left_behind_and_rejoins(make_cluster: MakeCluster) ->
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_lost_rank_loses_its_group_only(make_cluster: MakeCluster, rank: int) -> None:
+def test_a_killed_rank_ends_only_its_own_group(make_cluster: MakeCluster, rank: int) -> None:
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, ranks=2, fsdp=1)
     when = cluster.kill("replica_1", rank)
@@ -121,10 +123,10 @@ def test_a_lost_rank_loses_its_group_only(make_cluster: MakeCluster, rank: int) 
     finish(cluster, groups, ["replica_0"], ranks=2)
 
 
-def test_all_groups_are_lost_at_once_and_go_on_from_the_newest_disk(
+def test_after_a_total_loss_all_groups_resume_from_the_newest_checkpoint(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    """Rule L5: each group has checkpoints on a disk of its own, of other steps; the newest one is streamed to the rest."""
+    """Rule L5: each group saves to its own disk at different steps. The newest checkpoint is streamed to the rest."""
     every = {"replica_0": 1000, "replica_1": 4, "replica_2": 9}
     cluster = make_cluster(expected=3, checkpoints=tmp_path)
     for life in range(2):
@@ -150,7 +152,7 @@ def test_all_groups_are_lost_at_once_and_go_on_from_the_newest_disk(
     assert restart["quorum_id"] > newest[1]
     told = "\n".join(event["text"] for event in cluster.lighthouse_events("announce"))
     loss = re.search(rf"training resumes from step {newest[0]}, (\d+) steps are lost", told)
-    # It knows the steps that members told it of, which they do with each heartbeat.
+    # The Lighthouse knows the steps that members reported in their heartbeats.
     assert loss is not None, told
     assert int(loss[1]) <= last - newest[0]
     for group in GROUPS:
@@ -158,7 +160,7 @@ def test_all_groups_are_lost_at_once_and_go_on_from_the_newest_disk(
             event for event in cluster.events(group, "fetched") if event["time"] > start_of(cluster, group)
         ]
         assert len(fetched) == (group not in sources)
-        # Who comes after ``restart_timeout`` on a busy machine finds the others on their way already.
+        # On a busy machine, a group that arrives after ``restart_timeout`` finds the others already training.
         assert all(event["step"] >= newest[0] for event in fetched)
         assert len(cluster.events(group, "caught_up")) == len(fetched)
     for group in GROUPS:
@@ -177,7 +179,7 @@ def many_kills() -> int:
     "kills",
     [4, pytest.param(many_kills(), marks=[pytest.mark.long, pytest.mark.timeout(300 + 30 * many_kills())])],
 )
-def test_random_kills(make_cluster: MakeCluster, kills: int) -> None:
+def test_random_kills_lose_no_step(make_cluster: MakeCluster, kills: int) -> None:
     """Random victims at random moments, one or two at a time, some of them killed again while they heal."""
     cluster = started(make_cluster, GROUPS, state_mb=8)
     chance = random.Random(kills)
@@ -204,7 +206,7 @@ def test_random_kills(make_cluster: MakeCluster, kills: int) -> None:
 
 
 def start_of(cluster: Cluster, group: str) -> float:
-    """When the present life of a group began; the process may not have written it yet."""
+    """Return when the group's current incarnation began. The process may not have logged it yet."""
     return cluster.started_at[group]
 
 
@@ -216,7 +218,7 @@ def is_in_sync(cluster: Cluster, group: str) -> bool:
 
 
 def test_a_frozen_rank_ends_its_group_only(make_cluster: MakeCluster) -> None:
-    """One rank of two is frozen: its mate ends the group, for a launcher to restart; the other group trains on."""
+    """One of two ranks is frozen. The other ends the group for a launcher to restart, and the other group continues."""
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, ranks=2, fsdp=1, timeout_ms=12_000)
     when = cluster.signal("replica_1", signal.SIGSTOP, rank=1)
@@ -229,7 +231,7 @@ def test_a_frozen_rank_ends_its_group_only(make_cluster: MakeCluster) -> None:
     finish(cluster, groups, ["replica_0"], ranks=2)
 
 
-def test_sigterm_leaves_in_good_order(make_cluster: MakeCluster) -> None:
+def test_sigterm_makes_a_group_leave_gracefully(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, leave_patience_ms=10_000)
     cluster.signal("replica_1", signal.SIGTERM)
     assert cluster.wait("replica_1", 30) == 0

@@ -19,7 +19,7 @@ SCRIPT = Path(__file__).with_name("shown_trainer.py")
 
 
 def kill_at_random(cluster: Cluster, kills: int, ranks: int, seed: int) -> int:
-    """Kill one group after the other, each when all are in sync and train; returns how many commits there were."""
+    """Kill the groups in turn, each once all are in sync and training. Return the number of commits."""
     chance = random.Random(seed)
     for number in range(kills):
         victim = chance.choice(GROUPS)
@@ -48,7 +48,7 @@ def kill_at_random(cluster: Cluster, kills: int, ranks: int, seed: int) -> int:
         ("parts", 2, 2),
     ],
 )
-def test_what_a_script_has_copied_is_what_all_commit(
+def test_all_groups_commit_the_averages_that_a_script_has_copied(
     make_cluster: MakeCluster, look: str, ranks: int, kills: int
 ) -> None:
     cluster = make_cluster(expected=3, script=SCRIPT, look=look)
@@ -63,15 +63,15 @@ def test_what_a_script_has_copied_is_what_all_commit(
     assert all("had already read was redone" in reason for reason in reasons), reasons
     applied = {e["step"] for e in cluster.events("replica_1", "commit")}
     applied -= {e["step"] for e in cluster.events("replica_1", "skip")}
-    # How many waits of 2 ms end in time is up to the machine.
+    # How many waits of 2 ms end in time depends on the machine.
     assert look == "early" or len(applied) >= 10, "refused steps are the exception"
 
 
 @pytest.mark.parametrize("look", ["whole", "futures", "poll"])
-def test_who_alone_holds_the_state_gives_it_out_of_a_step_that_cannot_end(
+def test_the_only_holder_serves_its_state_from_within_a_blocked_step(
     make_cluster: MakeCluster, look: str
 ) -> None:
-    """Two groups are the least: the survivor waits for a result that comes when the other one is back, which needs its state."""
+    """With a minimum of two groups, the survivor's result needs the restarted group, which needs the survivor's state."""
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, script=SCRIPT, look=look, min_replicas=2)
     when = cluster.kill("replica_1")

@@ -14,7 +14,7 @@ GROUPS = ["replica_0", "replica_1", "replica_2"]
 
 
 @pytest.mark.parametrize("loop", ["zero_grad last", "unfreeze", "one steps seldom"])
-def test_a_group_that_comes_back_into_the_loop_is_in_sync_and_equal(
+def test_a_restarted_group_is_bit_identical_for_each_kind_of_loop(
     make_cluster: MakeCluster, loop: str
 ) -> None:
     cluster = started(make_cluster, GROUPS, script=SCRIPT, loop=loop)
@@ -26,7 +26,7 @@ def test_a_group_that_comes_back_into_the_loop_is_in_sync_and_equal(
     finish(cluster, GROUPS, ["replica_0", "replica_2"])
 
 
-def test_a_group_that_bypasses_the_wrapper_says_why_it_cannot_take_up_state(
+def test_a_group_that_bypasses_the_wrapper_reports_why_it_cannot_load_state(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = started(make_cluster, GROUPS[:2], script=SCRIPT, loop="bypass")

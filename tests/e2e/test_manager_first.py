@@ -53,14 +53,14 @@ def torchrun(folder, flags):
 @pytest.mark.parametrize(
     "flags", [["--init"], pytest.param([], marks=pytest.mark.long)], ids=["later", "never"]
 )
-def test_under_the_launcher(tmp_path, flags):
+def test_a_manager_created_first_trains_under_the_launcher(tmp_path, flags):
     launch(tmp_path, flags)
     manager_first.assert_trained(tmp_path, 4)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("flags", [["--init"], []], ids=["later", "never"])
-def test_under_torchrun(tmp_path, flags):
+def test_a_manager_created_first_trains_under_torchrun(tmp_path, flags):
     torchrun(tmp_path, flags)
     manager_first.assert_trained(tmp_path, 2)
 

@@ -46,9 +46,9 @@ def cluster(
     tmp_path_factory: pytest.TempPathFactory,
     request: pytest.FixtureRequest,
 ) -> Iterator[Cluster]:
-    """Three groups and the Lighthouse, each on a host of its own, in sync and training together.
+    """Three groups and the Lighthouse, each on its own host, in sync and training together.
 
-    They are taken over from the test before, if it went well: to start them costs more than most tests.
+    The cluster is reused from the previous test if that passed, because starting it takes longer than most tests.
     """
 
     def make(**options: object) -> Cluster:
@@ -66,7 +66,7 @@ def cluster(
     if request.session.testsfailed > failures:
         print(cluster.logs())
         cluster.close()
-        cluster.lighthouse = None  # not to be used again
+        cluster.lighthouse = None  # Marks the cluster as not reusable.
 
 
 def others(group: str) -> list[str]:
@@ -74,14 +74,14 @@ def others(group: str) -> list[str]:
 
 
 def advance(cluster: Cluster, groups: list[str], steps: int, timeout_s: float = 30) -> None:
-    """From now on each of ``groups`` commits so many steps more."""
+    """Wait until each of ``groups`` has committed ``steps`` more steps."""
     goals = {group: cluster.step(group) + steps for group in groups}
     for group, goal in goals.items():
         cluster.until_step(group, goal, timeout_s)
 
 
 def assert_all_is_well(cluster: Cluster, since: float, survivors: list[str]) -> None:
-    """All train together again, without a restart; ``survivors`` have lost nothing, and nobody has ever differed."""
+    """Check that all train together again without a restart, ``survivors`` lost no step, and no digest ever differed."""
     goal = max(cluster.step(group) for group in GROUPS) + 5
     for group in GROUPS:
         cluster.until_step(group, goal)
@@ -93,8 +93,8 @@ def assert_all_is_well(cluster: Cluster, since: float, survivors: list[str]) -> 
     cluster.assert_digests_equal(GROUPS, at_least=5)
 
 
-def test_cut_from_everybody(cluster: Cluster, network: Network) -> None:
-    """Left behind within the heartbeat limit; in sync again when the cut heals."""
+def test_a_group_cut_off_from_everything_is_evicted_and_rejoins(cluster: Cluster, network: Network) -> None:
+    """It is evicted within the heartbeat limit, and is in sync again after the link is restored."""
     victim, survivors = "replica_1", others("replica_1")
     network.unplug(victim)
     cut = time.time()
@@ -109,9 +109,13 @@ def test_cut_from_everybody(cluster: Cluster, network: Network) -> None:
     assert_all_is_well(cluster, cut, survivors)
 
 
-def test_cut_from_the_others_but_not_from_the_lighthouse(cluster: Cluster, network: Network) -> None:
-    """The Lighthouse hears it, so that only its peers can tell: they miss its acknowledgements after the heartbeat limit. Two
-    more quorums cannot be built with it, then the blame finds out whom to leave out."""
+def test_a_group_cut_off_from_its_peers_but_not_from_the_lighthouse_is_evicted(
+    cluster: Cluster, network: Network
+) -> None:
+    """The Lighthouse still gets its heartbeats, so only its peers notice, after the heartbeat limit.
+
+    Two more quorums with it fail to build, and then the blame identifies it for eviction.
+    """
     victim = cluster.events("replica_0", "quorum")[-1]["members"][0]
     survivors = others(victim)
     network.cut(victim, survivors)
@@ -126,8 +130,10 @@ def test_cut_from_the_others_but_not_from_the_lighthouse(cluster: Cluster, netwo
     assert_all_is_well(cluster, cut, survivors)
 
 
-def test_one_cut_from_the_lighthouse_but_not_from_the_others(cluster: Cluster, network: Network) -> None:
-    """The Lighthouse cannot know that it lives: it is left out by a round, which costs nobody else a step."""
+def test_a_group_cut_off_from_the_lighthouse_but_not_from_its_peers_is_evicted(
+    cluster: Cluster, network: Network
+) -> None:
+    """The Lighthouse cannot know that the group is alive. The eviction costs the other groups no step."""
     victim, survivors = "replica_0", others("replica_0")
     cut = time.time()  # The survivors may have their next quorum before the call returns.
     network.cut(victim, [LIGHTHOUSE])
@@ -141,8 +147,10 @@ def test_one_cut_from_the_lighthouse_but_not_from_the_others(cluster: Cluster, n
     assert_all_is_well(cluster, cut, survivors)
 
 
-def test_all_cut_from_the_lighthouse(cluster: Cluster, network: Network) -> None:
-    """Training does not even pause, and nobody notices when the Lighthouse is back: no round, no step lost (P3, P7)."""
+def test_training_continues_while_all_groups_are_cut_off_from_the_lighthouse(
+    cluster: Cluster, network: Network
+) -> None:
+    """Training does not pause, and the Lighthouse's return causes no round and no lost step (P3, P7)."""
     quorum_ids = {group: cluster.events(group, "quorum")[-1]["quorum_id"] for group in GROUPS}
     network.unplug(LIGHTHOUSE)
     cut = time.time()
@@ -165,8 +173,8 @@ def test_all_cut_from_the_lighthouse(cluster: Cluster, network: Network) -> None
     assert {group: cluster.events(group, "quorum")[-1]["quorum_id"] for group in GROUPS} == quorum_ids
 
 
-def test_connections_are_reset(cluster: Cluster, network: Network) -> None:
-    """Between one group and all others, the Lighthouse among them; nobody has to be restarted."""
+def test_connection_resets_need_no_restart(cluster: Cluster, network: Network) -> None:
+    """All connections of one group are reset, including the one to the Lighthouse."""
     victim = "replica_1"
     reset = time.time()  # The survivors may have their next quorum before the last rule is set.
     network.reset(victim, [LIGHTHOUSE, *others(victim)])
@@ -179,8 +187,8 @@ def test_connections_are_reset(cluster: Cluster, network: Network) -> None:
     assert_all_is_well(cluster, reset, others(victim))
 
 
-def test_thirty_percent_loss(cluster: Cluster, network: Network) -> None:
-    """Slow, perhaps without the group at times, but never wrong."""
+def test_training_stays_correct_with_thirty_percent_packet_loss(cluster: Cluster, network: Network) -> None:
+    """Training is slow and the group may be evicted at times, but the results stay equal."""
     victim = "replica_1"
     lossy = time.time()
     network.lose(victim, 0.3)
@@ -190,8 +198,8 @@ def test_thirty_percent_loss(cluster: Cluster, network: Network) -> None:
     assert_all_is_well(cluster, lossy, others(victim))
 
 
-def test_a_joiner_behind_a_slow_link(cluster: Cluster, network: Network) -> None:
-    """8 MB at 1 MB/s: the others train on during the download (P4)."""
+def test_a_joiner_behind_a_slow_link_does_not_stall_the_others(cluster: Cluster, network: Network) -> None:
+    """8 MB at 1 MB/s: the others keep training during the download (P4)."""
     joiner, survivors = "replica_2", others("replica_2")
     when = cluster.kill(joiner)
     network.limit(joiner, 1_000_000)
@@ -209,8 +217,10 @@ def test_a_joiner_behind_a_slow_link(cluster: Cluster, network: Network) -> None
 
 
 def test_the_rendezvous_host_dies_while_a_quorum_is_built(cluster: Cluster) -> None:
-    """The group in whose store the communicators meet is killed when the others learn of their quorum: one that loses a member,
-    and one that gets it back."""
+    """The group that hosts the communicators' store is killed just as the others adopt a new quorum.
+
+    This is done for a quorum that loses a member, and for one that readmits it.
+    """
     first, survivor, last = cluster.events("replica_0", "quorum")[-1]["members"]
     quorum_id = cluster.events(survivor, "quorum")[-1]["quorum_id"]
     when = cluster.kill(last)
@@ -237,7 +247,7 @@ def test_the_rendezvous_host_dies_while_a_quorum_is_built(cluster: Cluster) -> N
 
 
 def kill_first_of_next_quorum(cluster: Cluster, observer: str, quorum_id: int) -> str:
-    """Kill the first member of the next quorum as soon as ``observer`` adopts it; returns who that was."""
+    """Kill the first member of the next quorum as soon as ``observer`` adopts it; return its name."""
     end = time.monotonic() + 90
     while time.monotonic() < end:
         quorum = cluster.events(observer, "quorum")[-1]
@@ -247,7 +257,7 @@ def kill_first_of_next_quorum(cluster: Cluster, observer: str, quorum_id: int) -
     raise AssertionError(f"{observer} adopted no new quorum")
 
 
-def test_a_gil_deadlock_looks_dead(cluster: Cluster) -> None:
+def test_a_group_in_a_gil_deadlock_is_evicted(cluster: Cluster) -> None:
     """Its sockets are open and its native threads live, but no heartbeat comes."""
     victim, survivors = "replica_1", others("replica_1")
     begin = cluster.kill(victim)
@@ -266,7 +276,7 @@ def test_a_gil_deadlock_looks_dead(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("freezes", [3, pytest.param(40, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
-def test_frozen_in_any_phase(make_cluster: MakeCluster, freezes: int) -> None:
+def test_a_group_frozen_in_any_phase_of_a_step_recovers(make_cluster: MakeCluster, freezes: int) -> None:
     """SIGSTOP at random moments of a step (computing, reducing, voting), for shorter and longer than the limit."""
     cluster = started(make_cluster, GROUPS, timeout_ms=TIMEOUT_MS, step_ms=10, width=512)
     chance = random.Random(freezes)
@@ -275,7 +285,7 @@ def test_frozen_in_any_phase(make_cluster: MakeCluster, freezes: int) -> None:
         delay_s = chance.uniform(0, 0.06)
         step = cluster.step(victim)
         cluster.until_step(victim, step + 1)
-        time.sleep(delay_s)  # not to wait for something: it chooses the phase
+        time.sleep(delay_s)  # This selects the phase. It is not synchronization.
         when = cluster.signal(victim, signal.SIGSTOP)
         long = number % 3 != 2
         if long:

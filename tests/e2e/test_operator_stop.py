@@ -18,7 +18,7 @@ PROGRAM = [sys.executable, "-m", "torchft_plus"]
 
 
 @pytest.mark.parametrize("saves", [True, False])
-def test_all_leave_after_one_step_which_is_saved(tmp_path: Path, saves: bool) -> None:
+def test_stop_makes_all_groups_leave_after_the_same_saved_step(tmp_path: Path, saves: bool) -> None:
     assets.make(tmp_path, count=400)
     file, folder = tmp_path / "run.toml", tmp_path / "run"
     file.write_text((ROOT / "configs/llama3_debug_cpu.toml").read_text().partition("[[chaos]]")[0])

@@ -27,7 +27,7 @@ STATUS = {
 
 
 def _end(cluster: Cluster, victim: str, how: str, ranks: int = 1, rank: int = 0) -> tuple[float, float]:
-    """Start ``victim``, wait until it has ended; how long survivors stood still, and how long it took to end, in seconds."""
+    """Start ``victim`` and wait for its exit. Return the survivors' stall and the time it took to exit, in seconds."""
     since = time.time()
     cluster.start(victim, ranks, ending=how, ending_after=5, ending_rank=rank)
     cluster.until_event(victim, "in_sync", timeout_s=150, after=since)
@@ -56,12 +56,12 @@ def test_every_ending_of_a_script_is_clean(make_cluster: MakeCluster, forks: boo
         print(
             f"{how}: survivors stood still {gap:.3f} s, the process ended {end:.3f} s after its last commit"
         )
-        assert gap < 5, gaps  # heartbeats would show it after 5 s and more
+        assert gap < 5, gaps  # Heartbeats alone would take at least 5 s to detect it.
     cluster.start("replica_2")
     finish(cluster, GROUPS, GROUPS[:2])
 
 
-def test_an_exception_in_another_thread_ends_nothing(make_cluster: MakeCluster) -> None:
+def test_an_exception_in_another_thread_does_not_end_the_group(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS[:2], script=SCRIPT, habit="plain", ending="thread")
     finish(cluster, GROUPS[:2], GROUPS[:2])
     assert "a mistake in the script" in (cluster.folder / "replica_0.0.log").read_text()

@@ -118,7 +118,7 @@ def test_readers_follow_through_failures_and_a_total_loss(make_cluster: MakeClus
     until(lambda: held <= known(), 60, "a reader's weights are no learner's", cluster)
 
 
-def test_whole_tensors_from_fsdp2_with_only_the_read_only_token(make_cluster: MakeCluster) -> None:
+def test_a_reader_with_the_read_only_token_gets_whole_tensors_from_fsdp2(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(script=SCRIPT, security=RUN, expected=2, timeout_ms=60_000)
     environment = cluster.environment(
         TORCHFT_LIGHTHOUSE=f"127.0.0.1:{cluster.port}", REPLICA_ID="reader_other", **READ_ONLY.environment()

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.e2e
 GROUPS = ["replica_0", "replica_1"]
 
 
-def test_a_run_with_token_and_tls_survives_a_kill_and_keeps_strangers_out(
+def test_a_run_with_token_and_tls_survives_a_kill_and_refuses_unauthorized_groups(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
     security = make_security(tmp_path / "tls")
@@ -43,7 +43,7 @@ def test_a_run_with_token_and_tls_survives_a_kill_and_keeps_strangers_out(
         assert TOKEN not in path.read_text(errors="replace"), path
 
 
-def test_who_has_a_token_does_not_join_a_run_without_one(make_cluster: MakeCluster) -> None:
+def test_a_group_with_a_token_does_not_join_a_run_without_one(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(expected=1)
     cluster.start("replica_0")
     cluster.until_step("replica_0", 3, timeout_s=90)

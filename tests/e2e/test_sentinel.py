@@ -18,7 +18,7 @@ SCRIPT = Path(__file__).with_name("sentinel_trainer.py")
 GROUPS = ["replica_0", "replica_1", "replica_2"]
 STATUS = 76
 WITHIN = 8
-"""Commits within which a difference is named, beside ``digest_every``: the digest of a head rides in the next step."""
+"""Commits, in addition to ``digest_every``, within which a difference is named. A head's digest is sent in the next step."""
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def make_cluster(tmp_path: Path) -> Iterator[MakeCluster]:
 
 
 def verdict(cluster: Cluster, after: float = 0.0, timeout_s: float = 60) -> Event:
-    """The first verdict. Who hears of it from a peer before it has all words itself writes none."""
+    """Return the first verdict. A group that learns it from a peer before it has all blocks logs none itself."""
 
     def said() -> list[Event]:
         events = [event for group in cluster.processes for event in cluster.events(group, "divergence")]
@@ -47,7 +47,7 @@ def flipped_at(cluster: Cluster, group: str) -> int:
 
 
 def verdicts(cluster: Cluster) -> set[tuple[int, str]]:
-    """All that were said, whoever said them."""
+    """Return the verdicts of all groups."""
     events = [event for group in cluster.processes for event in cluster.events(group, "divergence")]
     return {(event["step"], event["reason"]) for event in events}
 
@@ -79,7 +79,7 @@ def test_a_flipped_bit_is_named_and_healed(
     assert len(cluster.events(victim, "start")) == 1, "it heals without a restart"
 
 
-def test_a_flipped_bit_on_one_rank_of_a_sharded_group(make_cluster: MakeCluster) -> None:
+def test_a_flipped_bit_on_one_rank_of_a_sharded_group_is_healed(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, ranks=2, flip="parameter", fsdp=1)
     cluster.signal("replica_1", signal.SIGUSR1, rank=1)
     event = verdict(cluster)
@@ -90,8 +90,8 @@ def test_a_flipped_bit_on_one_rank_of_a_sharded_group(make_cluster: MakeCluster)
     cluster.assert_digests_equal(GROUPS, ranks=2, at_least=3, since=healed["step"] + 1)
 
 
-def test_a_bit_flips_while_a_joiner_fetches(make_cluster: MakeCluster) -> None:
-    """Four groups: whatever the joiner began with, it ends with the state of the majority."""
+def test_a_bit_flip_during_a_fetch_is_healed(make_cluster: MakeCluster) -> None:
+    """With four groups, the joiner ends with the majority's state, whichever state it started to fetch."""
     groups = [*GROUPS, "replica_3"]
     cluster = started(make_cluster, groups, flip="parameter", state_mb=96, step_ms=40)
     when = cluster.kill("replica_3")
@@ -108,8 +108,8 @@ def test_a_bit_flips_while_a_joiner_fetches(make_cluster: MakeCluster) -> None:
     cluster.assert_digests_equal(groups, at_least=3, since=max(step, healed[0]["step"]) + 1)
 
 
-def test_a_bit_flips_in_a_group_from_which_a_joiner_would_fetch(make_cluster: MakeCluster) -> None:
-    """The difference is there before the joiner comes, and no digest was compared yet: donors' digests tell it."""
+def test_a_joiner_detects_a_donor_with_a_flipped_bit(make_cluster: MakeCluster) -> None:
+    """The bit flips before the joiner arrives and before any comparison, so only the donors' digests reveal it."""
     groups = [*GROUPS, "replica_3"]
     cluster = started(make_cluster, groups, flip="parameter", digest_every=400, state_mb=16)
     cluster.signal("replica_0", signal.SIGUSR1)
@@ -161,7 +161,7 @@ def test_two_groups_that_differ_end_the_run(make_cluster: MakeCluster) -> None:
     assert before - 1 <= event["equal_until"] <= flipped_at(cluster, "replica_1") + 2
 
 
-def test_two_groups_go_on_if_they_are_to_warn(make_cluster: MakeCluster) -> None:
+def test_two_groups_that_differ_continue_if_on_divergence_is_warn(make_cluster: MakeCluster) -> None:
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, flip="parameter", on_divergence="warn")
     cluster.signal("replica_1", signal.SIGUSR1)
@@ -207,7 +207,9 @@ def test_another_learning_rate_of_two_groups_ends_with_both_values(make_cluster:
         assert cluster.step(group) == 5
 
 
-def test_a_script_that_lets_each_group_have_its_own_ends_and_says_the_cure(make_cluster: MakeCluster) -> None:
+def test_a_tensor_that_differs_in_every_group_ends_the_run_and_the_error_names_the_fix(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = make_cluster(expected=3, own_tensor=1)
     for group in GROUPS:
         cluster.start(group)
@@ -232,14 +234,14 @@ def test_a_step_left_half_applied_is_not_digested(make_cluster: MakeCluster) -> 
 
 
 def is_well(cluster: Cluster, group: str) -> bool:
-    """It holds the state in its present life."""
+    """Return whether the group's current incarnation holds the state."""
     since = cluster.started_at[group]
     own = [event for event in cluster.events(group) if event["time"] > since]
     return any(e["kind"] == "in_sync" or (e["kind"] == "quorum" and e["in_sync"]) for e in own)
 
 
 def random_kills(cluster: Cluster, seed: int, seconds: float) -> None:
-    """Kill groups at random moments, also such that just heal, but never all that hold the state."""
+    """Kill groups at random moments, including ones that are healing, but never all holders."""
     chance = random.Random(seed)
     stop = time.monotonic() + seconds
     while time.monotonic() < stop:
@@ -267,11 +269,11 @@ def no_false_alarm(make_cluster: MakeCluster, seed: int, **options: object) -> N
 
 
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
-def test_random_kills_are_no_difference(make_cluster: MakeCluster, seed: int) -> None:
+def test_random_kills_cause_no_false_divergence(make_cluster: MakeCluster, seed: int) -> None:
     no_false_alarm(make_cluster, seed)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2, 100))
-def test_many_random_kills_are_no_difference(make_cluster: MakeCluster, seed: int) -> None:
+def test_many_random_kills_cause_no_false_divergence(make_cluster: MakeCluster, seed: int) -> None:
     no_false_alarm(make_cluster, seed, digest_every=1 + seed % 3)

@@ -65,7 +65,7 @@ class Run:
         return ([{}, *self.events("launcher", kind, replica_id=name)])[-1]
 
     def await_calm(self) -> None:
-        """The present life of each group has contributed, and has a standby that is ready."""
+        """Wait until each group's current incarnation has contributed and has a ready standby."""
 
         def is_calm(name: str) -> bool:
             spawn, standby = self.last("spawn", name), self.last("standby", name)
@@ -90,7 +90,7 @@ class Run:
         until(lambda: not is_alive(pid), 30, "it did not die")
 
     def order(self, name: str) -> int:
-        """Have the script do something at a step that is yet to come."""
+        """Order the script to do something at a future step."""
         step = self.events("replica_0.0", "commit")[-1]["step"] + 25
         (self.folder / "new").write_text(str(step))
         (self.folder / "new").rename(self.folder / name)
@@ -128,7 +128,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Run]]:
         run.launcher.wait()
 
 
-def test_ten_kills_of_ranks_standbys_and_the_zygote_lose_nothing_and_leave_nothing(
+def test_ten_kills_of_ranks_standbys_and_the_zygote_lose_no_step_and_leak_nothing(
     start: Callable[..., Run],
 ) -> None:
     run, draw = start(2, "ranks_per_replica = 2"), random.Random(0)
@@ -161,7 +161,7 @@ def test_ten_kills_of_ranks_standbys_and_the_zygote_lose_nothing_and_leave_nothi
 
 
 @pytest.mark.parametrize("memory", ["full", pytest.param("none", marks=pytest.mark.long)])
-def test_after_the_loss_of_all_groups_training_goes_on_from_the_newest_checkpoint_and_not_from_a_standby(
+def test_after_a_total_loss_training_resumes_from_the_newest_checkpoint_and_not_from_a_standby(
     start: Callable[..., Run], memory: str
 ) -> None:
     run = start(3, f'standby_memory = "{memory}"')

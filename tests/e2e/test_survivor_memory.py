@@ -1,4 +1,4 @@
-"""A group that survives many kills of its peers keeps nothing for them."""
+"""A group that survives many kills of its peers leaks no memory, threads or files."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def census(cluster: Cluster, group: str) -> Event:
         pytest.param(2, 2, 30, marks=pytest.mark.long),
     ],
 )
-def test_a_survivor_does_not_grow(
+def test_a_survivors_memory_does_not_grow(
     groups: int, ranks: int, kills: int, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # torch's flight recorder grows by about 1 kB for each collective within the group, until it holds 2,000 of them.

@@ -87,5 +87,5 @@ def test_while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None
     ],
     ids=["fsdp", "tp", "pp", "fsdp-tp"],
 )
-def test_each_layout_goes_on_with_one_new_rank(deaths: str, more: str, tmp_path: Path) -> None:
+def test_each_layout_continues_with_one_new_rank(deaths: str, more: str, tmp_path: Path) -> None:
     train(tmp_path, deaths, 4 if WAITING in more else 30, more)

@@ -39,7 +39,7 @@ pytestmark = [
 
 
 class Group:
-    """One life of a torchft replica group."""
+    """One incarnation of a torchft replica group."""
 
     def __init__(self, folder: Path, name: str, life: int, lighthouse: str, steps: int) -> None:
         assert PYTHON is not None
@@ -137,7 +137,7 @@ def test_torchfts_managers_survive_a_kill_and_heal(
 
 
 @pytest.mark.long
-def test_all_of_torchfts_groups_are_lost_and_others_begin_again(
+def test_new_torchft_groups_start_over_after_all_are_lost(
     start: Callable[..., Group], lighthouse: LighthouseServer
 ) -> None:
     old = [start("a"), start("b")]

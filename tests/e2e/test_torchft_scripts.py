@@ -42,14 +42,14 @@ class TorchftCluster(Cluster):
 
 
 class Torchrun(TorchftCluster):
-    """The same, each group of two ranks, started by ``torchrun``."""
+    """Like ``TorchftCluster``, but each group has two ranks and is started by ``torchrun``."""
 
     def words(self) -> list[str]:
         port = f"--master_port={free_port()}"
         return ["-m", "torch.distributed.run", "--nproc_per_node=2", port, *super().words()]
 
     def kill_rank(self, group: str, rank: int) -> float:
-        """torchrun ends the group's other ranks, and itself; returns when the kill was."""
+        """Kill one rank and return the time. torchrun then ends the group's other ranks and exits."""
         os.kill(self.events(group, "start", rank)[-1]["pid"], signal.SIGKILL)
         when = time.time()
         assert self.wait(group, 60) != 0
@@ -57,7 +57,7 @@ class Torchrun(TorchftCluster):
 
     def close(self) -> None:
         for process in (process for group in self.processes.values() for process in group):
-            process.terminate()  # it ends its ranks; killed at once, it would leave them
+            process.terminate()  # SIGTERM lets torchrun end its ranks. SIGKILL would orphan them.
         try:
             for group in self.processes:
                 self.wait(group, 60)

@@ -15,7 +15,7 @@ def make(tmp_path: Path):
     yield from clusters(tmp_path, Cluster)
 
 
-def test_nobody_loses_a_step_when_a_relay_and_the_root_die(make) -> None:
+def test_survivors_lose_no_step_when_a_relay_and_the_root_die(make) -> None:
     groups = list("abcdefghijk")
     cluster = started(make, groups, timeout_ms=120_000, step_ms=100)
     root, relay, *others = cluster.events("a", "quorum")[-1]["members"]

@@ -54,7 +54,7 @@ def test_a_wrong_replay_is_dropped_once_and_later_recoveries_do_not_replay(
         assert_no_inner_step_lost(cluster, A)
 
 
-def test_a_constant_batch_with_a_wrong_replay_trains_as_torch_alone(make_cluster: MakeCluster) -> None:
+def test_a_constant_batch_with_a_wrong_replay_matches_plain_torch(make_cluster: MakeCluster) -> None:
     options = {"shards": SHARDS, "noisy": 0, "options": '{"audit_every": 1}', "replay": "wrong"}
     cluster = make_cluster(expected=2, **around("constant_trainer.py"), **options)
     bring_in(cluster, "ab")

@@ -161,7 +161,7 @@ def test_trainers_of_different_protocols_name_both_in_their_handshake(monkeypatc
 
         server = handshake.FrameServer(connection, "127.0.0.1", TOKEN)
         reader, writer = await asyncio.open_connection(*parse_address(server.address))
-        writer.write(b"\0\0\0\x0etorchft_plus/1")  # As bf1a26e greets.
+        writer.write(b"\0\0\0\x0etorchft_plus/1")  # The greeting of bf1a26e.
         answer = await reader.read()
         writer.close()
         server.close()

@@ -28,7 +28,7 @@ def numbers(cluster: Cluster, group: str, kind: str, after: float = 0.0) -> list
 
 
 @pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.long), 2])
-def test_a_slow_reader_comes_back_from_its_state_while_the_others_train(
+def test_a_slow_reader_resumes_from_its_state_while_the_others_train(
     make_cluster: MakeCluster, ranks: int
 ) -> None:
     cluster = started(make_cluster, GROUPS, ranks, state_every=40)
@@ -55,7 +55,7 @@ def test_a_slow_reader_comes_back_from_its_state_while_the_others_train(
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_group_with_nans_is_left_out_and_named(make_cluster: MakeCluster, ranks: int) -> None:
+def test_a_group_with_nans_abstains_and_is_named(make_cluster: MakeCluster, ranks: int) -> None:
     cluster = make_cluster(expected=2)
     cluster.start(A, ranks)
     cluster.start(B, ranks, nan="5-7")
@@ -71,7 +71,7 @@ def test_a_group_with_nans_is_left_out_and_named(make_cluster: MakeCluster, rank
     assert not cluster.events(A, "skip") and not cluster.events(A, "nonfinite")
 
 
-def test_nans_without_end_end_the_group_or_if_all_have_them_the_run(make_cluster: MakeCluster) -> None:
+def test_persistent_nans_end_the_group_or_the_run_if_all_groups_have_them(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(expected=3, nan="30-999")
     cluster.start(A)
     cluster.start(B)
@@ -83,7 +83,9 @@ def test_nans_without_end_end_the_group_or_if_all_have_them_the_run(make_cluster
 
 
 @pytest.mark.parametrize(("least", "ranks"), [(1, 2), pytest.param(2, 1, marks=pytest.mark.long)])
-def test_a_save_beyond_the_timeout_evicts_nobody(make_cluster: MakeCluster, least: int, ranks: int) -> None:
+def test_a_save_longer_than_the_timeout_evicts_no_group(
+    make_cluster: MakeCluster, least: int, ranks: int
+) -> None:
     cluster = started(
         make_cluster,
         GROUPS,
@@ -103,7 +105,7 @@ def test_a_save_beyond_the_timeout_evicts_nobody(make_cluster: MakeCluster, leas
     finish(cluster, GROUPS, [B], ranks)
 
 
-def test_who_is_away_when_the_run_ends_does_not_train_it_again(
+def test_a_group_that_is_busy_when_the_run_ends_does_not_repeat_the_last_steps(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
     cluster = started(make_cluster, GROUPS, steps=14, save_at=10, save_until=tmp_path / "saved")
@@ -124,7 +126,7 @@ def test_a_hung_sole_holder_ends_when_another_waits_for_it(make_cluster: MakeClu
 @pytest.mark.parametrize(
     "wait", ["first quorum", "no Lighthouse", "min_replica_size", "min_replicas", "hung peer"]
 )
-def test_a_signal_is_obeyed_wherever_a_group_waits(make_cluster: MakeCluster, wait: str) -> None:
+def test_a_group_leaves_on_a_signal_wherever_it_waits(make_cluster: MakeCluster, wait: str) -> None:
     if wait in ("first quorum", "no Lighthouse"):
         cluster = make_cluster(expected=2, timeout_ms=120_000)
         cluster.start(A)
@@ -147,7 +149,7 @@ def test_a_signal_is_obeyed_wherever_a_group_waits(make_cluster: MakeCluster, wa
 @pytest.mark.parametrize(
     "token", [TOKEN, pytest.param("", marks=pytest.mark.long)], ids=["token", "no token"]
 )
-def test_an_attacker_at_every_port_costs_no_step_and_keeps_no_joiner_out(
+def test_unauthenticated_traffic_on_every_port_costs_no_step_and_blocks_no_joiner(
     make_cluster: MakeCluster, token: str
 ) -> None:
     cluster = started(make_cluster, GROUPS, 2, security=Security(token), files=1024, timeout_ms=60_000)

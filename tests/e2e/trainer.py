@@ -112,7 +112,7 @@ def main() -> None:
     ballast = torch.zeros(setting("STATE_MB", 0) * 262_144)
     if len(ballast) and not setting(
         "SKIPS_BALLAST", 0
-    ):  # It must make the download last, although it is constant.
+    ):  # The ballast must lengthen the download, although it is constant.
         SYSTEM.fetch_state = partial(SYSTEM.fetch_state, only_differing=False)
     manager.state.register_tensors("ballast", lambda: {"ballast": ballast}, advanced_by_optimizer=True)
     replica = manager.replica_id()

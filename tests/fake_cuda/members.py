@@ -60,7 +60,7 @@ class Member:
 
 
 def begin_build(members: Sequence[Member | None], **options: Any) -> list[Future[None]]:
-    """None stands for a member that does not come."""
+    """Start building a communicator. None stands for a member that never arrives."""
     store, pool = HashStore(), ThreadPoolExecutor(len(members))
     builds = [
         pool.submit(one.build, store, rank, len(members), **options)

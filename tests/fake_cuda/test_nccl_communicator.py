@@ -27,7 +27,7 @@ from torchft_plus.device.environment import WITHOUT_REVOKE
 Make = Callable[..., list[Member]]
 FOR_EVER_MS = 600_000
 libraries = pytest.mark.parametrize("nccl", NCCL_LACKS)
-# The first one may have to fetch and compile.
+# The first test may have to download and compile the fakes.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
@@ -63,7 +63,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
         assert member.fake["event_queries"] == member.fake["spinning_waits"] == 0, "events were polled"
 
 
-def test_every_dtype_and_reduction(make: Make) -> None:
+def test_every_dtype_and_reduction_gives_the_expected_result(make: Make) -> None:
     build(members := make(3))
     folds = {
         ReduceOp.SUM: torch.sum,
@@ -88,19 +88,21 @@ def test_every_dtype_and_reduction(make: Make) -> None:
 
 
 @pytest.mark.parametrize("kernel_ends", [0, 1])
-def test_an_asynchronous_error_is_no_success_whatever_the_event_says(make: Make, kernel_ends: int) -> None:
+def test_an_asynchronous_error_fails_operations_even_if_their_event_completed(
+    make: Make, kernel_ends: int
+) -> None:
     build(members := make(2))
     members[0].fake["errors_end_kernels"], members[0].fake["kernel.error"] = kernel_ends, 1
     with members[0].fake.holding(
         0
-    ):  # The error comes when all is posted, so that the launcher does not find it.
+    ):  # The error is raised after everything is posted, so that the launcher thread does not see it.
         operations = [members[0].communicator.allreduce(torch.ones(4)) for _ in range(3)]
         eventually(lambda: len(members[0].communicator._running) == 3)
     assert all(map(outcome, operations))
     assert build(members) == "init"
 
 
-def test_a_sticky_error_ends_the_process_with_a_sentence(make: Make) -> None:
+def test_a_sticky_error_ends_the_process_with_a_clear_message(make: Make) -> None:
     build(members := make(2, abort_timeout_ms=100, stuck_timeout_ms=100))
     operation = members[0].spin()
     members[0].fake.library.fake_poison(members[0].device, 700)
@@ -131,7 +133,7 @@ def test_a_sticky_error_while_an_operation_is_posted_leaves_no_thread(make: Make
     first.fatal_messages.clear()
 
 
-def test_who_does_not_come_is_named(make: Make) -> None:
+def test_a_member_that_does_not_arrive_is_named(make: Make) -> None:
     first, second = make(2)
     for future in begin_build([first, None, second], build_timeout_ms=500):
         with pytest.raises(CommunicatorTimeout, match="rank 1 did not arrive") as caught:
@@ -142,7 +144,7 @@ def test_who_does_not_come_is_named(make: Make) -> None:
 
 @pytest.mark.parametrize("ending", ["deadline", "cancel"])
 @pytest.mark.parametrize("way", ["init", "shrink", "grow"])
-def test_a_build_that_hangs_is_given_up_and_freed(make: Make, way: str, ending: str) -> None:
+def test_a_hung_build_is_abandoned_and_freed(make: Make, way: str, ending: str) -> None:
     members = make(4)
     build(members[:3])
     members, cancelled = members[: {"shrink": 2, "init": 3, "grow": 4}[way]], threading.Event()
@@ -224,7 +226,7 @@ def test_the_timeout_counts_from_the_last_progress(make: Make) -> None:
     assert isinstance(outcome(operation), CommunicatorTimeout) and communicator.progress() == 1
 
 
-def test_a_handle_that_the_library_gives_too_late_is_freed(make: Make) -> None:
+def test_a_handle_that_the_library_returns_too_late_is_freed(make: Make) -> None:
     members = make(2)
     members[0].fake["init_call.hang_ms"] = FOR_EVER_MS
     assert all(
@@ -237,7 +239,7 @@ def test_a_handle_that_the_library_gives_too_late_is_freed(make: Make) -> None:
 @libraries
 @pytest.mark.parametrize("told", [True, False])
 @pytest.mark.parametrize("size", [4, 1 << 20], ids=["in flight", "first use"])
-def test_operations_whose_peer_is_gone_end(make: Make, nccl: str, size: int, told: bool) -> None:
+def test_operations_end_when_their_peer_is_gone(make: Make, nccl: str, size: int, told: bool) -> None:
     members = make(3, nccl)
     build(members, timeout_ms=FOR_EVER_MS if told else 1_500, build_timeout_ms=30_000)
     survivors = members[1:]
@@ -270,7 +272,7 @@ def test_an_abort_ends_a_call_that_is_stuck_in_the_library(make: Make) -> None:
     build(members)
 
 
-def test_nobody_frees_before_the_slowest_has_stopped(make: Make) -> None:
+def test_no_member_frees_its_communicator_before_the_slowest_has_stopped(make: Make) -> None:
     build(members := make(3))
     fast, slow = members[:2]
     for one in (fast, slow):
@@ -292,7 +294,7 @@ def test_nobody_frees_before_the_slowest_has_stopped(make: Make) -> None:
     eventually(lambda: fast.fake["communicators"] == slow.fake["communicators"] == 1)
 
 
-def test_the_fake_does_punish_an_early_abort(make: Make) -> None:
+def test_the_fake_faults_a_peer_on_an_early_abort(make: Make) -> None:
     build(members := make(3, abort_timeout_ms=100, stuck_timeout_ms=100))
     members[1].spin()
     members[0].communicator.handle.abort()
@@ -338,7 +340,7 @@ def test_a_deadline_holds_while_the_context_is_locked(
 @pytest.mark.parametrize(
     ("nccl", "point"), [("new", "revoke"), ("new", "abort"), ("old", "abort"), ("old", "free")]
 )
-def test_an_abort_that_hangs_holds_up_nothing_and_keeps_no_tensor_for_ever(
+def test_a_hung_abort_blocks_nothing_and_eventually_releases_its_tensors(
     make: Make, nccl: str, point: str
 ) -> None:
     build(members := make(3, nccl, abort_timeout_ms=300))
@@ -365,7 +367,7 @@ def test_a_kernel_that_ignores_its_abort_ends_the_process(make: Make) -> None:
 
 
 @libraries
-def test_members_come_and_go_and_parts_stay_in_the_order_of_replica_ranks(make: Make, nccl: str) -> None:
+def test_parts_stay_in_replica_rank_order_as_members_join_and_leave(make: Make, nccl: str) -> None:
     a, b, c, d = make(4, nccl)
     ways = []
     for members in ([a, b], [a, b, c, d], [a, c, d], [d, a], [b, d, a]):
@@ -399,7 +401,7 @@ def test_members_come_and_go_and_parts_stay_in_the_order_of_replica_ranks(make: 
     ]
 
 
-def test_libraries_that_differ_meet_by_init(make: Make) -> None:
+def test_members_with_different_libraries_build_by_init(make: Make) -> None:
     members = make(1, "old") + make(2)
     assert [build(members[:2]), build(members), build(members[:2])] == ["init"] * 3
 
@@ -419,7 +421,7 @@ def test_aborts_at_random_moments_break_no_rule_and_pass_no_garbage(make: Make, 
         assert all(outcome(operation) or tensor.eq(len(some)).all() for tensor, operation in started)
 
 
-def test_a_callers_mistake_is_the_callers_and_leaves_the_communicator_whole(make: Make) -> None:
+def test_invalid_arguments_raise_and_leave_the_communicator_usable(make: Make) -> None:
     build(members := make(2))
     communicator, ones = members[0].communicator, torch.ones(4, dtype=torch.int32)
     for mistake in (
@@ -440,7 +442,7 @@ def test_a_callers_mistake_is_the_callers_and_leaves_the_communicator_whole(make
     assert not any([*map(outcome, [one.communicator.allreduce(torch.ones(0)) for one in members])])
 
 
-def test_every_collective_has_the_communicators_deadline_and_a_communicator_without_successor_frees_itself(
+def test_every_collective_has_a_deadline_and_a_communicator_without_successor_is_freed(
     make: Make,
 ) -> None:
     build(members := make(2), timeout_ms=1_000, build_timeout_ms=30_000)

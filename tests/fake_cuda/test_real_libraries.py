@@ -39,7 +39,7 @@ def _shape(kind: Any) -> int:
     return -1 if kind is ctypes.c_void_p or hasattr(kind, "contents") else ctypes.sizeof(kind)
 
 
-def test_every_signature_and_number_is_that_of_the_headers(real: Path) -> None:
+def test_every_signature_and_constant_matches_the_headers(real: Path) -> None:
     functions = {f"nccl{name}": kinds for name, kinds in (api.REQUIRED | api.OPTIONAL).items()}
     functions |= {f"cuda{name}": kinds for name, kinds in runtime.SIGNATURES.items()}
     numbers = {
@@ -115,6 +115,6 @@ def test_the_fake_answers_as_the_real_library_and_an_abandoned_id_leaves_no_thre
     assert of_real == of_fake
 
 
-def test_the_real_runtime_has_every_function_and_its_error_becomes_a_sentence(real: Path) -> None:
+def test_the_real_runtime_has_every_function_and_its_errors_are_readable(real: Path) -> None:
     with pytest.raises(runtime.DeviceError, match=r"cudaSetDevice: \w.*\(error \d+\)"):
         runtime.Runtime(ctypes.CDLL(str(real / "cu13/lib/libcudart.so.13")), "cuda").enter_thread(99)

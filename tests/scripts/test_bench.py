@@ -99,9 +99,9 @@ def _journal(gaps: dict[str, list[float]], participants: int = 3) -> Journal:
     return journal
 
 
-def test_longest_gap_spans_the_kill_and_nothing_before() -> None:
+def test_longest_gap_spans_the_kill_and_ignores_earlier_gaps() -> None:
     journal = _journal({"a": [0.0, 5.0, 0.04, 0.04, 0.34, 0.04, 0.04]})
-    # 5.0 lies before the last commit before the kill at 5.1
+    # The gap of 5.0 s ends before the last commit that precedes the kill at 5.1.
     assert journal.longest_gap_s("a", 5.1, 5.5) == pytest.approx(0.34)
     assert journal.normal_step_s("a", 5.1, count=2) == pytest.approx(0.04)
 
@@ -145,7 +145,7 @@ def test_killed_worker_is_an_error_that_names_its_log(tmp_path: Path) -> None:
         os.kill(worker.process.pid, signal.SIGKILL)
         with pytest.raises(ChildFailed, match=r"echo ended with status -9, see .*echo\.log"):
             worker.receive(30)
-        worker.send(mode="plain")  # goes nowhere, raises nothing
+        worker.send(mode="plain")  # This is dropped without an error.
     finally:
         worker.end()
 
@@ -160,7 +160,9 @@ def test_settings_of_an_outer_job_do_not_reach_what_is_measured(monkeypatch: pyt
 
 
 @pytest.mark.slow
-def test_state_bench_from_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_state_bench_runs_from_the_command_line(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """One small transfer between two processes, with its report."""
     arguments = [
         "state",
@@ -184,7 +186,7 @@ def test_state_bench_from_the_command_line(tmp_path: Path, capsys: pytest.Captur
     assert all(entry["gb_s"] > 0 for entry in entries.values())
 
 
-def test_a_flipped_bit_of_the_bench_is_told() -> None:
+def test_the_state_bench_reports_a_flipped_bit() -> None:
     size_bytes = 16 << 20
     server = StateServer(state_worker.plus_registry(state_worker.make_state(size_bytes, filled=True)))
     server.pin(Head(1, 1))
@@ -195,13 +197,13 @@ def test_a_flipped_bit_of_the_bench_is_told() -> None:
     server.close()
 
 
-def test_a_deaf_reader_of_the_bench_makes_the_donor_copy_once() -> None:
+def test_a_stalled_reader_in_the_bench_makes_the_donor_copy_once() -> None:
     result = state_faults_worker.train_while_read(16 << 20, steps=3, stopped_s=0.2)
     assert result["copied_bytes"] >= 8 << 20
     assert len(result["meanwhile_s"]) > 0
 
 
-def test_steps_are_those_between_the_joiners_first_step_and_its_being_in_sync() -> None:
+def test_join_steps_are_counted_from_the_joiners_first_step_until_it_is_in_sync() -> None:
     journal = _journal({name: [10.0, *[0.04] * 99] for name in state_steps.SURVIVORS})
     assert len(state_steps._gaps_s(journal, 10.5, 10.99)) == 2 * 11
     assert len(state_steps._gaps_s(journal, 10.5, 10.99, partly=True)) == 2 * 13, (
@@ -232,7 +234,7 @@ def test_steps_are_those_between_the_joiners_first_step_and_its_being_in_sync() 
     assert cells["worst step of a join ms, median"] == "60"
 
 
-def test_a_throttled_download_takes_about_so_many_steps_of_either_workload() -> None:
+def test_a_throttled_download_lasts_the_intended_number_of_steps_for_each_workload() -> None:
     for compute, workload in state_steps.WORKLOADS.items():
         for system, donors in (("torchft_plus", 2), ("torchft", 1)):
             variant = state_steps.Variant(system, throttled=True, compute=compute)
@@ -242,8 +244,8 @@ def test_a_throttled_download_takes_about_so_many_steps_of_either_workload() -> 
     assert [one.link_bytes_per_s for one in free] == [0, 0]
 
 
-def test_a_device_is_emulated_by_a_wait_that_leaves_the_processors_to_others() -> None:
-    """The model, and so the gradients and all that is done with them, is the same."""
+def test_the_device_workload_replaces_computation_with_a_wait() -> None:
+    """Both workloads have the same model, and therefore the same gradient traffic."""
     cpu, device = state_steps.WORKLOADS["cpu"], state_steps.WORKLOADS["device"]
     assert (device.widths, device.adam) == (cpu.widths, cpu.adam)
     assert device.batch < cpu.batch

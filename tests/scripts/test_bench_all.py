@@ -35,7 +35,7 @@ def test_every_folder_with_a_bench_is_in_the_table() -> None:
     assert {path.parent.name for path in ROOT.glob("scripts/benchmarks/*/bench.py")} == {*BENCHES, "harness"}
 
 
-def test_quick_figures_go_elsewhere_and_never_into_the_docs(
+def test_quick_results_go_to_their_own_folder_and_never_into_the_docs(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert parse(["all", "--quick", "--out", str(tmp_path)]).out == tmp_path / "quick"
@@ -79,7 +79,7 @@ def _supervise(folder: Path, deadline_s: float, deaf: str, seconds: float) -> tu
 
 @pytest.mark.long
 @pytest.mark.parametrize("deaf", ["deaf", "hearing"])
-def test_a_bench_that_hangs_is_ended_with_all_that_it_started(tmp_path: Path, deaf: str) -> None:
+def test_a_hung_bench_is_killed_with_all_its_children(tmp_path: Path, deaf: str) -> None:
     (status, timed_out, left_behind), child = _supervise(tmp_path, 8.0, deaf, 600.0)
     assert timed_out
     assert status != 0
@@ -88,7 +88,7 @@ def test_a_bench_that_hangs_is_ended_with_all_that_it_started(tmp_path: Path, de
     assert ("KeyboardInterrupt" in (tmp_path / "log").read_text()) == (deaf == "hearing")
 
 
-def test_what_outlives_a_bench_is_ended_before_the_next(tmp_path: Path) -> None:
+def test_processes_that_outlive_a_bench_are_killed_before_the_next(tmp_path: Path) -> None:
     ending, child = _supervise(tmp_path, 60.0, "hearing", 0.0)
     assert ending == [0, False, 1]
     assert not Path(f"/proc/{child}").exists()
@@ -131,9 +131,9 @@ sys.exit(__main__.main(["all", "--only", "compression", "--out", sys.argv[1]]))
 
 
 @pytest.mark.slow
-def test_all_that_is_told_to_end_takes_its_bench_with_it(tmp_path: Path) -> None:
+def test_sigterm_to_bench_all_also_ends_the_running_bench(tmp_path: Path) -> None:
     command = [sys.executable, "-c", ENDED, str(tmp_path)]
-    env = {**ENVIRONMENT, "TMPDIR": str(tmp_path)}  # a bench that is ended leaves its logs
+    env = {**ENVIRONMENT, "TMPDIR": str(tmp_path)}  # A terminated bench leaves its logs there.
     every = subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         _until(lambda: len(_descendants(every.pid)) == 3, 60.0)  # the bench and its two workers
@@ -171,20 +171,20 @@ def _descendants(pid: int) -> set[int]:
         ("half a tab", -9, "ended by signal 9"),
     ],
 )
-def test_the_reason_of_a_failure_is_what_the_bench_says(
+def test_the_reason_of_a_failure_is_read_from_the_log(
     tmp_path: Path, log: str, status: int, reason: str
 ) -> None:
     (tmp_path / "log").write_text(log)
     assert run_all.reason_in(tmp_path / "log", status) == reason
 
 
-def test_figures_take_an_older_failure_away(tmp_path: Path) -> None:
+def test_a_new_result_removes_an_older_failure(tmp_path: Path) -> None:
     report.write_failure(tmp_path, "windows", "scripts/bench windows", "it broke")
     report.write(tmp_path, "windows", {}, {"systems": []}, [], [])
     assert not report.failure_file(tmp_path, "windows").exists()
 
 
-def test_what_a_run_was_made_with_is_recorded_once() -> None:
+def test_the_command_and_environment_of_a_run_are_recorded_once() -> None:
     arguments = ["recovery", "--kills", "3", "--out", "/somewhere/else", "--torchft-python=/a/python"]
     about = About(arguments, 7, None).finished()
     assert about["command"] == "scripts/bench recovery --kills 3"

@@ -45,7 +45,7 @@ def test_convergence_plot_is_small(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_quick_convergence_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_quick_convergence_run_writes_its_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(convergence, "GROUPS", 2)
     arguments = ["convergence", "--quick", "--modes", "diloco", "--batches", "1600", "--step-s", "0.01"]
     assert main([*arguments, "--out", str(tmp_path)]) == 0

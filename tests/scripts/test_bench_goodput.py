@@ -31,7 +31,7 @@ from benchmarks.systems.workload import Workload
 NAMES = ("a", "b", "c")
 
 
-def test_schedule_is_that_of_the_seed_and_ends_with_the_run() -> None:
+def test_the_kill_schedule_depends_on_the_seed_and_ends_with_the_run() -> None:
     strikes = schedule(NAMES, 300.0, 20.0, seed=3)
     assert strikes == schedule(NAMES, 300.0, 20.0, seed=3) != schedule(NAMES, 300.0, 20.0, seed=4)
     assert [int(strike.at_s) for strike in strikes] == [20 * number for number in range(1, 15)]
@@ -47,7 +47,7 @@ def test_a_step_counts_once_with_all_its_gradients() -> None:
     told = [
         _attempt(1.2, 1, 3),
         _attempt(1.0, 1, 3),
-        _attempt(1.1, 1, 0),  # a group that joins: commits, but not its own
+        _attempt(1.1, 1, 0),  # A joiner commits, but does not contribute.
         _attempt(2.0, 1, 2, committed=False),
         _attempt(3.0, 2, 2),
         _attempt(3.1, 3, 0),
@@ -55,7 +55,7 @@ def test_a_step_counts_once_with_all_its_gradients() -> None:
     assert committed_steps(told) == [Committed(1.0, 3), Committed(3.0, 2)]
 
 
-def test_part_counts_what_falls_into_it() -> None:
+def test_a_part_counts_only_the_commits_within_its_interval() -> None:
     steps = [
         Committed(9.9, 3),
         Committed(10.0, 3),
@@ -76,8 +76,8 @@ def test_absence_lasts_until_the_victim_is_back_or_the_end() -> None:
     assert part.absent_s([Absence("a", 150.0)], "ready") == pytest.approx(50)
 
 
-def test_correction_asks_of_the_absent_nothing() -> None:
-    # One of three groups was away for half of the time, the others did all that they could.
+def test_corrected_goodput_excludes_the_time_of_absent_groups() -> None:
+    # One of three groups was away for half of the time, and the others ran at full speed.
     assert corrected(5 / 6, absent_s=50.0, groups=3, seconds=100.0) == pytest.approx(1.0)
     assert corrected(0.5, absent_s=0.0, groups=3, seconds=100.0) == 0.5
 
@@ -132,7 +132,7 @@ def _result(rows: list[dict[str, Any]], scenarios: list[dict[str, Any]]) -> dict
     return {"settings": settings, "goodput": {"rows": rows}, "scenarios": scenarios}
 
 
-def test_tables_tell_ratios_and_how_it_ended() -> None:
+def test_tables_show_ratios_and_outcomes() -> None:
     rows = [
         _row("torchft_plus"),
         _row("checkpoint-restart", tokens_per_s=180.0, digests_compared=None, absences=[]),
@@ -160,7 +160,7 @@ def test_tables_tell_ratios_and_how_it_ended() -> None:
         ({"ended_early": "it does not train"}, "it does not train"),
     ],
 )
-def test_what_must_not_happen_to_ours_is_a_failure(changes: dict[str, Any], sentence: str) -> None:
+def test_a_broken_guarantee_of_torchft_plus_fails_the_bench(changes: dict[str, Any], sentence: str) -> None:
     assert goodput.failures(_result([_row("torchft_plus")], [])) == []
     (failure,) = goodput.failures(_result([_row("torchft_plus", **changes)], []))
     assert sentence in failure
@@ -177,7 +177,7 @@ def test_torchft_may_lose_its_survivors_but_ours_may_not() -> None:
     ("step_s", "stalls_at_s", "went_on"),
     [(0.1, 999, True), (3.0, 999, True), (0.1, 0, False), (0.1, 5, False)],
 )
-def test_slow_survivors_have_continued_and_stalled_ones_have_not(
+def test_slow_survivors_count_as_continuing_and_stalled_ones_do_not(
     step_s: float, stalls_at_s: float, went_on: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Plays a scenario in virtual time. ``stalls_at_s`` counts from the fault."""
@@ -198,15 +198,15 @@ def test_slow_survivors_have_continued_and_stalled_ones_have_not(
     assert scenarios._Play("gil", "torchft_plus", groups, 10.0, 20.0).run().went_on is went_on
 
 
-def test_a_checkpoint_is_replaced_as_a_whole(tmp_path: Path) -> None:
+def test_a_checkpoint_is_replaced_atomically(tmp_path: Path) -> None:
     import torch
 
     path = tmp_path / "checkpoint.pt"
     assert Checkpoint(path).load() is None
     tensor, checkpoint = torch.zeros(3), Checkpoint(path)
     checkpoint.save({"model": {"w": tensor}, "step": 5})
-    tensor += 1  # training goes on while the copy is written
-    checkpoint.save({"model": {"w": tensor}, "step": 10})  # waits for the one before
+    tensor += 1  # Training continues while the copy is written.
+    checkpoint.save({"model": {"w": tensor}, "step": 10})  # This waits for the previous save.
     before = checkpoint.load()
     assert before is not None and before["step"] in (5, 10)
     assert bool((before["model"]["w"] == (0 if before["step"] == 5 else 1)).all())
@@ -266,7 +266,7 @@ def test_torchrun_starts_again_from_the_checkpoint(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_a_quick_goodput_run(tmp_path: Path) -> None:
+def test_a_quick_goodput_run_reports_its_timeline_and_scenario(tmp_path: Path) -> None:
     """Two kills, and a group that holds its GIL."""
     arguments = ["goodput", "--quick", "--systems", "torchft_plus", "--rows", "torchft_plus"]
     assert main([*arguments, "--scenarios", "gil", "--out", str(tmp_path)]) == 0

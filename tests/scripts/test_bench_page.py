@@ -221,7 +221,7 @@ def test_the_summary_is_computed_and_says_what_is_missing(tmp_path: Path) -> Non
     assert _row(text, "Steps that survivors lose per kill")[:3] == ["0", "1", "no survivor"]
     assert _row(text, "Inner steps lost to a kill during a DiLoCo sync")[:2] == ["0", "20"]
     assert _row(text, "The survivor's stall in that sync, s")[4] == "40.0 x"
-    # where torchft is ahead the row looks the same
+    # The row has the same format where torchft is ahead.
     assert _row(text, "Quorum round with 128 groups, ms")[4] == "0.400 x [0.333..0.500]"
     assert _row(text, "Quorum round with 1024 groups, ms")[:2] == ["99.0", "not measured"]
     assert _row(text, "Transfer of 64 MB of state, GB/s")[4] == "0.750 x"
@@ -310,7 +310,7 @@ def test_odd_figures_are_shown_without_ratios(tmp_path: Path) -> None:
     ]
 
 
-def test_figures_of_another_version_are_told_and_leave_the_rest(tmp_path: Path) -> None:
+def test_unreadable_results_are_reported_and_do_not_affect_the_rest(tmp_path: Path) -> None:
     (tmp_path / "state.json").write_text("{half")
     text, failed = _make(tmp_path, windows={"systems": [{"system": "torchft"}]}, lighthouse=LIGHTHOUSE)
     assert len(failed) == 2
@@ -321,14 +321,14 @@ def test_figures_of_another_version_are_told_and_leave_the_rest(tmp_path: Path) 
     assert _row(text, "Quorum round with 128 groups, ms")[0] == "25.0 [20.0..30.0]"
 
 
-def test_nothing_measured_makes_no_page(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_page_is_written_without_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", "--out", str(tmp_path), "--docs", str(tmp_path / "docs")]) == 1
     assert "has no benchmark results" in capsys.readouterr().err
     assert not (tmp_path / "docs").exists()
 
 
 @pytest.mark.slow
-def test_pictures_are_small_and_of_these_figures_only(tmp_path: Path, monkeypatch) -> None:
+def test_plots_are_small_and_stale_ones_are_removed(tmp_path: Path, monkeypatch) -> None:
     pytest.importorskip("matplotlib")
     text, failed = _make(tmp_path, recovery=RECOVERY, lighthouse=LIGHTHOUSE, state=STATE, goodput=GOODPUT)
     assert failed == []
@@ -368,17 +368,17 @@ def test_figures_have_three_digits(value: float, shown: str) -> None:
         ("docs/x/y.md and (/a/b/c)", "docs/x/y.md and (c)"),
     ],
 )
-def test_places_of_the_machine_are_not_published(text: str, shown: str) -> None:
+def test_local_paths_are_not_published(text: str, shown: str) -> None:
     assert page.without_places(text) == shown
 
 
 def _anchors(path: Path) -> set[str]:
-    """As the usual renderers make them of headings."""
+    """Return the anchors that common renderers derive from the headings."""
     headings = re.findall(r"^#+ (.+)$", path.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_the_page_of_any_figures_has_whole_links(tmp_path: Path) -> None:
+def test_every_link_to_the_appendix_has_an_anchor(tmp_path: Path) -> None:
     text, _ = _make(tmp_path, recovery=RECOVERY, windows=WINDOWS)
     anchors = _anchors(tmp_path / "docs" / page.APPENDIX)
     linked = set(re.findall(rf"\]\({page.APPENDIX}#([^)]+)\)", text))

@@ -107,7 +107,7 @@ def test_a_recovery_is_a_trace(make_run: MakeRun) -> None:
     )
 
 
-def test_without_a_launcher_the_lighthouse_reports_the_run_and_takes_an_operator_s_word(
+def test_without_a_launcher_the_lighthouse_reports_the_run_and_accepts_operator_commands(
     make_run: MakeRun,
 ) -> None:
     run, address = make_run(2), f"127.0.0.1:{PORTS.pick()}"
@@ -133,7 +133,7 @@ def test_without_a_launcher_the_lighthouse_reports_the_run_and_takes_an_operator
 
     run.until(lambda: report()["steps"] > 10, "steps")
     assert report()["unseen_event_count"] == 0
-    # Both are frozen, since the Lighthouse forgets a process as soon as others have gone on without it.
+    # Both are frozen, since the Lighthouse forgets a process as soon as others have continued without it.
     kill([group.pid for group in groups], signal.SIGSTOP)
     kill([groups[1].pid])
     assert run.tool("gone", "replica_1") == "marked as dead\n"

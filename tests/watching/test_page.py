@@ -48,7 +48,7 @@ new MutationObserver(() => {
 
 
 def visit(browser: Any, link: str, **options: object) -> tuple[Any, list[str]]:
-    """The page, and a list that takes all that must not happen: errors, and requests to another server."""
+    """Return the page, and a list that collects errors and requests to other servers."""
     page, wrong = browser.new_context(**options).new_page(), []
     page.set_default_timeout(60_000)
     page.on("pageerror", lambda error: wrong.append(str(error)))
@@ -68,13 +68,13 @@ def visit(browser: Any, link: str, **options: object) -> tuple[Any, list[str]]:
 
 
 def painted(page: Any, what: str) -> float:
-    """The Unix time of the first frame that had such an element. Playwright's own waiting looks too seldom to tell."""
+    """Return the Unix time of the first frame with such an element. Playwright's own waits poll too rarely for this."""
     page.locator(what).first.wait_for()
     return page.evaluate("(what) => painted[what]", what)
 
 
 def check_looks(page: Any, name: str = "") -> None:
-    """axe-core finds nothing, and nothing sticks out to the side."""
+    """Check that axe-core finds no violation, and that nothing overflows horizontally."""
     from axe_playwright_python.sync_playwright import Axe
 
     found = Axe().run(page)
@@ -125,7 +125,7 @@ def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
         "group caught up": run.events("replica_1.0", "in_sync", since)[0],
         "group contributed again": run.events("replica_1.0", "commit", since, contributed=True)[0],
     }
-    for name, told in logged.items():  # An offset of clocks is estimated, which a busy machine can mislead.
+    for name, told in logged.items():  # The clock offset is an estimate, which a busy machine can distort.
         assert shown[name] - shown["failure detected"] == pytest.approx(
             told["time"] - run.events("launcher", "exit")[0]["time"], abs=0.5
         )
@@ -196,7 +196,7 @@ def check_strangers(browser: Any, run: ClusterRun, link: str, write_link: str) -
 
 @pytest.mark.long
 @pytest.mark.skipif(shutil.which("tmux") is None, reason="tmux not found: install it")
-def test_two_jobs_under_tls_of_which_one_falls_silent(
+def test_the_page_shows_two_jobs_under_tls_while_one_goes_silent(
     browser: Any, make_run: Callable[..., ClusterRun], tmp_path: Path
 ) -> None:
     run, address, tls = make_run(1), f"127.0.0.1:{PortPicker().pick()}", make_tls(tmp_path / "tls")
@@ -247,7 +247,7 @@ def served(history: RunHistory) -> Iterator[tuple[str, LauncherPage]]:
         yield link, server
 
 
-def test_a_thousand_groups_with_names_that_are_markup(browser: Any) -> None:
+def test_a_thousand_groups_render_quickly_and_markup_in_names_is_escaped(browser: Any) -> None:
     names = ["<img src=x onerror=alert(1)>", *(f"replica_{index}" for index in range(1, 1_024))]
     death = [
         event("launcher", 14.5, "exit", replica_id="replica_777", first=True, signal="SIGKILL", host="<b>")
@@ -262,7 +262,7 @@ def test_a_thousand_groups_with_names_that_are_markup(browser: Any) -> None:
         tools.send("Performance.enable")
         used = {one["name"]: one["value"] for one in tools.send("Performance.getMetrics")["metrics"]}
         print(f"1,024 groups are painted after {drawn_s:.2f} s, with {used['ProcessTime']:.2f} s of CPU")
-        # The renderer's own time counts, since that on the clock is mostly of the machine's other work.
+        # Measure the renderer's CPU time, because wall time mostly reflects the machine's other work.
         assert 0.01 < used["ProcessTime"] < 3
         rows = page.locator("#groups tbody tr")
         assert rows.count() == 32 and rows.first.get_attribute("data-key") == "replica_777"
@@ -273,7 +273,7 @@ def test_a_thousand_groups_with_names_that_are_markup(browser: Any) -> None:
         assert page.locator("img, b").count() == 0 and wrong == []
 
 
-def test_stacks_name_the_place_of_a_hang_and_stay_text(browser: Any) -> None:
+def test_stacks_name_the_place_of_a_hang_and_are_escaped(browser: Any) -> None:
     names, main = ["replica_0", "replica_1"], Frame("/src/train.py", 90, "<module>")
     stuck = Frame("/src/<img src=x onerror=alert(1)></script>.py", 42, "load_batch")
     waiting = Frame("torchft_plus/manager/agent/mailbox.py", 93, "wait", "torchft_plus")
@@ -320,7 +320,7 @@ def test_the_scale_button_sends_a_valid_number(browser: Any, monkeypatch: pytest
         assert wrong == []
 
 
-def test_a_group_that_comes_back_during_the_question_is_not_declared_gone(
+def test_a_group_that_returns_during_the_confirmation_is_not_declared_gone(
     browser: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(LauncherPage, "takes_actions", lambda _: True)

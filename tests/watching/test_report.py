@@ -67,7 +67,7 @@ def test_the_time_left_comes_from_the_launcher_or_else_from_a_trainer(launcher, 
     assert (report["steps_wanted"], report["eta_s"]) == (steps_wanted, 2 * (steps_wanted - 10))
 
 
-def test_a_run_that_stands_still_does_not_look_well() -> None:
+def test_a_stalled_run_shows_low_goodput() -> None:
     report = report_of(with_a_death(), "job", BEGAN + 72 + 180)
     assert (report["since_commit_s"], report["goodput_now"], report["steps_per_s"]) == (180, 0.1, 0.1)
 
@@ -105,7 +105,7 @@ def test_a_group_that_has_left_is_not_slow_any_more() -> None:
     assert history.charts.slow() == {}
 
 
-def test_a_long_run_takes_no_more_room_than_a_shorter_one() -> None:
+def test_the_size_of_the_history_does_not_grow_with_the_run() -> None:
     history, sizes = history_of(begin(["a"], 10**6)), []
     for number in range(1, 12_801):
         history.add(*step(["a"], number, number))
@@ -139,7 +139,7 @@ def test_the_lighthouse_corrects_clocks_orders_events_and_counts_what_is_missing
     assert (report["began"], report["time"]) == pytest.approx((now_s - 2, now_s - 1), abs=0.9, rel=0)
 
 
-def test_the_lighthouse_ignores_what_a_replaced_process_tells_after_its_cut(
+def test_the_lighthouse_ignores_late_events_of_a_replaced_process(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(histories, "HOLD_S", 0)
@@ -214,7 +214,7 @@ def test_the_lighthouse_reads_an_old_trainer_and_counts_a_newer_format_as_unseen
         max_size=8,
     )
 )
-def test_no_event_keeps_the_lighthouse_from_its_report(events: list[tuple[str, dict[str, object]]]) -> None:
+def test_no_event_prevents_the_lighthouse_from_reporting(events: list[tuple[str, dict[str, object]]]) -> None:
     job = histories.JobHistory()
     job.run = history_of(begin(ALL, 9), step(ALL, 1, 3), step(ALL, 2, 4))
     for number, (kind, fields) in enumerate(events):
@@ -225,7 +225,7 @@ def test_no_event_keeps_the_lighthouse_from_its_report(events: list[tuple[str, d
 
 
 @needs_promtool
-def test_promtool_takes_the_metrics_and_the_rules() -> None:
+def test_promtool_accepts_the_metrics_and_the_rules() -> None:
     metrics = exposition([report_of(with_a_death(), "job")])
     assert subprocess.run(["promtool", "check", "metrics"], input=metrics, timeout=60).returncode == 0
     assert (
@@ -237,7 +237,7 @@ def test_promtool_takes_the_metrics_and_the_rules() -> None:
 
 
 @needs_promtool
-def test_the_dashboard_and_the_rules_ask_for_metrics_that_there_are(tmp_path: Path) -> None:
+def test_the_dashboard_and_the_rules_use_only_existing_metrics(tmp_path: Path) -> None:
     dashboard = json.loads((ROOT / "configs/monitoring/grafana.json").read_text())
     queries = [
         target["expr"].replace("$__rate_interval", "1m")

@@ -37,7 +37,7 @@ def summary_of(*parts):
     return history_of(*parts).summary()
 
 
-def test_a_calm_run_has_no_reservation():
+def test_an_undisturbed_run_has_no_reservation():
     assert summary_of(start(), steps(1, 30), finish()).reservations == []
 
 
@@ -66,7 +66,7 @@ def test_a_long_first_step_is_a_stall_only_if_it_was_repeated(retries, count):
     assert summary.stall_count == count
 
 
-def test_a_fault_that_was_ordered_but_did_not_strike_is_no_failure():
+def test_an_ordered_fault_that_had_no_effect_is_not_a_failure():
     order = event("launcher", 5.5, "chaos", action="kill_host", target="b")
     summary = summary_of(start(), steps(1, 5), [order], steps(6, 30), finish())
     assert (summary.failures, summary.failure_count) == ([], 0)
@@ -127,14 +127,14 @@ def test_a_group_that_kept_the_others_waiting_is_a_reservation_even_if_it_recove
     assert len(summary.reservations) == named
 
 
-def test_waits_that_load_spreads_over_all_groups_name_nobody():
+def test_waits_spread_over_all_groups_name_no_straggler():
     draw = random.Random(0)
     noisy = [steps(n, n, waits_s={name: draw.uniform(0, 0.7) for name in AB}) for n in range(1, 500)]
     assert summary_of(start(), *noisy, finish(500)).reservations == []
 
 
-def test_waits_during_a_recovery_name_nobody():
-    """c's restart takes the core of b, and c's own first steps are slow."""
+def test_waits_during_a_recovery_name_no_straggler():
+    """c's restart takes CPU time from b, and c's own first steps are slow."""
     names, slow_b, slow_c = [*AB, "c"], {"a": 0.6, "b": 0.0}, {"a": 0.6, "b": 0.6, "c": 0.0}
     killed = [
         *begin(names, 200),
@@ -183,7 +183,7 @@ def test_a_total_loss_counts_the_steps_that_it_undid(has_lighthouse_log):
     assert not any("survivors: 0" in line or "FORKED" in line for line in report["summary"])
 
 
-def test_messages_decide_nothing():
+def test_the_verdict_ignores_the_wording_of_messages():
     words = [
         event("lighthouse", 9.1, "announce", text="total loss: 5 steps are lost"),
         event("lighthouse", 9.2, "lost", replica_id="a", left=True, reason="silent"),
@@ -222,7 +222,7 @@ def test_a_crash_after_a_graceful_leave_is_a_crash(crash):
     assert [group["state"] == "left" for group in report["groups"]] == [True, False]
 
 
-def test_a_crash_takes_back_the_decision_that_the_group_left():
+def test_a_crash_overrides_the_decision_that_the_group_left():
     left = [event("lighthouse", 9.4, "lost", replica_id=name, left=True, sentence=name) for name in AB]
     report = report_of(
         history_of(stopped(False), left, [event("b", 9.5, "crashed", status=1, reason="KeyError")])

@@ -38,7 +38,7 @@ def with_workers() -> dict[str, Any]:
     return report_of(history, "job", readers=readers)
 
 
-def test_the_report_joins_the_launcher_s_workers_with_the_lighthouse_s_readers() -> None:
+def test_the_report_joins_the_launchers_workers_with_the_lighthouses_readers() -> None:
     report = with_workers()
     jsonschema.validate(report["workers"], SCHEMA["properties"]["workers"])
     assert {one["name"]: (one["state"], one["restarts"], one["weights"]) for one in report["workers"]} == {
@@ -51,7 +51,7 @@ def test_the_report_joins_the_launcher_s_workers_with_the_lighthouse_s_readers()
 
 
 @pytest.mark.long
-def test_the_dashboard_lists_them(browser: Any, tmp_path: Path) -> None:
+def test_the_dashboard_lists_the_workers(browser: Any, tmp_path: Path) -> None:
     (tmp_path / "report.html").write_text(document(with_workers()))
     page, wrong = visit(browser, (tmp_path / "report.html").as_uri(), offline=True)
     cells = page.locator('#workers tr[data-key="w_0"] td').all_inner_texts()

@@ -137,7 +137,7 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
     summary = json.loads((folder / "summary.json").read_text())
     assert summary["steps"] * summary["steps_per_commit"] == int(os.readlink(folder / "end")), said
     assert summary["digests"]["compared"] and not summary["divergences"], said
-    # How long a step takes on a busy machine is not the matter here.
+    # Step times on a busy machine are not under test here.
     reservations = [one for one in summary["reservations"] if "stalled for" not in one]
     assert reservations == (["steps were skipped", "batches were lost"] if row.not_finite else []), said
     spawns = [
@@ -225,7 +225,9 @@ def page_with(results: dict[str, str]) -> str:
         if COLUMN not in row.lacking
     ],
 )
-def test_a_group_dies_and_comes_back(row: Row, forks: tuple[str, Path], tmp_path: Path) -> None:
+def test_a_killed_group_rejoins_with_each_set_of_features(
+    row: Row, forks: tuple[str, Path], tmp_path: Path
+) -> None:
     result = "FAILED"
     try:
         log = play(row, row.arguments, tmp_path / "first", forks)
@@ -286,5 +288,5 @@ if COLUMN == V04:
         numpy.testing.assert_allclose(ours, stock, rtol=LOSS_TOLERANCE)
 
 
-def test_the_page_has_these_rows() -> None:
+def test_the_docs_list_exactly_these_rows() -> None:
     assert PAGE.read_text() == page_with({})

@@ -7,4 +7,4 @@ _TESTS = Path(__file__).resolve().parents[2]
 sys.path += [
     str(_TESTS / "e2e"),
     str(_TESTS / "torchft_plus"),
-]  # Their clusters and rank processes serve here too.
+]  # Their cluster and rank helpers are used here too.

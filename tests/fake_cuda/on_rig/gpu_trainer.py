@@ -62,7 +62,7 @@ def take_orders(path: Path, fake: Fake, group: ProcessGroupNCCL, step: int) -> N
 
 
 def main() -> None:
-    gc.freeze()  # To walk over a forked heap would hold the GIL for longer than the short heartbeat limit.
+    gc.freeze()  # Walking over a forked heap would hold the GIL for longer than the short heartbeat limit.
     logging.basicConfig(level=logging.INFO, format="%(asctime)s.%(msecs)03d %(message)s", datefmt="%H:%M:%S")
     environment, fake = os.environ, Fake()
     name, rank, ranks = environment["REPLICA_ID"], int(environment["RANK"]), int(environment["WORLD_SIZE"])

@@ -92,7 +92,7 @@ def _compare(rank: Rank) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_every_collective_gives_what_torchs_own_group_gives(size: int) -> None:
+def test_every_collective_matches_torchs_own_group(size: int) -> None:
     run_ranks(_compare, size)
 
 
@@ -110,7 +110,7 @@ def _time_out(rank: Rank, ours: bool) -> None:
 
 
 @pytest.mark.parametrize("ours", [True, False], ids=["our communicator", "control: torch's group"])
-def test_torchs_watchdog_ends_no_process_for_a_timeout_of_ours(ours: bool) -> None:
+def test_our_timeout_does_not_trigger_torchs_watchdog(ours: bool) -> None:
     with start_ranks(_time_out, 2, ours) as ranks:
         ranks.message(0)
         ranks.processes[0].join(3 + (WATCH_S if ours else 4 * WATCH_S))
@@ -210,7 +210,7 @@ def _capture(rank: Rank) -> None:
     assert fake["violations"] == 1, "the fake does notice what would end a capture"
 
 
-def test_a_graph_that_the_trainer_captures_is_left_alone() -> None:
+def test_a_cuda_graph_capture_by_the_trainer_is_not_disturbed() -> None:
     run_ranks(_capture, 2)
 
 

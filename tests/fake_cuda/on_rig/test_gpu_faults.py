@@ -87,7 +87,9 @@ def make(tmp_path: Path) -> Iterator[MakeCluster]:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("phase", "fault", "name"), list(cases()))
-def test_no_survivor_is_lost_or_doomed(make: MakeCluster, phase: str, fault: str, name: str) -> None:
+def test_survivors_recover_from_each_fault_in_each_phase(
+    make: MakeCluster, phase: str, fault: str, name: str
+) -> None:
     layout = (LAYOUTS | ROCM_LAYOUTS)[name]
     groups, extra = list(layout.groups), "abcde"[len(layout.groups)]
     survivors = [group for group in groups if group not in layout.victims]
@@ -108,9 +110,9 @@ def test_no_survivor_is_lost_or_doomed(make: MakeCluster, phase: str, fault: str
         cluster.kill(extra)
     elif phase == "growth":
         cluster.start(extra, layout.ranks)
-    elif phase != "in flight":  # All have a kernel in flight when a survivor gives its communicator up.
+    elif phase != "in flight":  # All have a kernel in flight when a survivor aborts its communicator.
         cluster.order(survivors[0], {"kernel.hang_ms": 60_000, "abort_after_ms": 600})
-    # At the other points the first fault may end the phase before the second victim has come to it.
+    # At the other points the first fault may end the phase before the second victim has reached it.
     enough = all if phase == "in flight" else any
     until(
         lambda: enough(cluster.has_met_fault(one, point) for one in layout.victims),
@@ -157,7 +159,7 @@ def test_plain_ranks_are_averaged_within_their_group_also_after_a_kill(make: Mak
 
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("bucket", [0, 1])
-def test_who_cannot_revoke_tells_its_peers_before_it_aborts(
+def test_a_member_that_cannot_revoke_notifies_its_peers_before_it_aborts(
     make: MakeCluster, ranks: int, bucket: int
 ) -> None:
     """The error comes between a kernel's launch and the library's "success", and the peers' kernels wait for that one."""
@@ -201,8 +203,8 @@ def test_a_sticky_error_ends_its_process_and_no_other(make: MakeCluster) -> None
     "loop",
     ["scaler", "diloco", *(pytest.param(loop, marks=pytest.mark.long) for loop in ("torch ddp", "by hand"))],
 )
-def test_loops_as_people_write_them_stay_equal_over_a_kill(make: MakeCluster, loop: str) -> None:
-    """Of two groups, so that the survivor is alone for a while."""
+def test_typical_loops_stay_bit_identical_across_a_kill(make: MakeCluster, loop: str) -> None:
+    """There are only two groups, so the survivor is alone for a while."""
     cluster = started(make, list("ab"), timeout_ms=60_000, script="gpu_loops.py", loop=loop)
     cluster.until_event("b", "in_sync")
     assert cluster.events("b", "fetched")[0]["step"] == 0, "it began with other weights"

@@ -19,7 +19,7 @@ long = pytest.mark.long
         pytest.param(2, ["--nccl", "--no-set-device"], [], id="only the model names the GPU", marks=long),
     ],
 )
-def test_under_the_launcher(tmp_path, ranks, flags, settings):
+def test_a_manager_created_first_uses_nccl_under_the_launcher(tmp_path, ranks, flags, settings):
     logs = launch(tmp_path, ["--gpu", *flags], ranks, ["--launch.gpus_per_rank=1", *settings])
     manager_first.assert_trained(tmp_path, 2 * ranks)
     used = re.findall(r"using NCCL \S+ between replicas on cuda:(\d)", logs)
@@ -27,7 +27,7 @@ def test_under_the_launcher(tmp_path, ranks, flags, settings):
 
 
 @long
-def test_under_torchrun(tmp_path):
+def test_a_manager_created_first_trains_on_gpus_under_torchrun(tmp_path):
     torchrun(tmp_path, ["--gpu", "--nccl", "--init"])
     manager_first.assert_trained(tmp_path, 2)
 

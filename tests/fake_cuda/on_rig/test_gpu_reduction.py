@@ -30,7 +30,7 @@ def _communicator(rank: Rank) -> Communicator:
 
 
 def _steps(model: nn.Sequential, communicator: Communicator, name: str | None) -> list[torch.Tensor | None]:
-    """One rank leaves a layer out, nobody uses the last, and the weights differ."""
+    """One rank skips a layer, no rank uses the last one, and the weights differ."""
     rank, found = communicator.spec.rank, []
     reducer = GradientReducer(
         list(model.named_parameters()),
@@ -74,7 +74,7 @@ def _against_gloo(rank: Rank, name: str | None, dtype: torch.dtype) -> None:
     ("name", "dtype"),
     [(None, torch.float32), (None, torch.bfloat16), ("int8", torch.float32), ("fp8", torch.bfloat16)],
 )
-def test_averages_are_those_of_gloo_bit_for_bit(name: str | None, dtype: torch.dtype) -> None:
+def test_averages_match_gloo_bit_for_bit(name: str | None, dtype: torch.dtype) -> None:
     run_ranks(_against_gloo, 2, name, dtype)
 
 
@@ -144,7 +144,7 @@ def _memory(rank: Rank, name: str | None) -> None:
 
 
 @pytest.mark.parametrize("name", [None, "int8"])
-def test_the_memory_table_says_what_the_allocator_sees(name: str | None) -> None:
+def test_the_memory_table_matches_the_allocator(name: str | None) -> None:
     run_ranks(_memory, 2, name)
 
 
@@ -177,7 +177,7 @@ def _race(rank: Rank) -> None:
         tensor + torch.ones(1)
 
 
-def test_the_rig_does_show_a_missing_event() -> None:
+def test_the_rig_detects_a_missing_event() -> None:
     assert torch.version.cuda
     run_ranks(_race, 1)
 

@@ -38,7 +38,7 @@ TINY = {
 
 
 def _run(config: Path, folder: Path, settings: dict[str, object], **variables: str) -> tuple[dict, str]:
-    """Summary and logs."""
+    """Run the launcher, and return the summary and the logs."""
     subprocess.run(
         [sys.executable, "-m", "torchft_plus.titan.assets", "--out", folder], check=True, timeout=120
     )

@@ -166,5 +166,5 @@ def _drop_elsewhere(rank: Rank, ours: bool) -> int:
     return Fake()["contexts"]
 
 
-def test_the_thread_that_drops_a_version_makes_no_context() -> None:
+def test_the_thread_that_drops_a_version_creates_no_cuda_context() -> None:
     assert [run_ranks(_drop_elsewhere, 1, ours) for ours in (True, False)] == [[0b10], [0b11]]

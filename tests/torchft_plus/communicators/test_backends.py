@@ -19,6 +19,6 @@ def test_a_row_is_known_to_run_files_and_scripts(name: str, monkeypatch: pytest.
     assert load_table(FaultTolerance, {"process_group": name}, "fault_tolerance").process_group == name
 
 
-def test_an_unknown_name_is_answered_with_the_nearest() -> None:
+def test_an_unknown_name_gets_a_suggestion() -> None:
     with pytest.raises(ValueError, match="did you mean 'gloo'"):
         ProcessGroup(backend_name="glue").backend()

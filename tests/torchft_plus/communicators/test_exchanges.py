@@ -47,12 +47,12 @@ def _content(rank: Rank) -> None:
 
 
 @pytest.mark.parametrize("size", [2, 3, 4])
-def test_parts_arrive_where_they_belong(size: int) -> None:
+def test_each_part_reaches_its_destination_rank(size: int) -> None:
     run_ranks(_content, size)
 
 
 def _kill(rank: Rank, stage: str) -> list[float]:
-    """The last rank dies while the others have the exchange pending; they go on in a new communicator."""
+    """The last rank dies while the others have the exchange pending; they continue in a new communicator."""
     communicator = rank.communicator()
     wait_ended([communicator.allreduce(torch.ones(1))])
     if rank.rank == rank.size - 1:
@@ -73,7 +73,7 @@ def _kill(rank: Rank, stage: str) -> list[float]:
 
 @pytest.mark.parametrize("stage", ["all_to_all", "all_gather"])
 @pytest.mark.parametrize("size", [2, 3, 4])
-def test_a_killed_peer_ends_an_exchange_for_everybody(stage: str, size: int) -> None:
+def test_a_killed_peer_ends_an_exchange_on_all_members(stage: str, size: int) -> None:
     with start_ranks(_kill, size, stage) as ranks:
         for rank in range(size):
             assert ranks.message(rank) == "ready"
@@ -102,7 +102,7 @@ def _frozen(rank: Rank, stage: str) -> tuple[float, str] | None:
 
 
 @pytest.mark.parametrize("stage", ["all_to_all", "all_gather"])
-def test_an_abort_frees_everybody_from_a_frozen_peer_in_an_exchange(stage: str) -> None:
+def test_an_abort_unblocks_all_members_from_a_frozen_peer_in_an_exchange(stage: str) -> None:
     with start_ranks(_frozen, 3, stage) as ranks:
         for rank in range(3):
             assert ranks.message(rank) == "ready"
@@ -132,7 +132,7 @@ def _pair(timeout_ms: int) -> list[Communicator]:
 
 
 @pytest.mark.parametrize("stage", ["all_to_all", "all_gather"])
-def test_the_deadline_of_an_exchange_is_the_communicator_s(stage: str) -> None:
+def test_an_exchange_uses_the_communicators_timeout(stage: str) -> None:
     communicators = _pair(1_000)
     _, operation = _start(communicators[0], stage, 8)
     wait_ended([operation], 10)
@@ -141,7 +141,7 @@ def test_the_deadline_of_an_exchange_is_the_communicator_s(stage: str) -> None:
         communicator.retire()
 
 
-def test_what_waits_for_its_place_ends_with_the_communicator() -> None:
+def test_queued_operations_fail_when_the_communicator_is_aborted() -> None:
     communicators = _pair(20_000)
     output, operation = _start(communicators[0], "all_to_all", 8)
     place = communicators[0].reserve(last=True)
@@ -156,7 +156,7 @@ def test_what_waits_for_its_place_ends_with_the_communicator() -> None:
         communicator.retire()
 
 
-def test_alone_an_exchange_is_a_copy() -> None:
+def test_an_exchange_with_one_member_is_a_copy() -> None:
     communicator = GlooBackend().create(CommunicatorSpec(HashStore(), 0, 1, 1, 1_000))
     output = torch.zeros(3)
     assert communicator.all_to_all(output, torch.ones(3)).poll()
@@ -168,7 +168,7 @@ def test_alone_an_exchange_is_a_copy() -> None:
     assert communicator.all_gather(output, torch.ones(3)).error is communicator.error
 
 
-def test_what_is_not_equal_parts_is_the_caller_s_mistake() -> None:
+def test_an_exchange_of_unequal_parts_is_rejected() -> None:
     communicators = _pair(5_000)
     flat = torch.zeros(4)
     for output, input, sentence in [

@@ -24,7 +24,7 @@ from torchft_plus.communicators.rendezvous import MeshRendezvous
 
 def _sums(rank: Rank) -> list[float]:
     communicator = rank.communicator()
-    # each once: with duplicates among them a broken one would name nobody
+    # Each must appear once. With duplicates, a broken one could not be attributed to a peer.
     assert (
         isinstance(communicator, gloo.GlooCommunicator) and len(communicator._group.sockets) == rank.size - 1
     )
@@ -42,7 +42,7 @@ def test_reduces_in_order_over_three_processes() -> None:
 
 
 def _kill_in_the_middle(rank: Rank) -> list[float | int]:
-    """Everybody but the victim (the last) has an operation pending when it dies."""
+    """Every member except the victim (the last) has an operation pending when the victim dies."""
     communicator = rank.communicator()
     operation = communicator.allreduce(torch.ones(4))
     wait_ended([operation])
@@ -67,7 +67,7 @@ def _kill_in_the_middle(rank: Rank) -> list[float | int]:
 
 
 @pytest.mark.parametrize("size", [2, 4])
-def test_all_survivors_notice_a_killed_peer_at_once_and_go_on_in_a_new_communicator(size: int) -> None:
+def test_all_survivors_detect_a_killed_peer_promptly_and_continue_in_a_new_communicator(size: int) -> None:
     with start_ranks(_kill_in_the_middle, size) as ranks:
         for rank in range(size):
             assert ranks.message(rank) == "ready"
@@ -81,7 +81,7 @@ def test_all_survivors_notice_a_killed_peer_at_once_and_go_on_in_a_new_communica
 
 
 def _fork_a_worker(rank: Rank) -> str:
-    """Like a data loader: the victim's child lives on after it, with copies of all its descriptors."""
+    """Like a data loader: the victim's child outlives it, with copies of all its descriptors."""
     communicator = rank.communicator()
     wait_ended([communicator.allreduce(torch.ones(1))])
     if rank.rank == 1:
@@ -129,7 +129,7 @@ def _frozen_peer(rank: Rank) -> tuple[float, str] | None:
     return ended, str(communicator.error)
 
 
-def test_an_abort_frees_everybody_from_a_frozen_peer() -> None:
+def test_an_abort_unblocks_all_members_from_a_frozen_peer() -> None:
     with start_ranks(_frozen_peer, 3) as ranks:
         for rank in range(3):
             assert ranks.message(rank) == "ready"
@@ -164,7 +164,7 @@ communicators[1, 0].retire()  # under way while the interpreter ends
 
 
 @pytest.mark.slow
-def test_a_process_with_a_pending_operation_ends_at_once_and_in_good_order() -> None:
+def test_a_process_with_a_pending_operation_exits_promptly_and_cleanly() -> None:
     script = subprocess.Popen([sys.executable, "-c", _EXIT_SCRIPT], stderr=subprocess.PIPE, text=True)
     _, errors = script.communicate(timeout=35)  # below the operation's timeout
     assert (script.returncode, errors) == (0, "")
@@ -189,7 +189,7 @@ def _rebuild(rank: Rank, rounds: int) -> list[tuple[int, int]]:
             while (
                 gloo._live_groups or (most and any(map(operator.gt, _held(), most)))
             ) and time.monotonic() < deadline:
-                time.sleep(0.01)  # the last threads of a busy machine take their time to end
+                time.sleep(0.01)  # On a busy machine the last threads are slow to end.
             assert not gloo._live_groups
             counts.append(_held())
     return counts
@@ -223,7 +223,7 @@ def _threads_as_ranks(size: int, timeout_ms: int = 60_000) -> list[gloo.GlooComm
     return communicators  # type: ignore[return-value]
 
 
-def test_abort_takes_only_its_own_communicator_even_in_one_process() -> None:
+def test_abort_affects_only_its_own_communicator_even_in_one_process() -> None:
     first, second = _threads_as_ranks(2), _threads_as_ranks(2)
     first[0].abort("for the test")
     operation = first[1].allreduce(torch.ones(3))
@@ -255,7 +255,7 @@ def test_a_communicator_without_found_connections_still_ends_its_operations(
         communicator.retire()
 
 
-def test_the_deadline_of_an_operation_is_the_communicator_s() -> None:
+def test_an_operation_uses_the_communicators_timeout() -> None:
     communicators = _threads_as_ranks(2, timeout_ms=1_000)
     operation = communicators[0].allreduce(torch.ones(3))
     heard: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -269,7 +269,7 @@ def test_the_deadline_of_an_operation_is_the_communicator_s() -> None:
         communicator.retire()
 
 
-def test_a_dropped_communicator_is_destroyed_though_nobody_retired_it() -> None:
+def test_a_dropped_communicator_is_destroyed_without_being_retired() -> None:
     communicators = _threads_as_ranks(2)
     before = len(gloo._live_groups)
     assert before >= 2
@@ -283,16 +283,16 @@ def test_a_dropped_communicator_is_destroyed_though_nobody_retired_it() -> None:
     assert len(gloo._live_groups) <= before - 2
 
 
-def test_averages_are_refused_with_the_mend() -> None:
+def test_averages_are_refused_and_the_error_names_the_fix() -> None:
     communicator = GlooBackend().create(CommunicatorSpec(HashStore(), 0, 1, 1, 1_000))
     with pytest.raises(ValueError, match="divide by the number of contributors"):
         communicator.allreduce(torch.ones(1), ReduceOp.AVG)
 
 
-def test_a_peer_that_does_not_come_is_named_within_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_that_does_not_arrive_is_named_within_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         gloo, "_BUILD_GRACE_MS", 30_000
-    )  # A busy machine must not pass for a store that hangs.
+    )  # A busy machine must not be mistaken for a hung store.
     started = time.monotonic()
     with pytest.raises(
         CommunicatorTimeout, match="timed out after 1 seconds; missing: replica rank 1"
@@ -323,7 +323,7 @@ def test_a_store_that_hangs_does_not_hang_the_build() -> None:
     assert time.monotonic() - started < 10
 
 
-def test_alone_every_operation_is_done_at_once() -> None:
+def test_with_one_member_every_operation_completes_immediately() -> None:
     communicator = GlooBackend().create(CommunicatorSpec(HashStore(), 0, 1, 1, 1_000))
     tensor = torch.tensor([1.0, float("nan")])
     operation = communicator.allreduce(tensor)
@@ -337,7 +337,7 @@ def test_alone_every_operation_is_done_at_once() -> None:
     communicator.retire()
 
 
-def test_a_tensor_that_gloo_cannot_reduce_is_the_caller_s_mistake_and_breaks_nothing() -> None:
+def test_a_tensor_that_gloo_cannot_reduce_is_rejected_and_the_communicator_stays_usable() -> None:
     communicators = _threads_as_ranks(2)
     for tensor, sentence in [
         (torch.ones(1, dtype=torch.int16), r"torch.int16, which gloo does not reduce: cast it"),

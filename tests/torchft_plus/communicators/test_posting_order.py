@@ -10,11 +10,11 @@ from torchft_plus.communicators.operation import PostedOperation, ended
 from torchft_plus.communicators.posting_order import AHEAD, Place, PostingOrder
 
 Call = str
-"""p: a plain collective, s: a reduction in stages, l: such a one that is the last."""
+"""p: a plain collective, s: a two-stage reduction, l: a two-stage reduction that is the last."""
 
 
 class Tape:
-    """One member: what it posted, in which order."""
+    """Records what one member posted, in order."""
 
     def __init__(self, calls: list[Call]) -> None:
         self.order = PostingOrder()
@@ -45,7 +45,7 @@ class Tape:
 
 @given(st.lists(st.sampled_from("psl"), max_size=12), st.lists(st.integers(0, 30), max_size=60))
 @example(["s"] * 6, [0, 1] * 6)
-def test_the_order_depends_on_the_calls_alone_and_nobody_waits_for_ever(
+def test_the_order_depends_only_on_the_calls_and_never_deadlocks(
     calls: list[Call], schedule: list[int]
 ) -> None:
     calls = [*calls, "l"]
@@ -71,7 +71,7 @@ def test_the_order_depends_on_the_calls_alone_and_nobody_waits_for_ever(
         assert sum(name in firsts for name in between) <= AHEAD + 1
 
 
-def test_a_last_second_stage_holds_back_what_comes_after_it() -> None:
+def test_the_last_second_stage_delays_later_operations() -> None:
     tape = Tape(["l"])
     tape.call_next()
     waiting = tape.order.post(lambda: tape.start("after"))
@@ -80,11 +80,11 @@ def test_a_last_second_stage_holds_back_what_comes_after_it() -> None:
     assert tape.posted == ["l0", "second0", "after"] and waiting.poll() and waiting.error is None
 
 
-def test_when_the_communicator_breaks_nothing_waits_any_more() -> None:
+def test_a_broken_communicator_fails_all_waiting_operations() -> None:
     order, broken = PostingOrder(), CommunicatorError("gone")
     failed = lambda: ended(broken)  # noqa: E731
     order.post(lambda: ended())
-    ready = order.reserve(last=False).take(failed)  # but nothing has called for its place yet
+    ready = order.reserve(last=False).take(failed)  # Ready, but its place in the order is not known yet.
     order.post(lambda: ended())
     first = order.reserve(last=True)
     assert ready.error is broken  # posted, now that its place is known
@@ -115,7 +115,7 @@ def test_an_operation_that_ends_at_once_may_post_the_next_one() -> None:
     assert posted == [0, 1, 2, 3, 4]
 
 
-def test_threads_that_post_at_once_lose_nothing() -> None:
+def test_concurrent_posts_are_all_kept_in_order() -> None:
     order, posted = PostingOrder(), list[int]()
 
     def start(number: int) -> PostedOperation:

@@ -66,7 +66,7 @@ def test_inherited_devices_are_sliced(run: RunFile, inherited: dict[str, str], o
 
 
 @pytest.mark.parametrize("shown", ["", "4,5,6", "0,1,-1,2,3", "NoDevFiles"])
-def test_too_few_are_refused_before_anything_starts(
+def test_too_few_gpus_are_refused_before_anything_starts(
     run: RunFile, shown: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(CUDA, shown)
@@ -74,7 +74,7 @@ def test_too_few_are_refused_before_anything_starts(
         check(run, thorough=False)
 
 
-def test_only_what_the_user_left_open_is_set(
+def test_defaults_do_not_override_the_users_variables(
     run: RunFile, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     given = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "3", "TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
@@ -90,7 +90,7 @@ def test_only_what_the_user_left_open_is_set(
     "name",
     ["NCCL_COMM_BLOCKING", "NCCL_COMM_ID", "NCCL_LAUNCH_ORDER_IMPLICIT", "CUDA_DEVICE_MAX_CONNECTIONS"],
 )
-def test_what_would_hang_a_survivor_is_refused(name: str, tmp_path: Path) -> None:
+def test_settings_that_would_hang_a_survivor_are_refused(name: str, tmp_path: Path) -> None:
     (path := tmp_path / "nccl.conf").write_text(f"#NCCL_COMM_BLOCKING=1\n{name}=1\n")
     for given in ({name: "1"}, {"NCCL_CONF_FILE": str(path)}):
         with pytest.raises(ValueError, match=f"{name} is .*unset it"):
@@ -157,7 +157,7 @@ def test_shrink_and_grow_are_opt_in() -> None:
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
-def test_a_backend_that_cannot_be_had_is_a_sentence() -> None:
+def test_an_unavailable_backend_gets_a_clear_error() -> None:
     for name, sentence in (("nccl", "use gloo"), ("rccl", "ROCm build"), ("ncl", "did you mean 'nccl'")):
         with pytest.raises((RuntimeError, ValueError), match=sentence):
             backend(name)
@@ -165,7 +165,7 @@ def test_a_backend_that_cannot_be_had_is_a_sentence() -> None:
         max_ctas({"TORCHFT_PLUS_NCCL_MAX_CTAS": "0"})
 
 
-def test_the_interface_is_the_nearest_of_the_fast_ones(tmp_path: Path) -> None:
+def test_the_nearest_fast_interface_is_chosen(tmp_path: Path) -> None:
     def add(link: str, place: str, node: int, **files: object) -> None:
         (target := tmp_path / "devices" / place).mkdir(parents=True)
         (target / "numa_node").write_text(f"{node}\n")
@@ -199,7 +199,7 @@ def test_the_run_file_names_an_interface_for_each_rank(run: RunFile) -> None:
     ]
 
 
-def test_an_interface_that_nobody_chose_has_the_usual_one_beside_it(
+def test_an_automatically_chosen_interface_is_served_alongside_the_default_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(state_settings, "pci_address", str)

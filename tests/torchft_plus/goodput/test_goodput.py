@@ -40,16 +40,19 @@ def play(policy: str, failures: list[Failure], **changes: Any) -> Account:
 
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("changes", [{}, {"step_s": 0.3}, {"hours": 1_007 / 3_600}])
-def test_without_failures_nothing_is_lost(policy: str, changes: dict[str, float]) -> None:
+def test_goodput_is_one_without_failures(policy: str, changes: dict[str, float]) -> None:
     account = play(policy, [], snapshot_s=0.0, **changes)  # test_rollback.py has what snapshots cost.
     assert account.goodput == 1.0
     assert account.lost_steps == 0 and account.stall_s < 0.01
     assert account.seconds_with[4] == pytest.approx(replace(PLAIN, **changes).duration_s)
 
 
-def test_ours_by_hand() -> None:
-    """Death at 203 in step 21: it goes on with 3. Up at 298, asks; a member at 300; the state is there at 319; the
-    replay of 2 steps takes 0.4 s; contributes from step 33 on. Steps 21 to 32 have 3 contributors, step 100 does not fit."""
+def test_ours_matches_a_worked_example() -> None:
+    """A death at 203 s, in step 21, leaves 3 groups. The group is up at 298, a member at 300, and has the state at 319.
+
+    The replay of 2 steps takes 0.4 s, and it contributes from step 33. Steps 21 to 32 have 3 contributors, and
+    step 100 does not fit.
+    """
     account = play("ours", [Failure(203.0, 2)], state_gb=24.0)
     assert account.lost_steps == 0 and account.steps == 99
     assert account.goodput == (20 * 4 + 12 * 3 + 67 * 4) / 400
@@ -57,14 +60,14 @@ def test_ours_by_hand() -> None:
     assert account.seconds_with[3] == pytest.approx(320 - 203)
 
 
-def test_ours_in_the_reduction_and_in_silence() -> None:
+def test_ours_stalls_for_a_death_in_the_reduction_or_a_late_silent_death() -> None:
     """At 209.5 the reduction runs: its 1 s begins again 0.5 s later, so step 21 ends at 211 and not at 210."""
     assert play("ours", [Failure(209.5, 2)], restart_s=5_000.0).stall_s == pytest.approx(1.0)
     assert play("ours", [Failure(203.0, 2, silent=True)], restart_s=5_000.0).stall_s == 0
     assert play("ours", [Failure(208.0, 2, silent=True)], restart_s=5_000.0).stall_s == pytest.approx(4.0)
 
 
-def test_torchft_by_hand() -> None:
+def test_torchft_matches_a_worked_example() -> None:
     """Step 21 is lost, the next begins at 210 (default: the silence ends at 208). Rejoins at 300: 20 s of download, of
     which 9 s are hidden; contributes from the step that begins at 321 on. 990 s of steps fit in what is left."""
     account = play("torchft", [Failure(203.0, 2)])
@@ -85,8 +88,9 @@ def test_torchft_loses_the_window() -> None:
     assert in_sync.lost_steps == 5
 
 
-def test_checkpoint_by_hand() -> None:
-    """Step 31 is under way at 405 with a checkpoint at step 30: 10.5 steps are lost; goes on at 405 + 95 + 20 = 520."""
+def test_checkpoint_restart_matches_a_worked_example() -> None:
+    """Step 31 is under way at 405 with a checkpoint at step 30: 10.5 steps are lost; training resumes at 405 +
+    95 + 20 = 520."""
     account = play("checkpoint", [Failure(405.0, 2)])
     assert account.lost_steps == 10.5 and account.stall_s == 115.0
     assert account.steps == 30 + 48
@@ -95,8 +99,9 @@ def test_checkpoint_by_hand() -> None:
     assert twice.stall_s == 160.0 and twice.lost_steps == 10.5 and twice.steps == 30 + 43
 
 
-def test_a_lighthouse_that_dies() -> None:
-    """Ours trains on. torchft ends its step at 210, waits 60 s, and all die: up and loaded at 270 + 95 + 20; from step 0."""
+def test_a_lighthouse_death_stops_torchft_but_not_ours() -> None:
+    """Ours keeps training. torchft ends its step at 210, waits 60 s, and all die: up and loaded at 270 + 95 +
+    20; from step 0."""
     died = [Failure(203.0, None)]
     ours = play("ours", died)
     assert ours.goodput == 1.0 and ours.stall_s == 0
@@ -112,7 +117,7 @@ def test_a_lighthouse_that_dies() -> None:
 def test_the_loss_of_all_groups_goes_back_to_a_checkpoint(policy: str) -> None:
     account = play(policy, [Failure(405.0 + group, group) for group in range(4)])
     assert account.total_losses == 1
-    # The last of them dies in step 41; the first is up at 500, has loaded at 520 and goes on from step 30.
+    # The last of them dies in step 41; the first is up at 500, has loaded at 520 and resumes from step 30.
     assert 30 + 40 < account.steps <= 30 + 48
     assert account.seconds_with[0] == pytest.approx(520 - 408)
 
@@ -151,7 +156,7 @@ def test_goodput_rises_with_the_time_between_failures() -> None:
         assert ours > torchft > checkpoint
 
 
-def test_failures_come_at_their_rate() -> None:
+def test_failures_are_drawn_at_the_configured_rate() -> None:
     scenario = replace(PLAIN, hours=100.0, mtbf_s=360.0, silent_share=0.25, lighthouse_mtbf_s=36_000.0)
     found = [failure for seed in range(20) for failure in failures_of(scenario, seed)]
     groups = [failure for failure in found if failure.group is not None]

@@ -16,12 +16,12 @@ ALL = {"ours", "torchft", "torchft-tuned", "checkpoint", "elastic", "cloud-async
 SMALL = ["--replicas", "2", "--hours", "2", "--mtbf", "20m", "--seeds", "3", "--trials", "1"]
 
 
-def test_the_command_line_costs_no_torch() -> None:
+def test_the_command_does_not_import_torch() -> None:
     code = "import sys, torchft_plus.goodput.command; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=60).returncode == 0
 
 
-def test_table_json_and_plot(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulate_writes_a_table_json_and_a_plot(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "out"
     assert main(["simulate", *SMALL, "--out", str(folder)]) == 0
     printed = capsys.readouterr().out
@@ -79,7 +79,7 @@ def test_options_override_a_preset(capsys: pytest.CaptureFixture[str]) -> None:
         (["--out", __file__], "is not a folder"),
     ],
 )
-def test_mistakes_are_one_sentence_and_exit_2(
+def test_bad_arguments_get_a_one_line_error_and_status_2(
     words: list[str], sentence: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["simulate", *words]) == 2
@@ -87,6 +87,6 @@ def test_mistakes_are_one_sentence_and_exit_2(
     assert sentence in written.err and written.err.count("\n") == 1 and not written.out
 
 
-def test_help_of_the_simulation(capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulate_prints_its_help(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--help"]) == 0
     assert "of the whole cluster" in capsys.readouterr().out

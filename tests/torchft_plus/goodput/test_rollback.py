@@ -34,7 +34,7 @@ def play(policy: str, *failures: tuple[float, int | None], **changes: Any) -> Ac
     return run_policy(policy, replace(PLAIN, **changes), [Failure(*one) for one in failures], UNUSED, 0)
 
 
-def test_elastic_restarts_all_when_a_group_goes_and_again_when_it_comes() -> None:
+def test_elastic_restarts_all_groups_when_one_fails_and_again_when_it_returns() -> None:
     """Back to step 30. Three train from 425 + 50 + 20 until the fourth is there at 525, and four from 595 on."""
     account = play("elastic", (425.0, 2))
     assert (account.steps, account.lost_steps, account.stall_s) == (30 + 3 + 40, 12.5, 2 * 70)
@@ -42,7 +42,7 @@ def test_elastic_restarts_all_when_a_group_goes_and_again_when_it_comes() -> Non
     assert account.seconds_with == (140, 0, 0, 30, 830)
 
 
-def test_elastic_takes_in_a_group_for_nothing_while_all_restart_anyway() -> None:
+def test_elastic_readmits_a_group_at_no_cost_during_a_restart() -> None:
     """Reading takes 80 s, so the restart lasts until 555, and the group is back at 525."""
     account = play("elastic", (425.0, 2), bandwidth_gbps=2.5)
     assert (account.steps, account.stall_s, account.seconds_with[3]) == (30 + 44, 130, 0)
@@ -68,7 +68,7 @@ def test_cloud_async_goes_back_to_the_last_save_that_is_uploaded(
 
 
 def test_cloud_async_does_not_lose_the_save_that_it_has_just_read() -> None:
-    """It goes on from step 32 at 605, and fails two steps later."""
+    """It resumes from step 32 at 605, and fails two steps later."""
     account = play("cloud-async", (425.0, 2), (625.0, 1))
     assert (account.steps, account.lost_steps) == (32 + (1_000 - 625 - 180) // 10, 10.5 + 2)
 
@@ -88,14 +88,14 @@ def test_the_controller_goes_back_to_its_last_snapshot() -> None:
 
 
 @pytest.mark.parametrize("policy", ["elastic", "controller"])
-def test_a_group_that_fails_while_it_is_away_only_comes_later(policy: str) -> None:
+def test_a_second_failure_of_an_absent_group_only_delays_its_return(policy: str) -> None:
     once, twice = play(policy, (425.0, 2)), play(policy, (425.0, 2), (505.0, 2))
     assert (twice.failures, twice.lost_steps, twice.stall_s) == (2, once.lost_steps, once.stall_s)
     assert twice.seconds_with[3] == once.seconds_with[3] + 80
 
 
 @pytest.mark.parametrize("policy", WAYS)
-def test_they_have_no_lighthouse_to_lose(policy: str) -> None:
+def test_rollback_policies_are_unaffected_by_a_lighthouse_failure(policy: str) -> None:
     assert play(policy, (425.0, None)) == play(policy)
 
 

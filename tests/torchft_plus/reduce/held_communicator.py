@@ -1,4 +1,4 @@
-"""A communicator whose operations end when the test says, on another thread."""
+"""A communicator whose operations end when the test releases them, on another thread."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ Backward = Callable[[nn.Module, int, int], None]
 
 
 class Net(nn.Module):
-    """A few layers of uneven size; ``skip`` names layers that a forward leaves out, ``order`` how it goes through."""
+    """A few layers of uneven size. ``skip`` names layers that the forward omits, and ``order`` sets their order."""
 
     def __init__(self) -> None:
         super().__init__()

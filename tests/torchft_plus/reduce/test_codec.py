@@ -53,11 +53,11 @@ def test_special_values_are_exact(name: str) -> None:
     for size in (1, BLOCK, BLOCK + 3):
         assert torch.equal(_there_and_back(one, torch.zeros(size)), torch.zeros(size))
     few = torch.tensor([2.0, -2.0, 0.0])
-    assert torch.equal(_there_and_back(one, few), few)  # the largest of a block, and nothing
+    assert torch.equal(_there_and_back(one, few), few)  # The block's maximum and zero are exact.
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_values_too_small_or_large_for_a_scale_stay_what_they_are(name: str) -> None:
+def test_extremely_small_and_large_values_stay_within_bounds(name: str) -> None:
     one = codec(name)
     tiny = torch.tensor([1e-45, -1e-43, 1e-40, 0.0])
     decoded = _there_and_back(one, tiny)
@@ -68,7 +68,7 @@ def test_values_too_small_or_large_for_a_scale_stay_what_they_are(name: str) -> 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf")])
 @pytest.mark.parametrize("name", NAMES)
-def test_what_is_not_finite_stays_so_and_harms_its_block_alone(name: str, bad: float) -> None:
+def test_a_nonfinite_value_stays_nonfinite_and_affects_only_its_block(name: str, bad: float) -> None:
     values = torch.ones(3 * BLOCK + 5)
     for place in (0, BLOCK + 7, 3 * BLOCK + 4):
         spoiled = values.clone()
@@ -81,7 +81,7 @@ def test_what_is_not_finite_stays_so_and_harms_its_block_alone(name: str, bad: f
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_value_depends_on_its_block_alone_and_repeats_are_equal(name: str) -> None:
+def test_encoding_is_deterministic_and_independent_between_blocks(name: str) -> None:
     one = codec(name)
     values = torch.randn(5 * BLOCK + 9, generator=torch.Generator().manual_seed(3))
     whole = _there_and_back(one, values)
@@ -96,12 +96,12 @@ def test_a_value_depends_on_its_block_alone_and_repeats_are_equal(name: str) -> 
 @pytest.mark.parametrize(
     ("name", "size", "expected"), [("bf16", 7, 14), ("int8", 257, 265), ("fp8", 256, 260)]
 )
-def test_bytes(name: str, size: int, expected: int) -> None:
+def test_payload_bytes_are_as_expected(name: str, size: int, expected: int) -> None:
     assert codec(name).payload_bytes(size) == expected
     assert codec(name).payload_bytes(0) == 0
 
 
-def test_an_unknown_codec_offers_the_nearest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unknown_codec_gets_a_suggestion(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="codec 'int9' is unknown: did you mean 'int8'"):
         codec("int9")
     with pytest.raises(ValueError, match="choose from bf16, int8, fp8"):

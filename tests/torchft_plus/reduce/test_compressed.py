@@ -82,7 +82,7 @@ def test_a_sum_is_identical_on_all_members_bit_for_bit(name: str, size: int) -> 
 
 
 class _Dawdling(Int8Codec):
-    """Takes its time, another on each member."""
+    """A codec with a different delay on each member."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -115,12 +115,12 @@ def _at_other_speeds(rank: Rank) -> str:
 
 
 @pytest.mark.slow
-def test_members_of_other_speeds_keep_the_order() -> None:
+def test_members_of_different_speeds_post_in_the_same_order() -> None:
     assert len(set(run_ranks(_at_other_speeds, 3))) == 1
 
 
 def _trained(rank: Rank, name: str) -> list[str]:
-    """Weights 1, 0.5 and 0; a layer that nobody uses, one that one uses; parameters of two dtypes."""
+    """Use weights 1, 0.5 and 0, one unused layer, one layer used by a single rank, and parameters of two dtypes."""
     communicator = rank.communicator(1)
     weights = [1.0, 0.5, 0.0, 1.0]
     weight, total = weights[rank.rank], sum(weights[: rank.size])
@@ -237,11 +237,11 @@ def _averages_of_a_constant(rank: Rank, name: str, error_feedback: bool) -> floa
         reducer.begin(communicator, 1.0)
         wait_ended(reducer.post(communicator).operations)
         first = reducer._buckets[0].views()[0].clone()
-        if step % 3 == 1:  # again, as after a fault: the very same result
+        if step % 3 == 1:  # A retry, as after a fault, must give the same result.
             reducer.retry()
             wait_ended(reducer.post(communicator).operations)
             assert torch.equal(first, reducer._buckets[0].views()[0])
-        if step % 7 == 6:  # refused: leaves no trace
+        if step % 7 == 6:  # A refused step must leave no residual.
             reducer.discard()
             parameter.grad = constant.clone()
             reducer.begin(communicator, 1.0)
@@ -254,7 +254,7 @@ def _averages_of_a_constant(rank: Rank, name: str, error_feedback: bool) -> floa
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_error_feedback_makes_the_mean_of_a_constant_gradient_right(name: str) -> None:
+def test_error_feedback_reduces_the_mean_error_of_a_constant_gradient(name: str) -> None:
     without = run_ranks(_averages_of_a_constant, 2, name, False)
     fed_back = run_ranks(_averages_of_a_constant, 2, name, True)
     assert without[0] == without[1] and fed_back[0] == fed_back[1]
@@ -288,7 +288,8 @@ def _retry(rank: Rank, stage: str) -> list[str]:
     run(parameters, disturbed, communicator, 3.0)
     run(others, undisturbed, communicator, 3.0)  # both have a residual now
     if rank.rank == 2:
-        if stage == "second":  # does the first stage of the first buckets, and is killed before the second
+        # It runs the first stage of the first buckets, and is killed before the second.
+        if stage == "second":
             real = communicator.all_gather
             communicator.all_gather = lambda *a, **k: (rank.say("killed here"), rank.hear(), real(*a, **k))[2]  # type: ignore[method-assign]
             for parameter, gradient in zip(parameters, gradients, strict=True):
@@ -325,7 +326,7 @@ def _retry(rank: Rank, stage: str) -> list[str]:
 
 
 @pytest.mark.parametrize("stage", ["first", "second"])
-def test_a_death_in_either_stage_costs_nothing(stage: str) -> None:
+def test_a_retry_after_a_death_in_either_stage_gives_the_undisturbed_result(stage: str) -> None:
     with start_ranks(_retry, 3, stage) as ranks:
         assert ranks.message(2) == "killed here"
         assert ranks.message(0) == ranks.message(1) == "posted"
@@ -384,7 +385,7 @@ def test_a_stage_that_cannot_be_computed_breaks_the_communicator() -> None:
     assert reductions[1].error is not None
 
 
-def test_a_gradient_that_is_not_finite_is_seen_and_leaves_no_residual() -> None:
+def test_a_nonfinite_gradient_is_detected_and_leaves_no_residual() -> None:
     communicators = _pair()
     parameters = [nn.Parameter(torch.zeros(600)) for _ in communicators]
     reducers = [
@@ -414,7 +415,7 @@ def test_a_gradient_that_is_not_finite_is_seen_and_leaves_no_residual() -> None:
         communicator.retire()
 
 
-def test_who_has_become_a_copy_drops_what_it_had_not_sent() -> None:
+def test_a_group_that_has_fetched_state_drops_its_residual() -> None:
     communicators = _pair()
     gradient = torch.randn(600, generator=torch.Generator().manual_seed(1))
     results = []
@@ -439,7 +440,7 @@ def test_who_has_become_a_copy_drops_what_it_had_not_sent() -> None:
         communicator.retire()
 
 
-def test_alone_nothing_is_quantised() -> None:
+def test_nothing_is_quantised_with_one_member() -> None:
     communicator = GlooBackend().create(CommunicatorSpec(HashStore(), 0, 1, 1, 1000))
     parameter = nn.Parameter(torch.zeros(5))
     reducer = GradientReducer([("w", parameter)], codec=Int8Codec(), error_feedback=True)

@@ -23,7 +23,7 @@ from torchft_plus.torchft_api.ddp import DistributedDataParallel
 
 
 class PlainManager:
-    """Only keeps what is attached; the test begins and finishes the step itself."""
+    """Only stores what is attached. The test begins and finishes the step itself."""
 
     def __init__(self) -> None:
         self.reductions: list[Reduction] = []
@@ -127,7 +127,7 @@ def _against_torch(rank: Rank, buffers: str) -> tuple[list[float], list[float]]:
     return losses[0], losses[1]
 
 
-def test_trains_as_torch_s_wrapper_does() -> None:
+def test_training_matches_torchs_wrapper() -> None:
     for ours, theirs in run_ranks(_against_torch, 2, "local"):
         assert ours == pytest.approx(theirs, rel=1e-4)
 
@@ -154,7 +154,7 @@ def _no_sync_around_torch(rank: Rank) -> list[list[float]]:
 
 
 @pytest.mark.slow
-def test_no_sync_reaches_torch_s_wrapper_inside() -> None:
+def test_no_sync_reaches_a_nested_torch_wrapper() -> None:
     assert run_ranks(_no_sync_around_torch, 2) == [[[0.0, 1.5]] * 2, [[1.0, 1.5]] * 2]
 
 
@@ -173,7 +173,7 @@ def _wrapped(**changes: Any) -> tuple[DistributedDataParallel, HeldCommunicator]
     return model, communicator
 
 
-def test_everything_is_posted_when_backward_ends_and_the_rest_of_the_step_needs_nothing_of_it() -> None:
+def test_everything_is_posted_when_backward_ends() -> None:
     model, communicator = _wrapped()
     for _ in range(2):
         communicator.forget()
@@ -207,7 +207,7 @@ def test_accumulation_without_no_sync_is_posted_again_once_and_then_learned() ->
         communicator.end()
 
 
-def test_state_dict_keys_are_those_of_torch_s_wrapper_and_both_kinds_can_be_loaded() -> None:
+def test_state_dict_keys_match_torchs_wrapper_and_both_forms_load() -> None:
     model, _ = _wrapped()
     assert list(model.state_dict()) == [
         "module.0.weight",
@@ -221,7 +221,7 @@ def test_state_dict_keys_are_those_of_torch_s_wrapper_and_both_kinds_can_be_load
     assert float(model.module.state_dict()["0.bias"].sum()) == 4
 
 
-def test_only_persistent_buffers_travel() -> None:
+def test_only_persistent_buffers_are_reduced() -> None:
     manager = PlainManager()
     model = DistributedDataParallel(manager, Block())
     gradients = sum(p.numel() * 4 for p in model.parameters()) + 4 * len(list(model.parameters()))

@@ -74,7 +74,7 @@ def test_a_value_that_is_not_finite_spoils_its_block_and_no_other(bad):
     assert found[~found.isnan()].unique().tolist() == [2.0**90]
 
 
-def test_the_most_addends_of_the_largest_digits_are_exact():
+def test_the_maximum_number_of_largest_addends_is_summed_exactly():
     rows = fixed_point.empty_rows(1, torch.float64, CPU)
     fixed_point.add(rows, torch.tensor([2.0**36 - 1], dtype=torch.float64))
     for _ in range(17):
@@ -95,6 +95,6 @@ def test_numbers_are_summed_exactly_and_rounded_once(members, divisor):
     assert joined(members, divisor) == float(Fraction(total, divisor))
 
 
-def test_numbers_that_are_not_finite_stay_so():
+def test_nonfinite_numbers_stay_nonfinite():
     assert joined([[1.0], [-math.inf, 2.0]]) == -math.inf and joined([[1e308], [1e308]]) == math.inf
     assert math.isnan(joined([[math.inf], [-math.inf]])) and math.isnan(joined([[math.nan, 1.0]]))

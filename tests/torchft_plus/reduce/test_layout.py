@@ -57,7 +57,7 @@ def test_buckets_follow_reversed_registration_and_are_closed_when_full(
 
 
 @given(_entries, st.integers(1, 4000))
-def test_the_digest_tells_layouts_apart(entries: list[TensorSpec], cap: int) -> None:
+def test_the_digest_distinguishes_layouts(entries: list[TensorSpec], cap: int) -> None:
     layout = plan(entries, cap)
     assert plan(list(entries), cap).digest == layout.digest
     more = [*entries, TensorSpec("more", (2,), torch.float32, "cpu")]

@@ -74,5 +74,5 @@ def test_a_tensor_of_the_graph_is_found_once(pack: Any) -> None:
         lambda t: nested(t, MAX_DEPTH),
     ],
 )
-def test_the_rest_is_left_alone(pack: Any) -> None:
+def test_other_outputs_yield_no_tensors(pack: Any) -> None:
     assert list(graph_tensors(pack(torch.ones(2, requires_grad=True) * 2))) == []

@@ -76,12 +76,12 @@ def _table(rank: Rank, joiner: int | None) -> list[str]:
 
 
 @pytest.mark.parametrize(("size", "joiner"), [(1, None), (2, None), (2, 1), (3, None), (3, 0)])
-def test_what_was_asked_is_what_is_reduced_over_the_contributors(size: int, joiner: int | None) -> None:
+def test_each_requested_reduction_is_computed_over_the_contributors(size: int, joiner: int | None) -> None:
     assert run_ranks(_table, size, joiner) == [[]] * size
 
 
 def _plus(amount: float) -> Any:
-    """The other one of two members: adds ``amount``, halved before the sum, and, in an average, itself."""
+    """Simulate the second of two members. It adds ``amount``, halved before the sum, and counts itself in an average."""
 
     def add(tensor: torch.Tensor, op: Any) -> None:
         tensor[:-1].add_(amount / 2)
@@ -99,7 +99,7 @@ def _started(
     return recorded, tensors, [recorded.start(tensor, AVG) for tensor in tensors]
 
 
-def test_wait_blocks_until_the_result_is_there() -> None:
+def test_wait_blocks_until_the_result_is_ready() -> None:
     communicator = HeldCommunicator(others=_plus(5.0))
     _, (tensor,), (work,) = _started(communicator, 1.0)
     assert not work.wait(timedelta(milliseconds=10))
@@ -180,7 +180,7 @@ def test_views_of_one_tensor_are_replaced_together() -> None:
     assert whole.tolist() == [4.0] * 6
 
 
-def test_started_before_there_is_a_communicator_it_is_posted_at_the_end() -> None:
+def test_an_operation_started_without_a_communicator_is_posted_at_the_end() -> None:
     recorded, (tensor,), (work,) = _started(None, 1.0)
     assert work.wait() is False
     communicator = HeldCommunicator(others=_plus(5.0))
@@ -194,7 +194,7 @@ def test_started_before_there_is_a_communicator_it_is_posted_at_the_end() -> Non
     assert tensor.tolist() == [3.0] * 3
 
 
-def test_a_contribution_can_be_taken_back_within_the_step() -> None:
+def test_a_contribution_can_be_withdrawn_within_the_step() -> None:
     communicator = HeldCommunicator(others=_plus(5.0))
     recorded, (tensor,), _ = _started(communicator, 1.0)
     recorded.begin(None, 0.0)
@@ -240,13 +240,15 @@ def test_contributors_are_counted_exactly_in_every_dtype(world_size: int, dtype:
         (torch.ones(2, 2).to_sparse(), SUM, "only dense tensors"),
     ],
 )
-def test_what_cannot_be_done_is_refused_with_the_mend(tensor: torch.Tensor, op: Any, sentence: str) -> None:
+def test_unsupported_reductions_are_refused_and_the_error_names_the_fix(
+    tensor: torch.Tensor, op: Any, sentence: str
+) -> None:
     with pytest.raises(ValueError, match=sentence):
         RecordedOperations().start(tensor, op)
 
 
 def _mixed_with_gradients(rank: Rank) -> list[list[float]]:
-    """Rank 1 has restarted in step 2: its hooks have learned nothing, it posts gradients late."""
+    """Rank 1 restarts in step 2. Its hooks have not learned the order yet, so it posts gradients late."""
     communicator = rank.communicator()
     results: list[list[float]] = []
     torch.manual_seed(0)

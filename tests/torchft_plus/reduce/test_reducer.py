@@ -98,11 +98,11 @@ def test_every_gradient_equals_plain_autograd_and_one_allreduce_each(name: str) 
         if CASES[name].repeats >= 0:
             assert repeats == CASES[name].repeats
         if CASES[name].overlaps:
-            assert left[0] > 0  # the first step teaches
+            assert left[0] > 0  # The first step learns the order of the hooks.
             assert left[1:] == [0, 0, 0]
 
 
-def test_four_replicas() -> None:
+def test_gradients_are_averaged_over_four_replicas() -> None:
     run_ranks(_case, 4, "mixture")
 
 
@@ -142,7 +142,7 @@ def _weighted(rank: Rank) -> None:
             elif either is model:
                 reducer.begin(communicator, weight)
             if weight > 0 and either is model:
-                reducer.begin(communicator, weight)  # late: gradients are there already
+                reducer.begin(communicator, weight)  # Begin late, when the gradients already exist.
         _finish(reducer, communicator, votes, total)
         _assert_equal(model, _expected(reference, votes, weight, total), exact=False)
         assert model.layers[3].weight.grad is None
@@ -150,7 +150,7 @@ def _weighted(rank: Rank) -> None:
         assert torch.equal(_sum(votes, joined), 3 * joined) or torch.allclose(_sum(votes, joined), 3 * joined)
 
 
-def test_weights_and_a_joiner_who_is_not_counted() -> None:
+def test_weights_are_applied_and_a_joiner_is_not_counted() -> None:
     run_ranks(_weighted, 3)
 
 
@@ -267,7 +267,7 @@ def _retry(rank: Rank) -> tuple[float, list[float]]:
     reducer.write_back(3.0)
     reducer.begin(communicator, 1.0)
     if rank.rank == 2:
-        # posts a part of it, and is then killed
+        # The victim posts part of the reduction, and is then killed.
         wait_ended([communicator.allreduce(torch.ones(reducer._buckets[0].bucket.elements))])
         rank.say("in the middle")
         rank.hear()
@@ -332,7 +332,7 @@ def test_staging_is_never_reused_while_an_operation_may_write_into_it() -> None:
     reducer.retry()
     reducer.post(good)
     used = [id(tensor) for tensor, _ in good.started]
-    assert used[:4] == used[4:]  # ended well: the same memory
+    assert used[:4] == used[4:]  # Operations that succeeded reuse the same memory.
 
 
 def test_nothing_is_launched_after_the_communicator_broke_or_without_one() -> None:
@@ -340,7 +340,7 @@ def test_nothing_is_launched_after_the_communicator_broke_or_without_one() -> No
     communicator = HeldCommunicator()
     reducer.begin(communicator, 1.0)
     _backward(model)
-    reducer.post(communicator)  # learn
+    reducer.post(communicator)  # This step learns the order of the hooks.
     communicator.end()
     communicator.forget()
     reducer.begin(communicator, 1.0)
@@ -372,7 +372,7 @@ def test_hooks_do_nothing_while_a_stream_is_captured(monkeypatch: pytest.MonkeyP
     assert len(communicator.started) == 4
 
 
-def test_alone_the_gradient_is_left_bit_for_bit() -> None:
+def test_with_one_member_the_gradient_is_unchanged_bit_for_bit() -> None:
     model, reducer = _small()
     communicator = GlooBackend().create(CommunicatorSpec(HashStore(), 0, 1, 1, 1000))
     reducer.begin(communicator, 3.0)
@@ -444,7 +444,7 @@ def test_a_non_finite_gradient_is_noticed_only_on_request() -> None:
                 communicator.end()
 
 
-def test_what_cannot_be_reduced_is_said_on_the_training_thread() -> None:
+def test_unreducible_tensors_raise_on_the_training_thread() -> None:
     embedding = nn.Embedding(5, 3, sparse=True)
     reducer = GradientReducer(list(embedding.named_parameters()))
     for _ in range(2):
@@ -497,7 +497,9 @@ def test_hooks_post_only_if_overlap_is_safe_or_forced(mode: str, shares_queues: 
     assert bool(by_hooks) == overlaps
 
 
-def test_the_digest_names_the_layout_and_the_memory_is_said(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_digest_identifies_the_layout_and_the_staging_size_is_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with caplog.at_level(logging.INFO):
         _, reducer = _small()
     assert f"staging buffers take {reducer.staging_bytes} bytes" in caplog.text

@@ -1,4 +1,7 @@
-"""An average that fits does not overflow on the way: any dtype, weights and number of groups, and the same bits on all."""
+"""An average that fits its dtype never overflows in between, and is bit-identical on all members.
+
+This holds for any dtype, weights and number of groups.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def _values(dtype: torch.dtype, shares: list[float]) -> torch.Tensor:
 
 
 def _check(got: torch.Tensor, inputs: list[torch.Tensor], weights: list[float], exponent: int) -> None:
-    """Within what N additions in this dtype lose, and not infinite where that cannot reach the largest number."""
+    """Check that the error is within the rounding of N additions in this dtype, and that no avoidable overflow occurred."""
     finfo, members = torch.finfo(got.dtype), len(inputs)
     eps, total = Fraction(finfo.eps), sum(map(Fraction, weights))
     least = Fraction(finfo.smallest_normal) * eps
@@ -100,7 +103,9 @@ def _holder(value: torch.Tensor) -> Module:
         max_size=8,
     ).filter(lambda members: any(weight > 0 for weight, _ in members)),
 )
-def test_gradients_and_buffers(dtype: torch.dtype, members: list[tuple[float, list[float]]]) -> None:
+def test_gradient_and_buffer_averages_do_not_overflow(
+    dtype: torch.dtype, members: list[tuple[float, list[float]]]
+) -> None:
     weights = [weight for weight, _ in members]
     ring, inputs = Ring(len(members)), [_values(dtype, shares) for _, shares in members]
     parameters = [Parameter(torch.zeros(4, dtype=dtype)) for _ in members]
@@ -138,7 +143,9 @@ def test_gradients_and_buffers(dtype: torch.dtype, members: list[tuple[float, li
         max_size=8,
     ),
 )
-def test_recorded_averages(dtype: torch.dtype, members: list[tuple[bool, list[float]]]) -> None:
+def test_recorded_averages_do_not_overflow(
+    dtype: torch.dtype, members: list[tuple[bool, list[float]]]
+) -> None:
     ring, inputs = Ring(len(members)), [_values(dtype, shares) for _, shares in members]
     tensors = [value.clone() for value in inputs]
     recorded = [RecordedOperations() for _ in members]
@@ -158,7 +165,7 @@ def test_recorded_averages(dtype: torch.dtype, members: list[tuple[bool, list[fl
         assert not tensors[0].any()
 
 
-def test_the_sums_of_the_reported_case_fit() -> None:
+def test_a_float16_average_of_40000_does_not_overflow() -> None:
     """40,000 on each of two groups in float16, plain and with a weight of 4096: the average is 40,000."""
     for weight in (1.0, 4096.0):
         ring = Ring(2)
@@ -176,7 +183,7 @@ def test_the_sums_of_the_reported_case_fit() -> None:
             assert parameter.grad is not None and parameter.grad.tolist() == [40_000.0] * 2
 
 
-def test_a_sum_stays_what_was_asked() -> None:
+def test_a_requested_sum_is_not_rescaled_and_may_overflow() -> None:
     ring = Ring(2)
     recorded = [RecordedOperations() for _ in range(2)]
     tensors = [torch.full((2,), 40_000.0, dtype=torch.float16) for _ in range(2)]
@@ -225,7 +232,7 @@ def _near_the_largest(rank: Rank, error_feedback: bool) -> list[list[float]]:
 
 
 @pytest.mark.parametrize("error_feedback", [False, True])
-def test_compressed_averages(error_feedback: bool) -> None:
+def test_compressed_averages_do_not_overflow(error_feedback: bool) -> None:
     results = run_ranks(_near_the_largest, 3, error_feedback)
     assert results[0] == results[1] == results[2]
     exact = torch.linspace(-3e38, 3e38, 64, dtype=torch.float64)
@@ -241,14 +248,16 @@ def test_an_exponent_is_the_least_power_that_holds_the_weight(weight: float) -> 
 
 
 @given(st.integers(1, 300), st.integers(-40, 40), st.floats(1e-6, 1e9))
-def test_what_is_divided_before_is_multiplied_after(world_size: int, exponent: int, weight: float) -> None:
+def test_the_contribution_factor_and_the_average_factor_cancel(
+    world_size: int, exponent: int, weight: float
+) -> None:
     assert 2 ** (divisor_exponent(world_size, 0)) >= world_size > 2 ** (divisor_exponent(world_size, 0) - 1)
     there = contribution_factor(weight, world_size, exponent)
     assert there * average_factor(weight, world_size, exponent) == pytest.approx(1)
 
 
 @given(st.integers(-30, 30), st.lists(WEIGHTS, min_size=1, max_size=8))
-def test_an_exponent_settles_at_once_and_fits(current: int, weights: list[float]) -> None:
+def test_an_exponent_settles_in_one_round_and_fits_the_weights(current: int, weights: list[float]) -> None:
     exponent = next_exponent(current, weights)
     assert next_exponent(exponent, weights) == exponent, "one more round is enough"
     if any(weights):
@@ -256,6 +265,6 @@ def test_an_exponent_settles_at_once_and_fits(current: int, weights: list[float]
         assert highest <= exponent <= highest + max(SLACK_BITS, HEADROOM_BITS)
 
 
-def test_weights_that_stay_or_fall_a_little_repeat_nothing() -> None:
+def test_constant_or_slightly_smaller_weights_keep_the_exponent() -> None:
     assert next_exponent(0, [1.0, 1.0]) == next_exponent(0, [0.1, 0.0]) == next_exponent(0, [0.0]) == 0
     assert next_exponent(next_exponent(0, [1.5]), [2.9]) == 2, "a weight that fluctuates has outgrown it once"

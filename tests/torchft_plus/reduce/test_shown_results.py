@@ -30,7 +30,7 @@ def plus(amount: float) -> Callable[[torch.Tensor, Any], None]:
 
 
 class Helper:
-    """Posts again on the next communicator, on a thread of its own, when it is told that operations failed."""
+    """Reposts on the next communicator, from its own thread, when it is notified that operations failed."""
 
     def __init__(self, recorded: RecordedOperations) -> None:
         self.recorded = recorded
@@ -72,7 +72,7 @@ def in_background(call: Callable[[], Any]) -> tuple[threading.Thread, list[Any]]
     return thread, results
 
 
-def test_a_failure_is_repeated_before_wait_returns() -> None:
+def test_a_failed_operation_is_retried_before_wait_returns() -> None:
     broken, fresh = HeldCommunicator(others=plus(5)), HeldCommunicator(others=plus(7))
     recorded, helper = begun(broken)
     first, second = torch.ones(3), torch.full((3,), 2.0)
@@ -97,7 +97,7 @@ def test_a_failure_is_repeated_before_wait_returns() -> None:
     assert later.tolist() == [11.0] * 3
 
 
-def test_all_is_posted_again_from_the_first_and_who_had_looked_says_so() -> None:
+def test_a_retry_reposts_all_operations_and_reports_results_already_read() -> None:
     """One member has the first result and another has not: on the next communicator both post both, in one order."""
     broken, fresh = HeldCommunicator(others=plus(5)), HeldCommunicator(others=plus(7))
     recorded, helper = begun(broken)
@@ -117,7 +117,7 @@ def test_all_is_posted_again_from_the_first_and_who_had_looked_says_so() -> None
 
 
 @pytest.mark.parametrize("waited_again", [False, True])
-def test_a_wait_that_ends_too_early_was_shown_the_input(waited_again: bool) -> None:
+def test_a_wait_that_times_out_counts_as_having_read_the_input(waited_again: bool) -> None:
     communicator = HeldCommunicator(others=plus(5))
     recorded, _ = begun(communicator)
     tensor = torch.ones(3)
@@ -130,7 +130,7 @@ def test_a_wait_that_ends_too_early_was_shown_the_input(waited_again: bool) -> N
     assert recorded.replaces_shown() is not waited_again
 
 
-def test_what_nobody_looked_at_may_be_replaced() -> None:
+def test_an_unread_result_may_be_replaced() -> None:
     broken, fresh = HeldCommunicator(others=plus(5)), HeldCommunicator(others=plus(7))
     recorded, _ = begun(broken)
     tensor = torch.ones(3)
@@ -145,7 +145,7 @@ def test_what_nobody_looked_at_may_be_replaced() -> None:
 
 
 @pytest.mark.parametrize("look", ["is_done", "is_completed", "is_success", "wait", "future"])
-def test_every_way_to_look_shows(look: str) -> None:
+def test_every_way_to_read_a_result_marks_it_as_shown(look: str) -> None:
     communicator, fresh = HeldCommunicator(others=plus(5)), HeldCommunicator(others=plus(7))
     recorded, _ = begun(communicator)
     tensor = torch.ones(3)
@@ -159,7 +159,7 @@ def test_every_way_to_look_shows(look: str) -> None:
     assert recorded.replaces_shown()
 
 
-def test_a_future_stays_open_over_a_failure_and_hears_nothing_of_the_old_operation() -> None:
+def test_a_future_stays_pending_across_a_failure_and_ignores_the_old_operation() -> None:
     broken, fresh = HeldCommunicator(others=plus(5)), HeldCommunicator(others=plus(7))
     recorded, helper = begun(broken)
     tensor = torch.ones(3)
@@ -177,7 +177,7 @@ def test_a_future_stays_open_over_a_failure_and_hears_nothing_of_the_old_operati
     assert not recorded.replaces_shown()
 
 
-def test_callers_code_at_a_future_may_start_more() -> None:
+def test_a_futures_callback_may_start_more_operations() -> None:
     communicator = HeldCommunicator(others=plus(5))
     recorded, _ = begun(communicator)
     more: list[Any] = []
@@ -189,7 +189,7 @@ def test_callers_code_at_a_future_may_start_more() -> None:
 
 
 @pytest.mark.parametrize("committed", [True, False])
-def test_without_a_result_in_this_step_everybody_goes_on_with_the_input(committed: bool) -> None:
+def test_without_a_result_in_this_step_all_waiters_continue_with_the_input(committed: bool) -> None:
     broken, fresh = HeldCommunicator(), HeldCommunicator(others=plus(7))
     recorded, _ = begun(broken)
     tensors = [torch.ones(3), torch.full((3,), 2.0)]
@@ -217,7 +217,7 @@ def test_without_a_result_in_this_step_everybody_goes_on_with_the_input(committe
     assert not recorded.replaces_shown(), "the next step begins anew"
 
 
-def test_before_there_is_a_communicator_wait_waits_for_it() -> None:
+def test_wait_blocks_until_a_communicator_exists() -> None:
     recorded, helper = begun(None)
     tensor = torch.ones(3)
     work = recorded.start(tensor)
@@ -239,16 +239,16 @@ def test_a_round_that_is_repeated_without_an_abstention_keeps_what_was_shown() -
     communicator.end()
     assert work.wait(SECOND)
     recorded.post(communicator)
-    posted = recorded.post(communicator)  # the next round: the step loop has not called again()
+    posted = recorded.post(communicator)  # The next round, in which the step loop has not called retry().
     assert len(communicator.started) == 1 and posted.operations[0].poll()
     assert not recorded.replaces_shown()
-    recorded.retry()  # with an abstention it has
+    recorded.retry()  # After an abstention the step loop does call it.
     recorded.post(communicator)
     assert len(communicator.started) == 2 and recorded.replaces_shown()
 
 
 @pytest.mark.parametrize("way", ["wait", "future", "poll"])
-def test_whoever_waits_is_seen_with_what_has_ended(way: str) -> None:
+def test_a_blocked_wait_is_reported_with_the_operations_that_have_ended(way: str) -> None:
     communicator = HeldCommunicator(others=plus(5))
     recorded, helper = begun(communicator)
     works = [recorded.start(torch.ones(1)) for _ in range(3)]
@@ -288,7 +288,7 @@ class Gradients:
         self.communicator = communicator
 
 
-def test_what_travels_after_the_gradients_is_not_asked_for_before_them() -> None:
+def test_waiting_before_backward_for_an_operation_queued_behind_the_gradients_is_refused() -> None:
     recorded, _ = begun(HeldCommunicator())
     recorded.follow(Gradients())  # type: ignore[arg-type]
     work = recorded.start(torch.ones(1))
@@ -298,7 +298,7 @@ def test_what_travels_after_the_gradients_is_not_asked_for_before_them() -> None
     assert not work.get_future().done(), "a future may come later"
 
 
-def test_gradients_are_posted_again_early_only_while_somebody_waits() -> None:
+def test_gradients_are_reposted_early_only_while_the_script_waits() -> None:
     broken, fresh = HeldCommunicator(), HeldCommunicator(others=plus(7))
     recorded, helper = begun(broken)
     gradients = Gradients()
@@ -319,7 +319,7 @@ def test_gradients_are_posted_again_early_only_while_somebody_waits() -> None:
 
 
 class Streams:
-    """Notes in which order the device is asked for what."""
+    """Records the order of the calls to the device."""
 
     def __init__(self) -> None:
         self.log: list[str] = []

@@ -21,7 +21,7 @@ def entries(*sizes: int, name: str = "p") -> list[TensorSpec]:
     return [TensorSpec(f"{name}{n}", (size,), torch.float32, "cpu") for n, size in enumerate(sizes)]
 
 
-def test_a_layout_without_frozen_parameters_is_as_before() -> None:
+def test_a_layout_without_frozen_parameters_has_no_sleeping_buckets() -> None:
     layout = plan(entries(4, 4))
     assert with_sleeping(layout, plan([])) is layout
     assert (layout.sleeping, layout.always) == (0, 1)
@@ -40,7 +40,7 @@ def test_the_last_bucket_asks_for_each_sleeping_one() -> None:
     assert layout.size_bytes == sum(bucket.size_bytes for bucket in layout.buckets[:3])
 
 
-def test_digests_tell_what_is_frozen() -> None:
+def test_the_digest_depends_on_the_frozen_parameters() -> None:
     own = plan(entries(4, 4))
     digests = {
         own.digest,
@@ -92,7 +92,7 @@ def test_a_frozen_base_costs_neither_traffic_nor_memory() -> None:
 
 
 def finish(reducer: GradientReducer, communicator: Communicator, votes: Communicator, total: float) -> int:
-    """Post until nobody says stale; how often it had to be repeated."""
+    """Post until no member reports a stale round, and return the number of repeats."""
     repeats = 0
     while True:
         posted = reducer.post(communicator)
@@ -107,7 +107,7 @@ def finish(reducer: GradientReducer, communicator: Communicator, votes: Communic
 
 
 def _join(rank: Rank, compressed: bool) -> list[Any]:
-    """Unfrozen at step 2, on rank 0 alone until step 4; rank 1 comes anew at step 5, on a new communicator, as a joiner."""
+    """Rank 0 unfreezes at step 2 and rank 1 at step 4. At step 5, rank 1 restarts as a joiner on a new communicator."""
     votes = rank.communicator(100)
     communicator = rank.communicator(1)
     model = Adapted()
@@ -133,7 +133,7 @@ def _join(rank: Rank, compressed: bool) -> list[Any]:
 
 
 @pytest.mark.parametrize("compressed", [False, True])
-def test_whoever_unfreezes_first_wakes_the_bucket_everywhere_and_who_comes_later_agrees(
+def test_the_first_member_to_unfreeze_wakes_the_bucket_on_all_members_including_later_joiners(
     compressed: bool,
 ) -> None:
     first, second = run_ranks(_join, 2, compressed)
@@ -144,7 +144,7 @@ def test_whoever_unfreezes_first_wakes_the_bucket_everywhere_and_who_comes_later
     assert all(row[2] is None and row[3] is not None for row in first), "what stays frozen gets no gradient"
 
 
-def test_a_gradient_that_comes_after_the_request_was_sent_is_asked_for_again() -> None:
+def test_a_gradient_that_arrives_after_the_request_was_sent_is_requested_again() -> None:
     model = Adapted()
     reducer = reducer_of(model)
     communicator = HeldCommunicator()
@@ -164,7 +164,7 @@ def test_a_gradient_that_comes_after_the_request_was_sent_is_asked_for_again() -
     assert model.base[0].weight.grad is not None
 
 
-def test_alone_nothing_is_asked_for() -> None:
+def test_no_bucket_is_requested_with_one_member() -> None:
     model = Adapted()
     reducer = reducer_of(model)
     communicator = HeldCommunicator(world_size=1)
@@ -176,7 +176,7 @@ def test_alone_nothing_is_asked_for() -> None:
     assert not reducer.post(communicator).stale and not communicator.started
 
 
-def test_what_was_posted_before_the_script_dropped_its_gradients_is_posted_again() -> None:
+def test_gradients_posted_before_the_script_dropped_them_are_posted_again() -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     reducer = GradientReducer(list(model.named_parameters()), bucket_bytes=1, first_bucket_bytes=1)
     communicator = HeldCommunicator()

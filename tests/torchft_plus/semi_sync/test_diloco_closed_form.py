@@ -57,7 +57,7 @@ def sgd(module: nn.Module, lr: float, **more: float | bool) -> torch.optim.SGD:
     return torch.optim.SGD(module.parameters(), lr=lr, **more)
 
 
-def test_one_parameter_by_hand(make_manager: MakeManager) -> None:
+def test_one_parameter_follows_the_closed_form(make_manager: MakeManager) -> None:
     """10 falls by 1 in each of 2 inner steps; the outer step takes half of that difference from the global copy."""
     model = Scalar(10.0)
     manager, inner = make_manager(), sgd(model, 1.0)
@@ -76,7 +76,9 @@ def test_one_parameter_by_hand(make_manager: MakeManager) -> None:
     # v1 = d, v2 = 0.5 d + d; plain: w -= v; nesterov: w -= d + 0.5 v. With d = 2 and learning rate 1.
     [(False, [8.0, 5.0]), (True, [7.0, 3.5])],
 )
-def test_outer_momentum(make_manager: MakeManager, nesterov: bool, expected: list[float]) -> None:
+def test_outer_momentum_follows_the_closed_form(
+    make_manager: MakeManager, nesterov: bool, expected: list[float]
+) -> None:
     model = Scalar(10.0)
     inner = sgd(model, 1.0)
     outer = sgd(model, 1.0, momentum=0.5, nesterov=nesterov)
@@ -102,7 +104,7 @@ def test_alpha_is_the_share_of_the_local_parameters(
 
 
 @pytest.mark.parametrize(("alpha", "expected"), [(0.0, 9.0), (0.5, 8.0), (1.0, 7.0)])
-def test_a_delayed_sync_uses_the_pseudo_gradient_of_when_it_was_sent(
+def test_a_delayed_sync_uses_the_pseudo_gradient_from_its_launch(
     make_manager: MakeManager, alpha: float, expected: float
 ) -> None:
     """Sent after 2 of 3 steps: the difference is 2, whatever the third step does."""
@@ -165,7 +167,7 @@ def test_one_replica_with_outer_learning_rate_1_is_plain_training(make_manager: 
         torch.testing.assert_close(ours, theirs, rtol=1e-5, atol=1e-6)
 
 
-def test_local_sgd_alone_is_plain_training(make_manager: MakeManager) -> None:
+def test_local_sgd_with_one_replica_is_plain_training(make_manager: MakeManager) -> None:
     plain = network()
     expected = train(plain, torch.optim.SGD(plain.parameters(), 0.1), 6)
     model = network()
@@ -176,8 +178,8 @@ def test_local_sgd_alone_is_plain_training(make_manager: MakeManager) -> None:
         torch.testing.assert_close(ours, theirs, rtol=1e-5, atol=1e-6)
 
 
-def test_parameters_that_are_not_finite_leave_no_trace(make_manager: MakeManager) -> None:
-    """Nobody is there to contribute, so the sync is skipped, and the model goes on from the global copy."""
+def test_nonfinite_parameters_are_reset_to_the_global_copy(make_manager: MakeManager) -> None:
+    """No group can contribute, so the sync is skipped and the model continues from the global copy."""
     model = Scalar(10.0)
     inner = sgd(model, 1.0)
     manager = make_manager()
@@ -191,8 +193,8 @@ def test_parameters_that_are_not_finite_leave_no_trace(make_manager: MakeManager
         assert model.weight.item() == 9.0
 
 
-def test_what_is_not_finite_in_one_fragment_does_not_come_back_by_another(make_manager: MakeManager) -> None:
-    """A forward reads all fragments, and moments of the inner optimizer remember: all of them start afresh."""
+def test_nonfinite_values_in_one_fragment_do_not_return_through_another(make_manager: MakeManager) -> None:
+    """A forward reads all fragments, and the inner optimizer's moments keep the NaN, so all of them are reset."""
     model = nn.ModuleList([Scalar(10.0), Scalar(20.0)])
     one, two = model[0], model[1]
     assert isinstance(one, Scalar) and isinstance(two, Scalar)
@@ -209,7 +211,7 @@ def test_what_is_not_finite_in_one_fragment_does_not_come_back_by_another(make_m
         assert one.weight.item() < 10.0, "it trains on"
 
 
-def test_a_checkpoint_brings_back_global_copy_and_momentum(make_manager: MakeManager) -> None:
+def test_a_checkpoint_restores_the_global_copy_and_the_momentum(make_manager: MakeManager) -> None:
     def run(model: Scalar, syncs: int, saved: dict[str, object] | None) -> dict[str, object]:
         inner, outer = sgd(model, 1.0), sgd(model, 0.5, momentum=0.9, nesterov=True)
         diloco = DiLoCo(make_manager(), [model], inner, outer, sync_every=2)
@@ -228,10 +230,10 @@ def test_a_checkpoint_brings_back_global_copy_and_momentum(make_manager: MakeMan
     assert resumed.weight.item() == straight.weight.item()
 
 
-def test_a_run_that_goes_on_from_a_checkpoint_loses_no_window_of_any_fragment(
+def test_a_run_resumed_from_a_checkpoint_loses_no_window_of_any_fragment(
     make_manager: MakeManager,
 ) -> None:
-    """All groups begin anew there, so the first turn of a fragment comes early, as at step 0: it counts all the same."""
+    """All groups restart there, so a fragment's first turn comes early, as at step 0. It still counts."""
     manager = make_manager()
     manager.load_state_dict({"step": 2, "batches_committed": 4})
     model = nn.ModuleList([Scalar(10.0), Scalar(20.0)])
@@ -245,7 +247,9 @@ def test_a_run_that_goes_on_from_a_checkpoint_loses_no_window_of_any_fragment(
     assert manager.current_step() == 4
 
 
-def test_tied_and_frozen_parameters(make_manager: MakeManager) -> None:
+def test_tied_parameters_are_synchronised_once_and_frozen_ones_are_registered(
+    make_manager: MakeManager,
+) -> None:
     first, second = Scalar(1.0), Scalar(2.0)
     second.tied = first.weight
     second.frozen = nn.Parameter(torch.ones(3), requires_grad=False)
@@ -254,7 +258,8 @@ def test_tied_and_frozen_parameters(make_manager: MakeManager) -> None:
     with DiLoCo(manager, [first, second], inner, [sgd(first, 0.5), sgd(second, 0.5)], sync_every=2):
         for _ in range(2):
             descend(inner, first.weight, second.weight)
-    assert first.weight.item() == -0.5  # 1 falls to 0 and is taken to 0.5; then comes the other's turn
+    # 1 falls to 0 and is moved to 0.5. Then it is the other fragment's turn.
+    assert first.weight.item() == -0.5
     assert second.weight.item() == 1.0
     assert "frozen_parameters/1.frozen" in dict(manager.state.snapshot().entries)
 
@@ -280,7 +285,7 @@ def test_tied_and_frozen_parameters(make_manager: MakeManager) -> None:
         ({"error_feedback": True}, "without a codec"),
     ],
 )
-def test_what_does_not_fit_is_refused(
+def test_invalid_arguments_are_refused(
     make_manager: MakeManager, change: dict[str, object], sentence: str
 ) -> None:
     model = network()

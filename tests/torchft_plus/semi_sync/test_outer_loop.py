@@ -1,4 +1,4 @@
-"""What the outer loop does around the syncs of others, with a Manager that is scripted."""
+"""What the outer loop does around other groups' syncs, with a scripted Manager."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from torchft_plus.state.model.registry import StateRegistry
 
 
 class Scripted:
-    """Is behind for ever; the others commit one sync after the other."""
+    """A Manager that never catches up, while the other groups commit one sync after another."""
 
     def __init__(self) -> None:
         self.state = StateRegistry()
@@ -45,7 +45,7 @@ class Scripted:
         self, scalars: Mapping[str, float] | None = None, positions: Mapping[str, int] | None = None
     ) -> StepOutcome:
         self.step += 1
-        if self.step == 2:  # a quorum was given up meanwhile
+        if self.step == 2:  # A quorum ended meanwhile.
             self.step -= 1
             self.finish_step = self._commit
             return StepOutcome(Head(self.step, 1), refused=True, catching_up=True)
@@ -78,7 +78,7 @@ def test_a_group_that_is_behind_when_the_run_ends_does_not_wait_for_its_state() 
 
 
 class InSync(Scripted):
-    """Is in sync, and lets each window end when the loop itself wants it."""
+    """A Manager that is in sync, and lets each window end when the loop requests it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -175,7 +175,7 @@ def test_a_slow_group_fits_its_inner_steps_into_the_others_window(step_s: float)
         assert (2 * window + steps) / (3 * seconds) >= 0.72
 
 
-def test_a_grace_time_is_still_given_and_an_equal_group_takes_all_steps() -> None:
+def test_the_grace_time_is_still_granted_and_an_equally_fast_group_takes_all_steps() -> None:
     assert second_window(6, 3.0, grace_seconds=4) == (12, 4)
     assert second_window(6, 3.0, least_groups=2) == (6, 2)
     assert second_window(6, 1.125) == (6.75, 6)

@@ -122,7 +122,7 @@ def test_a_joiner_has_the_rates_of_plain_torch(kind, syncs_missed, first_window)
     assert donor.rates == plain_rates(kind, len(donor.rates))
 
 
-def test_a_group_that_was_refused_in_mid_run_goes_on_at_the_rates_of_the_others():
+def test_a_group_refused_in_mid_run_continues_at_the_rates_of_the_others():
     donor, late = Group("cosine"), Group("cosine")
     late.window()
     for _ in range(5):
@@ -136,7 +136,7 @@ def test_a_group_that_was_refused_in_mid_run_goes_on_at_the_rates_of_the_others(
     assert late.rates[-WINDOW:] == plain_rates("cosine", 6 * WINDOW)[-WINDOW:]
 
 
-def test_a_schedule_that_follows_a_metric_arrives_as_it_is():
+def test_a_schedule_that_follows_a_metric_is_transferred_unchanged():
     schedules = []
     for _ in range(2):
         optimizer, state = adam(), StateRegistry()
@@ -283,7 +283,7 @@ def test_a_joiner_steps_the_outer_optimizer_at_the_rates_of_plain_torch(variant,
 
 
 def test_groups_that_start_together_all_count_in_the_first_sync():
-    """Their initial weights differ, so one fetches the other's within the first window. Each is once the slow one."""
+    """Their initial weights differ, so one fetches the other's within the first window. Each takes a turn as the slow one."""
     for slow in ("a", "b"):
         done, started = threading.Event(), threading.Barrier(2)
         with LighthouseServer("127.0.0.1:0", 2) as lighthouse, ThreadPoolExecutor() as pool:

@@ -20,16 +20,16 @@ from torchft_plus.semi_sync.schedule import Schedule
         ((10, 1, -1), "fragment_sync_delay is -1"),
     ],
 )
-def test_what_does_not_fit_is_refused(arguments: tuple[int, ...], sentence: str) -> None:
+def test_invalid_schedules_are_refused(arguments: tuple[int, ...], sentence: str) -> None:
     with pytest.raises(ValueError, match=sentence):
         Schedule(*arguments)
 
 
 @given(st.integers(1, 5), st.integers(1, 6), st.data())
-def test_who_was_there_from_the_start_is_always_full(
+def test_a_group_present_from_the_start_always_has_full_windows(
     fragments: int, window: int, data: st.DataObject
 ) -> None:
-    """Walk through syncs as a group does that never fails: it contributes to each of them."""
+    """Walk through the syncs as a group that never fails. It contributes to each of them."""
     schedule = Schedule(fragments * window, fragments, data.draw(st.integers(0, window - 1)))
     since_set = [0] * fragments
     for committed in range(4 * fragments):
@@ -43,7 +43,7 @@ def test_who_was_there_from_the_start_is_always_full(
 
 
 @given(st.integers(1, 5), st.integers(2, 6), st.integers(5, 40), st.data())
-def test_who_came_within_a_window_counts_from_the_first_full_one(
+def test_a_group_that_joins_within_a_window_counts_from_its_first_full_one(
     fragments: int, window: int, committed: int, data: st.DataObject
 ) -> None:
     schedule = Schedule(fragments * window, fragments)

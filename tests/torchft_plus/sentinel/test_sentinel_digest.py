@@ -1,4 +1,4 @@
-"""The digest sees every bit, and the changes that simpler sums miss; layouts of memory do not matter."""
+"""The digest detects every bit flip and the changes that simpler sums miss, regardless of memory layout."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def of_bytes(data: bytes, dtype: torch.dtype) -> torch.Tensor:
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_every_bit_of_every_dtype_counts(form: QuorumFormed, dtype: torch.dtype) -> None:
-    """With tails: 1 to 7 elements are any number of bytes."""
+    """Sizes of 1 to 7 elements cover tails of any number of bytes."""
     for elements in (1, 3, 7):
         size = elements * dtype.itemsize
         data = random.Random(size).randbytes(size)
@@ -110,7 +110,7 @@ CHANGES = [_sign_pair, _same_bit_pair, _swap, _negate_rows, _signs_on_grid, _thu
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("change", CHANGES)
-def test_changes_that_simpler_sums_miss(
+def test_changes_that_simpler_sums_miss_are_detected(
     form: QuorumFormed, change: Callable[[torch.Tensor, random.Random], None]
 ) -> None:
     chance = random.Random(change.__name__)
@@ -124,15 +124,15 @@ def test_changes_that_simpler_sums_miss(
 
 
 def test_the_factors_are_odd_and_random() -> None:
-    """The same with 2i + 1 misses signs on a grid, even factors miss high bits."""
+    """Factors of 2i + 1 would miss sign flips on a grid, and even factors would miss high bits."""
     table = digests._table(torch.device("cpu"))
     assert bool((table % 2 != 0).all()) and len(table.unique()) == len(table)
     known = [mix(digests._SEED + step * digests._GAMMA) | 1 for step in (1, 2, digests.TABLE_WORDS)]
     assert [unsigned(int(table[i])) for i in (0, 1, -1)] == known
 
 
-def test_the_torch_form_is_the_sum_that_is_documented(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Against plain integers, over several chunks and a tail; so a device of another order of additions gives the same."""
+def test_the_torch_implementation_computes_the_documented_sum(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compared with plain integers, over several chunks and a tail, so the order of additions cannot matter."""
     monkeypatch.setattr(digests, "TABLE_WORDS", 16)
     digests._table.cache_clear()
     for size in (0, 1, 3, 4, 63, 64, 65, 128, 200, 259):
@@ -185,7 +185,7 @@ def test_the_same_values_in_another_layout_have_the_same_digest(
     assert form(base[0, 1]) == form(base[0, 1].reshape(1))
 
 
-def test_signs_of_zero_and_payloads_of_nan_are_told_apart() -> None:
+def test_signs_of_zero_and_nan_payloads_are_distinguished() -> None:
     zeros, nans = torch.zeros(3), torch.full((3,), float("nan"))
     payload = nans.clone()
     payload.view(torch.int32)[1] |= 1
@@ -193,7 +193,7 @@ def test_signs_of_zero_and_payloads_of_nan_are_told_apart() -> None:
         assert form(zeros) != form(-zeros) and form(nans) != form(payload)
 
 
-def test_local_shards_of_dtensors() -> None:
+def test_a_dtensor_is_digested_by_its_local_shard() -> None:
     from torch.distributed import destroy_process_group, init_process_group
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.tensor import Shard, distribute_tensor
@@ -213,12 +213,12 @@ def test_local_shards_of_dtensors() -> None:
         destroy_process_group()
 
 
-def test_order_and_place_of_parts_count() -> None:
+def test_the_order_and_position_of_parts_affect_the_digest() -> None:
     assert combine([1, 2]) != combine([2, 1])
     assert combine([]) == 0 and combine([5]) != combine([5, 0])
 
 
-def test_versions_tell_of_writes() -> None:
+def test_a_write_increases_the_tensor_version() -> None:
     tensor = torch.zeros(3)
     before = version_of(tensor.detach())
     tensor.add_(1)

@@ -41,7 +41,7 @@ CHANGES: dict[str, Callable[[Optimizer], object]] = {
 
 
 @pytest.mark.parametrize("what", CHANGES)
-def test_a_change_is_seen(what: str) -> None:
+def test_a_changed_option_changes_the_digest(what: str) -> None:
     optim, digest = optimizer(), OptionsDigest()
     named = [("optimizer", optim)]
     before = digest.of(named)
@@ -57,7 +57,7 @@ def test_equal_options_have_one_digest_on_all_replicas() -> None:
     assert OptionsDigest().of([("a", optim)]) != OptionsDigest().of([("b", optim)])
 
 
-def test_a_list_within_a_tuple_is_looked_at() -> None:
+def test_a_change_to_a_list_within_a_tuple_is_detected() -> None:
     optim, digest = optimizer(), OptionsDigest()
     optim.param_groups[0]["tags"] = ([1],)
     before = digest.of([("a", optim)])

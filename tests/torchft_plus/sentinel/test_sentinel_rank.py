@@ -37,7 +37,7 @@ class Rank:
         self.width = width
 
     def train(self, steps: int = 1, slices: int = 1) -> None:
-        """Commits: begin, forward and backward, post, update."""
+        """Commit ``steps`` steps: begin, forward and backward, post, update."""
         for _ in range(steps):
             generator = torch.Generator().manual_seed(self.step)
             self.model(torch.randn(8, self.width, generator=generator)).square().sum().backward()
@@ -70,7 +70,7 @@ def flip(tensor: torch.Tensor) -> None:
 
 
 @pytest.mark.parametrize("width", [40, 700])
-def test_equal_ranks_say_the_same_and_a_flip_is_named(width: int) -> None:
+def test_equal_ranks_report_equal_digests_and_a_flip_is_named(width: int) -> None:
     """The larger one is digested by the thread, the smaller one at once."""
     for name, tensor_of in {
         "model/0.weight": lambda rank: rank.model[0].weight,
@@ -109,7 +109,7 @@ def test_every_tensor_is_found_within_n_commits_wherever_its_bit_flips() -> None
     rank.sentinel.close()
 
 
-def test_what_a_forward_changes_is_as_it_was_before() -> None:
+def test_buffers_changed_by_a_forward_are_digested_as_before_it() -> None:
     ranks = [Rank(), Rank()]
     for rank in ranks:
         rank.train(2)
@@ -157,7 +157,7 @@ def test_a_step_left_half_applied_is_not_digested() -> None:
     assert rank.last() is not None
 
 
-def test_no_last_digest_while_an_exception_passes() -> None:
+def test_no_final_digest_is_made_while_an_exception_propagates() -> None:
     rank = Rank(every=None)
     rank.train(2, slices=0)
     try:
@@ -170,7 +170,7 @@ def test_no_last_digest_while_an_exception_passes() -> None:
     assert [kind for kind, _ in rank.events] == ["digest"]
 
 
-def test_a_last_digest_is_that_of_the_step() -> None:
+def test_the_final_digest_equals_the_digest_of_that_step() -> None:
     rank, other = Rank(every=1), Rank(every=None)
     rank.train(3)
     other.train(3, slices=0)
@@ -181,7 +181,7 @@ def test_a_last_digest_is_that_of_the_step() -> None:
     assert len(rank.events) == 3, "it is not said twice"
 
 
-def test_who_is_behind_forgets() -> None:
+def test_a_reset_drops_pending_digests() -> None:
     rank = Rank()
     rank.train(2)
     assert rank.said().evidence.digests
@@ -189,7 +189,7 @@ def test_who_is_behind_forgets() -> None:
     assert not rank.said().evidence.digests
 
 
-def test_a_callable_that_fails_ends_the_sentinel_and_not_the_run() -> None:
+def test_a_failing_callable_disables_the_sentinel_but_not_the_run() -> None:
     rank = Rank()
     broken = False
 
@@ -218,13 +218,13 @@ def test_state_that_cannot_be_sent_is_refused_and_does_not_switch_the_sentinel_o
         rank.train(1)
 
 
-def test_off_is_off() -> None:
+def test_a_disabled_sentinel_reports_nothing() -> None:
     rank = Rank(every=0)
     rank.train(2)
     assert rank.said() == pb.RankPosted()
 
 
-def test_what_is_local_is_left_out() -> None:
+def test_local_state_is_not_digested() -> None:
     digests: list[int] = []
     for own in (1.0, 2.0):
         rank = Rank()
@@ -249,7 +249,7 @@ def test_a_learning_rate_that_is_a_tensor_is_digested() -> None:
     assert [part for part in a if a[part] != b[part]] == ["optimizer group 0 lr"]
 
 
-def test_a_tensor_that_comes_later_is_seen_with_the_next_cycle() -> None:
+def test_a_tensor_registered_later_is_covered_from_the_next_cycle() -> None:
     rank = Rank(every=3)
     rank.train(3, 3)
     layout = rank.sentinel._shared.layout
@@ -261,7 +261,7 @@ def test_a_tensor_that_comes_later_is_seen_with_the_next_cycle() -> None:
     assert rank.sentinel._shared.layout is not layout and rank.step % 3 == 0
 
 
-def test_the_wish_comes_with_the_measurement() -> None:
+def test_a_slice_count_is_proposed_only_after_a_measurement() -> None:
     rank = Rank(every=None)
     rank.train(4, 0)
     assert rank.said().digest_slices == 0

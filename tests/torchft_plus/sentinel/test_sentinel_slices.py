@@ -46,13 +46,13 @@ def test_units_are_even(sizes_bytes: list[int], slices: int) -> None:
         assert counts[0] > 0, "the first slice is never empty: there the state is laid out"
 
 
-def test_classes_are_not_mixed_and_callables_not_divided() -> None:
+def test_classes_are_not_mixed_and_callables_are_not_split() -> None:
     parts = [part("a", 10), part("b", 10), part("c", 10, "cpu changes"), part("d", 200, "cpu callable", True)]
     layout = cut([*parts, part("e", 100, "cpu callable", True)], 64)
     assert [[one.name for one in unit] for unit in layout.units] == [["a", "b"], ["c"], ["d", "e"]]
 
 
-def test_a_layout_is_known_by_names_kinds_and_cuts() -> None:
+def test_a_layouts_digest_depends_on_names_kinds_and_cuts() -> None:
     def digest(*parts: Part, unit_bytes: int = 64) -> int:
         return cut(parts, unit_bytes).digest
 
@@ -70,13 +70,13 @@ def test_a_layout_is_known_by_names_kinds_and_cuts() -> None:
     assert Layout((), 1).size_bytes == 0
 
 
-def test_as_many_slices_as_a_thousandth_of_the_time_needs() -> None:
+def test_the_slice_count_keeps_the_cost_within_its_share_of_the_step() -> None:
     assert wanted_slices(0.01, 0.1) == 200 and wanted_slices(1e-9, 1.0) == 1
     assert wanted_slices(1.0, 0.0) == 1
     assert agreed_slices([0, 7, 3]) == 7 and agreed_slices([]) == 0 == agreed_slices([0, 0])
 
 
-def test_a_wish_follows_the_measurement_and_stays() -> None:
+def test_the_proposed_slice_count_follows_the_measurement_and_is_stable() -> None:
     cadence = Cadence(None)
     now = 0.0
     for step in range(1, 4):
@@ -87,7 +87,7 @@ def test_a_wish_follows_the_measurement_and_stays() -> None:
         cadence.step_begins(now, step)
         now += 0.1
     assert cadence.wants_measure and cadence.proposal(10**9, 100) == 0
-    cadence.digested(10**7, 0.001)  # 10 GB/s: all of it 0.1 s, a step may spend 0.05 ms
+    cadence.digested(10**7, 0.001)  # At 10 GB/s the whole state takes 0.1 s, and a step may spend 0.05 ms.
     assert cadence.proposal(10**9, 100) == 2_000
     for step in range(20, 60):
         cadence.step_begins(now, step)
@@ -100,7 +100,7 @@ def test_a_wish_follows_the_measurement_and_stays() -> None:
     assert Cadence(7).proposal(0, 0) == 7 and Cadence(0).proposal(0, 0) == 0
 
 
-def test_a_step_of_several_attempts_is_no_measure() -> None:
+def test_a_step_with_several_attempts_is_not_measured() -> None:
     cadence = Cadence(None)
     for step, now in ((1, 0.0), (2, 0.1), (4, 5.0), (4, 9.0), (5, 9.1)):
         cadence.step_begins(now, step)

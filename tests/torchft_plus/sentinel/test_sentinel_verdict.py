@@ -30,12 +30,12 @@ def parts(options: dict[str, str] | None = None, **values: int) -> pb.RankEviden
     )
 
 
-def test_equal_digests_go_on_and_are_noted() -> None:
+def test_equal_digests_continue_the_run_and_are_recorded() -> None:
     finding = judge([block(said(digest(1)))] * 3, NAMES)
     assert finding.action is Action.GO_ON and len(finding.equal) == 1
 
 
-def test_one_that_differs_is_looked_into() -> None:
+def test_a_differing_digest_triggers_an_inspection() -> None:
     for rank in range(2):
         good, bad = [said(digest(1)), said(digest(1))], [said(digest(1)), said(digest(1))]
         bad[rank] = said(digest(2))
@@ -70,7 +70,7 @@ def test_options_are_compared_in_every_step() -> None:
     assert judge([block(said()), block(said(options=0))], NAMES).action is Action.GO_ON
 
 
-def test_who_is_behind_says_nothing() -> None:
+def test_a_group_that_is_catching_up_is_not_compared() -> None:
     assert judge([block(said(digest(1))), block(), block(said(digest(1)))], NAMES).action is Action.GO_ON
     assert judge([block(said(digest(1))), block(), block(said(digest(2)))], NAMES).action is Action.INSPECT
 
@@ -86,7 +86,7 @@ def test_the_minority_of_each_part_is_condemned() -> None:
     )
 
 
-def test_any_rank_condemns_its_group() -> None:
+def test_a_difference_on_any_rank_condemns_its_group() -> None:
     good = parts(x=1)
     bad = [
         block(good, good, inspects=True),
@@ -126,7 +126,7 @@ def test_without_a_majority_the_run_ends_or_warns() -> None:
     assert "flipped" not in describe(all_differ, NAMES, 7, 6)
 
 
-def test_both_values_of_an_option_are_said() -> None:
+def test_both_values_of_a_differing_option_are_reported() -> None:
     blocks = [block(parts({"optimizer group 1 lr": (0.1 * lr).hex()}), inspects=True) for lr in (1, 2)]
     finding = judge(blocks, NAMES)
     assert finding.action is Action.END
@@ -135,7 +135,7 @@ def test_both_values_of_an_option_are_said() -> None:
     assert items_of(missing) == ["o lr", "o wd"]
 
 
-def test_what_differs_again_after_a_heal_is_the_script() -> None:
+def test_a_repeated_difference_after_a_heal_is_blamed_on_the_script() -> None:
     good, bad = parts(x=1), parts(x=2)
     blocks = [block(good, inspects=True), block(bad), block(good, healed=["b 0 x"])]
     finding = judge(blocks, NAMES)
@@ -147,19 +147,19 @@ def test_what_differs_again_after_a_heal_is_the_script() -> None:
         assert judge(blocks, NAMES).action is Action.HEAL
 
 
-def test_a_difference_that_has_vanished_accuses_nobody() -> None:
+def test_a_difference_that_has_vanished_condemns_no_group() -> None:
     finding = judge([block(parts(x=1), inspects=True)] * 2, NAMES)
     assert finding.action is Action.GO_ON and not finding.differences
 
 
-def test_who_has_warned_repeats_no_rounds() -> None:
+def test_no_inspection_is_repeated_after_all_groups_have_warned() -> None:
     blocks = [block(said(digest(value)), warns=True, warned=True) for value in (1, 2)]
     assert judge(blocks, NAMES).action is Action.GO_ON
     blocks[0].warned = False
     assert judge(blocks, NAMES).action is Action.INSPECT
 
 
-def test_a_watch_knows_since_when_and_tells_full_checks() -> None:
+def test_a_watch_tracks_the_last_equal_step_and_reports_complete_cycles() -> None:
     watch = Watch()
     told: list[dict[str, int]] = []
     for step in range(1, 31):
@@ -177,7 +177,7 @@ def test_a_watch_knows_since_when_and_tells_full_checks() -> None:
 
 
 def inspection(*members: pb.RankEvidence, **fields: object) -> list[pb.ControlBlock]:
-    """A round that inspects, with a joiner at its end."""
+    """Return the blocks of an inspection round, with a joiner last."""
     return [*(block(one, inspects=True, **fields) for one in members), block()]
 
 
@@ -193,7 +193,7 @@ def test_the_newest_slice_that_differs_is_inspected_before_options() -> None:
     assert judge(blocks, NAMES).inspect == digest(1, 7, slices=2)
 
 
-def test_a_slice_is_equal_once_if_two_have_it_and_nothing_differs() -> None:
+def test_a_slice_is_recorded_as_equal_once_if_two_groups_have_it_and_nothing_differs() -> None:
     one = said(digest(1))
     assert judge([block(one, one)] * 2, NAMES).equal == ((7, 3, 0, 1, 0),)
     assert judge([block(one), block()], NAMES).equal == ()
@@ -202,7 +202,7 @@ def test_a_slice_is_equal_once_if_two_have_it_and_nothing_differs() -> None:
     assert (tolerated.action, tolerated.equal) == (Action.GO_ON, ())
 
 
-def test_a_part_is_missing_only_in_another_layout_and_who_says_nothing_lacks_nothing() -> None:
+def test_a_part_counts_as_missing_only_with_another_layout_and_never_for_a_silent_rank() -> None:
     whole = parts(**{LAYOUT: 1, "x": 1})
     assert not judge(inspection(whole, parts(**{LAYOUT: 1}), pb.RankEvidence()), NAMES).differences
     finding = judge(inspection(whole, parts(**{LAYOUT: 2})), NAMES)
@@ -211,13 +211,13 @@ def test_a_part_is_missing_only_in_another_layout_and_who_says_nothing_lacks_not
     assert "'lr': 1 at a, missing at b, and" in verdict_on(parts({"lr": "1"}), parts({"wd": "1"}))
 
 
-def test_a_joiner_is_no_donor_for_the_condemned() -> None:
+def test_a_joiner_does_not_count_as_a_donor_for_condemned_groups() -> None:
     members = parts(x=2, y=1, z=1), parts(x=1, y=2, z=1), parts(x=1, y=1, z=2)
     assert judge(inspection(*members), NAMES).action is Action.END
     assert judge(inspection(*members, warns=True), NAMES).action is Action.WARN
 
 
-def test_a_sentence_names_options_first_and_three_items_at_most() -> None:
+def test_the_message_names_options_first_and_at_most_three_items() -> None:
     good = parts(a=1, b=1, c=1)
     assert "c in 'a', 'b', 'c' differs from the majority: fetching" in verdict_on(
         good, good, parts(a=2, b=2, c=2)
@@ -227,7 +227,7 @@ def test_a_sentence_names_options_first_and_three_items_at_most() -> None:
     assert "in the option 'o lr'" in verdict_on(good, bad)
 
 
-def test_a_sentence_names_what_cannot_be_healed() -> None:
+def test_the_message_names_what_cannot_be_healed() -> None:
     members = parts(x=1, y=1), parts(x=1, y=2), parts(x=2, y=3)
     assert "replicas a and b and c differ at step 7 in 'y' and 1 others (" in verdict_on(*members)
     again = verdict_on(*members, healed=["c 0 x"])
@@ -253,7 +253,7 @@ def test_a_block_has_the_evidence_of_all_ranks_or_of_none() -> None:
     assert own == block(digest_slices=3, inspects=True)
 
 
-def test_a_watch_tells_a_heal_with_one_fence_and_remembers_it_for_inspections() -> None:
+def test_a_watch_reports_a_heal_in_one_fence_and_remembers_it_for_inspections() -> None:
     watch, members = Watch(), (parts(x=1), parts(x=2), parts(x=1))
     assert watch.fenced(3) == pb.PeerFenced(quorum_id=3)
     told = {
@@ -288,7 +288,7 @@ def agree(watch: Watch, step: int, slices: int, empty: int = 0) -> list[dict[str
     return [fields for _, fields in watch.examine([one, one], NAMES, step)[1]]
 
 
-def test_until_when_replicas_were_equal() -> None:
+def test_a_watch_reports_the_last_step_at_which_replicas_were_equal() -> None:
     def until(watch: Watch, option: str = "1") -> tuple[int | None, int]:
         watch.examine([block(said(digest(n, 8, slices=2))) for n in (1, 2)], NAMES, 8)
         ((_, told),) = watch.examine(inspection(parts(x=1), parts({"o lr": option}, x=2)), NAMES, 8)[1]
@@ -303,7 +303,7 @@ def test_until_when_replicas_were_equal() -> None:
     assert until(watch) == (None, 2), "the state is cut in another way now"
 
 
-def test_a_cycle_is_complete_in_spite_of_a_late_digest_and_begins_anew_with_another_cut() -> None:
+def test_a_cycle_completes_despite_a_late_digest_and_restarts_with_another_cut() -> None:
     watch = Watch()
     assert [step for step in range(1, 21) if agree(watch, step, 1)] == [10, 20]
     told = [one for step in (30, 31, 29, *range(32, 40)) for one in agree(watch, step, 10)]
@@ -314,7 +314,7 @@ def test_a_cycle_is_complete_in_spite_of_a_late_digest_and_begins_anew_with_anot
     assert [step for step in range(51, 60) if agree(watch, step, 10, empty=1)] == [59]
 
 
-def test_option_texts() -> None:
+def test_option_texts_are_exact_and_contain_no_addresses() -> None:
     assert option_text(0.1) == (0.1).hex() and shown(option_text(0.1)) == "0.1"
     assert option_text((0.9, 0.999)) == f"({(0.9).hex()}, {(0.999).hex()})"
     assert option_text(True) != option_text(1) != option_text(1.0)
@@ -324,7 +324,7 @@ def test_option_texts() -> None:
     assert (shown("10"), shown("0x1p99999")) == ("10", "0x1p99999")
 
 
-def test_options_of_a_real_optimizer() -> None:
+def test_the_options_of_a_real_optimizer_are_collected() -> None:
     import torch
 
     weight = torch.nn.Parameter(torch.zeros(2))

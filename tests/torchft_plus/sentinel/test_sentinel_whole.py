@@ -44,14 +44,14 @@ class Rank:
         (lambda one: one.values.update(count=2), "plain values of counter"),
     ],
 )
-def test_a_difference_is_named_and_is_seen_also_with_few_digests(change, name: str) -> None:
+def test_a_difference_is_named_and_is_detected_even_with_few_digests(change, name: str) -> None:
     ours, theirs = Rank(), Rank()
     change(ours)
     assert [key for key, _ in ours.digests().items() - theirs.digests().items()] == [name]
     assert len(ours.digests(2)) == 2 and ours.digests(2) != theirs.digests(2)
 
 
-def test_what_a_step_changes_before_its_update_does_not_count() -> None:
+def test_changes_within_a_step_before_its_update_do_not_affect_the_digests() -> None:
     ours, theirs = Rank(), Rank()
     ours.state.movement.within_step.add("model/0.weight")
     ours.whole.step_begins(HEAD)

@@ -60,7 +60,8 @@ def config_v03() -> Any:
     config.comm.trace_buf_size = 0
     config.debug.seed = 42
     config.checkpoint = TorchFTCheckpointManager.Config(
-        enable=True,  # without it 0.3.0 hands nothing over: a group that comes back would count its steps from 0
+        # Without this, 0.3.0 transfers no state, and a restarted group would count its steps from 0.
+        enable=True,
         interval=10_000,
         enable_ft_dataloader_checkpoints=False,
     )

@@ -37,7 +37,7 @@ def render(file, capsys):
 
 
 @pytest.mark.parametrize(("file", "nodes"), [(SLURM, 16), (KUBERNETES, 32)])
-def test_the_file_is_the_experiment(file, nodes):
+def test_the_file_has_the_reference_experiments_layout_and_faults(file, nodes):
     run = RunFile.load(ROOT / file)
     table = run.fault_tolerance
     assert (run.launch.host_count, run.gpus_per_host, table.process_group) == (nodes, 8, "rccl")

@@ -33,7 +33,7 @@ def checkout_with_assets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("file", sorted((ROOT / "configs").glob("*.toml")), ids=lambda file: file.stem)
-def test_every_file_that_we_ship_is_good(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_shipped_file_passes_check(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", str(file)]) == 0, capsys.readouterr().err
     assert "Not checked: " in capsys.readouterr().out
 
@@ -42,7 +42,7 @@ OF_THE_MODEL = {
     "--model.name llama9": "model.name is 'llama9'",
     "--model.flavor 9B": "model.flavor is '9B'",
 }
-"""``run`` leaves these to its trainers, which end with the same sentence and status."""
+"""``run`` leaves these to its trainers, which exit with the same message and status."""
 OF_THE_MACHINE = {
     "--model.hf_assets_path none": "model.hf_assets_path is 'none'",
     "--training.dataset_path none": "training.dataset_path is 'none'",
@@ -110,7 +110,7 @@ def test_lighthouse_addresses_are_compared_whole(written: str, given: str, noted
     assert len(read(["--job.config_file", "run.toml"], {"TORCHFT_LIGHTHOUSE": given}).notes) == noted
 
 
-def test_the_global_batch_is_shared_and_nothing_is_overruled_silently(tmp_path: Path) -> None:
+def test_the_global_batch_is_split_between_groups_and_overrides_are_reported(tmp_path: Path) -> None:
     file = tmp_path / "run.toml"
     file.write_text(
         "[fault_tolerance]\nenable = true\ngroup_size = 4\nlighthouse = 'a:1'\n[training]\nglobal_batch_size = 64"

@@ -49,14 +49,14 @@ def run(tmp_path: Path, text: str, *arguments: str, **environment: str) -> Titan
         ("[model]\nconverters = [1]", "model.converters is [1] (a list), expected a list of strings."),
     ],
 )
-def test_mistakes_get_one_sentence(document: str, sentence: str) -> None:
+def test_invalid_tables_get_a_one_line_error(document: str, sentence: str) -> None:
     with pytest.raises(ConfigError) as caught:
         check_tables(tomllib.loads(document), open_ended=False)
     assert str(caught.value).startswith(sentence)
     assert "\n" not in str(caught.value)
 
 
-def test_tables_of_a_custom_config_module_are_left_alone() -> None:
+def test_tables_of_a_custom_config_module_are_passed_through() -> None:
     document = tomllib.loads("[own]\nanything = 1")
     assert check_tables(document, open_ended=True) == {"own": {"anything": 1}}
     with pytest.raises(ConfigError):
@@ -84,7 +84,7 @@ def test_overrides_are_read_by_the_type_of_their_key() -> None:
     assert rest == ["--dataloader.infinite", "--override.imports", "a.b"]
 
 
-def test_own_tables_stay_out_of_what_torchtitan_is_given(tmp_path: Path) -> None:
+def test_our_own_tables_are_not_passed_to_torchtitan(tmp_path: Path) -> None:
     text = "[training]\nsteps = 30\n[launch]\nreplicas = 3\n[fault_tolerance]\nenable = true\n[lighthouse]\n"
     text += '[[chaos]]\nat_step = 2\nkill = "replica_1"\n'
     config = run(tmp_path, text, "--fault_tolerance.timeout_ms", "9000", REPLICA_ID="replica_2", **LIGHTHOUSE)
@@ -104,7 +104,7 @@ def test_each_group_has_its_own_folder_and_all_share_the_checkpoints(tmp_path: P
     assert run(tmp_path, text + "1", **LIGHTHOUSE).tables == {"job": {"dump_folder": f"{tmp_path}/out"}}
 
 
-def test_a_folder_elsewhere_is_left_alone() -> None:
+def test_a_folder_given_as_a_url_is_unchanged() -> None:
     tables = {"job": {"dump_folder": "gs://bucket/out"}}
     assert own_folder(tables, "replica_1") == tables
     tables = {"checkpoint": {"folder": "gs://bucket/checkpoint"}}
@@ -171,7 +171,7 @@ def test_a_tokenizer_library_that_torchtitan_cannot_use_is_refused() -> None:
 
 
 @pytest.mark.parametrize("torchtitan", ["0.2.2", "0.2.3", "0.3.0", "0.3.1.dev2026"])
-def test_supported_versions(torchtitan: str) -> None:
+def test_supported_versions_are_accepted(torchtitan: str) -> None:
     assert versions.check(torchtitan, "2.13.0+cpu") in ((0, 2), (0, 3))
 
 
@@ -203,7 +203,7 @@ def test_the_extras_allow_only_versions_that_pass_the_check() -> None:
 
 
 @pytest.mark.parametrize("problem", ["version", "file", "key", "environment"])
-def test_a_mistake_starts_nothing(
+def test_a_config_error_exits_before_importing_torchtitan(
     problem: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "run.toml"
@@ -221,7 +221,7 @@ def test_a_mistake_starts_nothing(
 
 
 @pytest.mark.parametrize("file", CONFIGS, ids=lambda file: file.stem)
-def test_shipped_run_files_are_sound(file: Path) -> None:
+def test_shipped_run_files_are_valid(file: Path) -> None:
     config = read(["--job.config_file", str(file)], LIGHTHOUSE)
     assert config.fault_tolerance.enable
     assert config.group_size == {

@@ -30,12 +30,12 @@ def runs(tmp_path: Path) -> Iterator[Runs]:
 def train(
     runs: Runs, name: str, steps: int, *arguments: str, groups: int = 1, dies_in_step: int = 0, **more: str
 ) -> None:
-    """A run of its own. The first group's result has ``name``, and the last group may die for good."""
+    """Run a separate job. The first group's result is stored under ``name``, and the last group may die permanently."""
     runs.close()
     runs.start_lighthouse(expected=groups)
     lives = [{"REPLICA_ID": f"replica_{index}", "TITAN_SAVE": "1", **more} for index in range(groups)]
     lives[-1]["TITAN_DIE_IN_STEP"] = str(dies_in_step or "")
-    # It dies only when the others have committed the step before, and have begun this one with their own shards.
+    # It dies only when the others have committed the previous step, and have begun this one with their own shards.
     marks = [str(runs.folder / f"{name}{'_' * at}.mark") for at in range(groups - 1)]
     lives[-1]["TITAN_DIE_AFTER"] = json.dumps(marks)
     for life in lives[:-1]:
@@ -59,7 +59,7 @@ def assert_same_training(runs: Runs, one: str, other: str) -> None:
 
 @pytest.mark.feature("Failures do not change the result", "titan")
 @pytest.mark.e2e
-def test_a_death_changes_nothing_and_neither_do_audits(runs: Runs) -> None:
+def test_neither_a_death_nor_audits_change_the_result(runs: Runs) -> None:
     train(runs, "calm", 6, *CONSTANT)
     more = ("--fault_tolerance.audit_every=2", "--fault_tolerance.reader_state_every=2")
     train(runs, "struck", 6, *CONSTANT, *more, groups=2, dies_in_step=4)
@@ -71,7 +71,7 @@ def test_a_death_changes_nothing_and_neither_do_audits(runs: Runs) -> None:
 
 @pytest.mark.feature("Work moves away from a slow group", "titan")
 @pytest.mark.long
-def test_a_slow_groups_shards_move_and_nothing_changes(runs: Runs) -> None:
+def test_moving_a_slow_groups_shards_does_not_change_the_result(runs: Runs) -> None:
     """By then the readers have shared a state to open from. The slow group's trials follow within the run."""
     slow_from, steps = 50, 75
     options = (*CONSTANT, "--fault_tolerance.reader_state_every=2", "--optimizer.lr=1e-4")
@@ -86,7 +86,7 @@ def test_a_slow_groups_shards_move_and_nothing_changes(runs: Runs) -> None:
 @pytest.mark.feature("Resuming with another number of groups", "titan")
 @pytest.mark.feature("Spares and audits", "titan")
 @pytest.mark.long
-def test_a_checkpoint_goes_on_with_any_number_of_groups_and_spares(runs: Runs) -> None:
+def test_a_checkpoint_resumes_with_any_number_of_groups_and_spares(runs: Runs) -> None:
     disk = ("--checkpoint.enable", "--checkpoint.interval=3", "--fault_tolerance.reader_state_every=2")
     train(runs, "calm", 8, *CONSTANT)
     train(runs, "first", 8, *CONSTANT, *disk, dies_in_step=5)
@@ -97,7 +97,7 @@ def test_a_checkpoint_goes_on_with_any_number_of_groups_and_spares(runs: Runs) -
 
 
 @pytest.mark.long
-def test_one_shard_is_the_stock_trainer_and_a_shard_for_each_group_the_elastic_run(runs: Runs) -> None:
+def test_one_shard_matches_the_stock_trainer_and_one_per_group_matches_the_elastic_run(runs: Runs) -> None:
     train(runs, "stock", 3, "--fault_tolerance.enable=false")
     train(runs, "alone", 3, CONSTANT[0])
     assert runs.result("alone")["parameters"] == runs.result("stock")["parameters"]

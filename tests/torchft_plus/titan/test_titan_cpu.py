@@ -12,7 +12,7 @@ from torch.distributed.fsdp import FSDPModule
 from torchft_plus.titan import cpu
 
 
-def test_a_stand_in_says_what_is_missing_only_when_it_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stub_reports_the_missing_package_only_when_it_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cpu.importlib.util, "find_spec", lambda name: None)
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
     name = cpu.TRITON_MODULES[0, 3]
@@ -28,7 +28,7 @@ def test_a_stand_in_says_what_is_missing_only_when_it_is_called(monkeypatch: pyt
     assert sys.modules[name] is module
 
 
-def test_nothing_is_done_where_nothing_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_patched_if_nothing_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cpu.importlib.util, "find_spec", lambda name: object())
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
     monkeypatch.setattr(dist, "set_timeout", lambda timeout, group: None, raising=False)

@@ -1,4 +1,4 @@
-"""Token counts over a real communicator. torchtitan's own experts meet them in tests/e2e/titan_matrix."""
+"""Token counts over a real communicator. tests/e2e/titan_matrix covers them with torchtitan's own experts."""
 
 from __future__ import annotations
 

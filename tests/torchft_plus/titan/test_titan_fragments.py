@@ -17,7 +17,7 @@ def llama(layers: int) -> list[str]:
 
 
 @given(st.integers(1, 40), st.integers(1, 12))
-def test_fragments_share_out_the_model_in_order(layers: int, fragments: int) -> None:
+def test_fragments_partition_the_model_in_order(layers: int, fragments: int) -> None:
     names = llama(layers)
     if fragments > layers + 2:
         with pytest.raises(ConfigError, match=f"num_fragments is {fragments}"):
@@ -54,7 +54,7 @@ def test_named_modules_make_the_fragments() -> None:
         ([["layers", "tok_embeddings", "norm", "output"], []], "empty fragment"),
     ],
 )
-def test_mistakes_are_named(modules: list[list[str]], part: str) -> None:
+def test_invalid_module_lists_are_named(modules: list[list[str]], part: str) -> None:
     with pytest.raises(ConfigError, match=part):
         split(llama(2), 1, modules)
 

@@ -110,14 +110,14 @@ def test_check_finds_a_mistake(old: str, new: str, sentence: str, capsys: pytest
 
 
 @only_0_3
-def test_what_needs_a_newer_torch_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_options_that_need_a_newer_torch_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     load_adapter((0, 3))
     monkeypatch.setattr("torch.__version__", "2.13.0")
     with pytest.raises(ConfigError, match=r"use torch 2\.14"):
         settings(f"{LLAMA} --parallelism.spmd_backend spmd_types")
 
 
-def test_half_a_name_and_an_older_torchtitan_are_refused() -> None:
+def test_a_module_without_a_config_and_an_older_torchtitan_are_refused() -> None:
     with pytest.raises(ConfigError, match="go together"):
         read(["--module", "llama3"], {})
     with pytest.raises(ConfigError, match=r"needs torchtitan 0\.3"):

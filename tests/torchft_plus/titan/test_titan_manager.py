@@ -34,7 +34,7 @@ def manager(tmp_path):
         manager.shutdown()
 
 
-def test_each_documented_member_exists_and_those_of_the_trainer_name_its_setting(manager):
+def test_each_documented_member_exists_and_unsupported_ones_name_the_setting_to_use(manager):
     table = REFERENCE.partition("| Member | Purpose |")[2].partition("\n\n")[0]
     members = [name for row in table.splitlines()[2:] for name in re.findall(r"`(\w+)", row.split("|")[1])]
     assert len(members) >= 40

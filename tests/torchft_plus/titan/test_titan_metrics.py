@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-if importlib.util.find_spec("torchtitan") is None:  # It brings TensorBoard.
+if importlib.util.find_spec("torchtitan") is None:  # torchtitan installs TensorBoard.
     pytest.skip("needs torchtitan", allow_module_level=True)
 
 from titan_runs import shown
@@ -31,7 +31,7 @@ def outcome(step: int, contributors: int = 4, **more: Any) -> StepOutcome:
 
 
 def steady() -> Ledger:
-    """Four groups have made a step of 400 tokens each second, up to step and second 10."""
+    """Return a ledger in which four groups have committed 400 tokens a second for 10 steps."""
     ledger = Ledger()
     ledger.commit(outcome(1, scalars={CLOCK: 4 * 86400.5}), 1, 400, 1)
     for step in range(2, 11):
@@ -51,7 +51,7 @@ def steady() -> Ledger:
         pytest.param(outcome(11, scalars={CLOCK: 1e6}), 400, 90, 1, True, id="a resume"),
     ],
 )
-def test_goodput_and_failures(
+def test_goodput_and_time_since_failure_follow_the_commits(
     last: StepOutcome, tokens: int, seconds: float, useful_s: float, failed: bool
 ) -> None:
     ledger = steady()
@@ -63,7 +63,7 @@ def test_goodput_and_failures(
 
 
 def play(work: Sequence[tuple[float, int]], steps: int) -> tuple[dict[str, float], list[str]]:
-    """Each group takes its seconds for its tokens in every step; returns what the first one logs and says."""
+    """Run steps in which each group takes its (seconds, tokens). Return the first group's metrics and messages."""
     throughput = Throughput()
     speeds = {f"replica_{group}": Speed(seconds, 1, tokens) for group, (seconds, tokens) in enumerate(work)}
     said: list[str] = []
@@ -87,7 +87,7 @@ def test_a_slow_group_is_named_once(groups: int) -> None:
     [((1.1, 1000), 60), ((2, 2000), 60), ((1, 500), 60), ((0.1, 0), 60), ((2, 1000), 29)],
     ids=["under a tenth", "more micro-batches", "slow with fewer", "a spare", "not for long"],
 )
-def test_no_group_is_called_slow(work: tuple[float, int], steps: int) -> None:
+def test_no_group_is_reported_as_slow_without_enough_evidence(work: tuple[float, int], steps: int) -> None:
     values, said = play([(1, 1000), (1, 1000), work], steps)
     assert values and not said
 
@@ -101,7 +101,7 @@ def train(curve: Curve, steps: range, loss: float, term: Term | None) -> Curve:
 
 
 @pytest.mark.parametrize(("torn_bytes", "kept"), [(0, 3), (7, 2), (10_000, 0)])
-def test_a_new_writer_adds_what_is_missing(tmp_path: Path, torn_bytes: int, kept: int) -> None:
+def test_a_new_writer_adds_the_missing_points(tmp_path: Path, torn_bytes: int, kept: int) -> None:
     first, second = (Curve(TensorBoardSink(str(tmp_path))) for _ in range(2))
     train(second, range(1, 6), 2, None)
     train(first, range(1, 4), 1, TERM).close()
@@ -120,7 +120,7 @@ def test_steps_that_were_rolled_back_or_never_committed_are_not_shown(tmp_path: 
     assert shown(tmp_path / "run")["loss"] == {1: 1, 2: 1, 3: 2, 4: 2}
 
 
-def test_a_writer_that_was_frozen_writes_no_more(tmp_path: Path) -> None:
+def test_a_replaced_writer_cannot_write_after_it_resumes(tmp_path: Path) -> None:
     frozen, successor = (TensorBoardSink(str(tmp_path)) for _ in range(2))
     for sink in (frozen, successor):
         sink.write([Row(sink.open(TERM), 0, {"loss": 1})])

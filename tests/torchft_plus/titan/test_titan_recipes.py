@@ -103,7 +103,7 @@ CONTEXT = {
     "parallelism.enable_async_tensor_parallel": "--parallelism.tensor_parallel_degree 2",
     "debug.moe_force_load_balance": "--model.name deepseek_v3",
 }
-"""What must be on for a table or a key to matter."""
+"""Settings that must be enabled for a table or a key to have an effect."""
 NOT_SETTINGS = {"job.config_file", "job.description", "quantize.linear", "quantize.grouped_mm"}
 OF_A_REFUSED_MODE = {
     "activation_checkpoint.memory_budget",

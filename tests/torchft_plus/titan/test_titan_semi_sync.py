@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 
-if importlib.util.find_spec("torchtitan") is None:  # importing it needs our preparations
+if importlib.util.find_spec("torchtitan") is None:  # Importing it needs our patches.
     pytest.skip("needs torchtitan", allow_module_level=True)
 
 from titan_runs import LOSS, TENSORBOARD, Runs
@@ -73,8 +73,8 @@ def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs, m
     assert one == other
     assert one["step"] == steps
     assert compared_digests(runs) >= 4
-    # Batches of the window that the group came back in are read again; those of a second window that was too early for its
-    # fragment count in the next sync.
+    # Batches of the window in which the group rejoined are read again. Those of a second window that was too
+    # early for its fragment count in the next sync.
     in_sync = runs.events("replica_0", "in_sync")[-1]["time"]
     counted = [event["contributed"] for event in runs.events("replica_0", "commit")]
     early = sum(not e["contributed"] and e["time"] > in_sync for e in runs.events("replica_0", "commit"))
@@ -92,8 +92,8 @@ def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs, m
 
 @pytest.mark.long
 @pytest.mark.e2e
-def test_one_replica_that_takes_over_its_own_average_equals_the_stock_trainer(runs: Runs) -> None:
-    """LocalSGD of one group is plain training, whatever its window; so is one with a stop between its windows."""
+def test_local_sgd_with_one_replica_equals_the_stock_trainer(runs: Runs) -> None:
+    """LocalSGD with one group is plain training for any window, even with a restart between two windows."""
     alone = semi_sync("local_sgd", sync_steps=3, min_replica_size=1)
     disk = ("--checkpoint.enable", "--checkpoint.interval", "3", "--checkpoint.no_last_save_model_only")
     scheduled = ("--lr_scheduler.total_steps", "9")
@@ -117,7 +117,7 @@ def test_one_replica_that_takes_over_its_own_average_equals_the_stock_trainer(ru
 
 
 @pytest.mark.long
-def test_all_go_on_from_the_global_copy_of_a_checkpoint_in_mid_window(runs: Runs) -> None:
+def test_all_groups_resume_from_the_global_copy_of_a_mid_window_checkpoint(runs: Runs) -> None:
     """Both groups end and start again: outer momentum and data are those of the last sync before the checkpoint."""
     arguments = semi_sync("diloco", sync_steps=4)
     disk = ("--checkpoint.enable", "--checkpoint.no_last_save_model_only", "--checkpoint.interval")

@@ -14,7 +14,7 @@ from torchft_plus.titan.training.checkpoint import KEY, OUTER, CommittedCheckpoi
 from torchft_plus.titan.training.outer_state import OuterState
 
 
-def test_saved_head_survives_its_text() -> None:
+def test_a_saved_head_round_trips_through_text() -> None:
     saved = SavedHead(7, (3 << 32) | 5, 4, {"0": 7, "1": 6}, 20)
     assert SavedHead.from_text(saved.to_text()) == saved
 
@@ -27,7 +27,7 @@ def test_another_number_of_shares_is_refused_unless_the_data_may_restart() -> No
     assert saved.for_shares(8, may_restart=True) == SavedHead(7, 5, 8, {})
 
 
-def test_a_head_in_other_units_is_the_last_one_that_is_not_ahead() -> None:
+def test_a_head_converted_to_other_units_is_rounded_down() -> None:
     saved = SavedHead(7, 5, 4, {"0": 7}, 20)
     assert saved.for_steps_per_commit(20) == saved
     assert saved.for_steps_per_commit(1) == SavedHead(140, 5, 4, {"0": 7}, 1)

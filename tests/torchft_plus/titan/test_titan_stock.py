@@ -60,4 +60,4 @@ def test_the_stock_trainer_survives_a_kill_and_heals(runs: Runs) -> None:
     assert results[0]["step"] == STEPS
     assert runs.events("torchtitan_ft_0", "refused") == []
     together = [event for event in runs.events("torchtitan_ft_1", "commit") if event["contributors"] == 2]
-    assert len(together) > 20  # it came back early enough to show something
+    assert len(together) > 20  # It rejoined early enough for the comparison to be meaningful.

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-if importlib.util.find_spec("torchtitan") is None:  # importing it needs our preparations
+if importlib.util.find_spec("torchtitan") is None:  # Importing it needs our patches.
     pytest.skip("needs torchtitan", allow_module_level=True)
 
 from titan_runs import LOSS, PROCESS, ROOT, TENSORBOARD, Runs
@@ -37,7 +37,7 @@ def runs(tmp_path: Path) -> Iterator[Runs]:
 
 @pytest.mark.e2e
 def test_one_replica_alone_equals_the_stock_trainer_bit_for_bit(runs: Runs) -> None:
-    """Also one whose attempts are refused now and then: a refused step leaves no trace. Two micro-batches a step."""
+    """This also holds if some attempts are refused, since a refused step changes nothing. Two micro-batches a step."""
     two = ("--training.global_batch_size", "2")
     runs.start_lighthouse(expected=1)
     first = [
@@ -58,7 +58,7 @@ def test_one_replica_alone_equals_the_stock_trainer_bit_for_bit(runs: Runs) -> N
     assert refused == stock
     commits = [event["step"] for event in runs.events("replica_0", "commit")]
     assert commits.count(5) == 2  # alone, infinite
-    # A step that is not finite is counted, and its batches are gone, but nothing is applied, nobody ends.
+    # A non-finite step is counted and its batches are consumed, but no update is applied and no group exits.
     assert [event["step"] for event in runs.events("replica_0", "skip")] == [2]
     assert (infinite["step"], infinite["tokens"]) == (6, 320)
     assert infinite["parameters"] != stock["parameters"]
@@ -78,7 +78,7 @@ def test_experts_of_one_replica_alone_are_balanced_as_by_the_stock_trainer(runs:
 
 
 @pytest.mark.e2e
-def test_a_killed_group_heals_to_the_same_bits_and_reads_on_where_it_was(runs: Runs) -> None:
+def test_a_killed_group_heals_to_the_same_bits_and_resumes_its_data_position(runs: Runs) -> None:
     steps = 90
     runs.start_lighthouse(expected=2)
     survivor = runs.start("replica_1", steps, TENSORBOARD, groups=2, REPLICA_ID="replica_1", **EMA)
@@ -144,7 +144,9 @@ def test_shipped_run_files_become_torchtitans_own_config(file: Path, settings: A
     assert (length, bool(saves), schedule.warmup_steps) == ((8192, True, 2000) if large else (64, False, 5))
 
 
-def test_torchtitans_own_arguments_and_refusals(tmp_path: Path, settings: Any) -> None:
+def test_torchtitans_own_arguments_are_applied_and_its_refusals_are_reported(
+    tmp_path: Path, settings: Any
+) -> None:
     file = tmp_path / "run.toml"
 
     def load(text: str, *arguments: str) -> Any:
@@ -176,14 +178,14 @@ def test_torchtitans_own_arguments_and_refusals(tmp_path: Path, settings: Any) -
 
 
 @pytest.mark.e2e
-def test_one_group_writes_to_disk_and_all_go_on_from_it(runs: Runs) -> None:
-    """Both groups end and start again: from the head on disk, with the data where it was."""
+def test_one_group_writes_the_checkpoint_and_all_resume_from_it(runs: Runs) -> None:
+    """Both groups exit and restart from the head on disk, at the same data position."""
     disk = ["--checkpoint.enable", "--checkpoint.interval", "2", "--checkpoint.no_last_save_model_only"]
     replicas = ("replica_0", "replica_1")
 
     def start(run: str, steps: int, *arguments: str) -> list[Any]:
         every = ("--lr_scheduler.total_steps", "8", "--fault_tolerance.job_id", run, *arguments)
-        # Or one would go on alone while the other saves, with other gradients than in the run without a stop.
+        # Otherwise one would continue alone while the other saves, with different gradients than the uninterrupted run.
         every += ("--fault_tolerance.min_replica_size", "2")
         return [
             runs.start(f"{replica}-{run}", steps, *every, groups=2, REPLICA_ID=replica)
@@ -191,7 +193,7 @@ def test_one_group_writes_to_disk_and_all_go_on_from_it(runs: Runs) -> None:
         ]
 
     def end(run: str, started: list[Any]) -> dict[str, Any]:
-        """What both groups have come to."""
+        """Wait for both groups, and return their common result."""
         assert [process.wait(150) for process in started] == [0, 0], runs.tails()
         one, other = (runs.result(f"{replica}-{run}") for replica in replicas)
         assert one == other
@@ -204,7 +206,7 @@ def test_one_group_writes_to_disk_and_all_go_on_from_it(runs: Runs) -> None:
     assert folders == ["step-2", "step-4"]
     saves = [runs.log(f"{replica}-first").count("Saving the checkpoint") for replica in replicas]
     assert sum(saves) == len(folders), "each is written by one group"
-    # Another job: in the old one the Lighthouse would let the first to arrive go on alone, and heal the other.
+    # Use a new job. In the old one, the Lighthouse would let the first arrival continue alone and heal the other.
     resumed = end("second", start("second", 8, *disk))
     assert (resumed["step"], resumed["tokens"]) == (8, 8 * 2 * 32)
     assert end("straight", straight) == resumed, "a run without a stop comes to the same"

@@ -145,7 +145,7 @@ def test_a_loss_that_is_not_finite_skips_the_step_with_a_constant_batch(runs):
 
 
 @pytest.mark.long
-def test_a_death_changes_nothing_with_a_constant_batch_and_the_sdc_replayer(runs):
+def test_a_death_does_not_change_the_result_with_a_constant_batch_and_the_sdc_replayer(runs):
     arguments = (
         "--fault_tolerance.batch=constant",
         "--training.global_batch_size=3",

@@ -36,7 +36,7 @@ def batches(runs: Runs, name: str) -> list[str]:
 @pytest.mark.parametrize(
     ("seed", "workers"), [(False, 0), pytest.param(True, 1, marks=pytest.mark.torchtitan("0.2", "0.3"))]
 )
-def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
+def test_a_joiner_that_is_far_behind_rereads_little_data_and_saves_on_sigterm(
     runs: Runs, seed: bool, workers: int
 ) -> None:
     runs.text = runs.text.replace("seed = 42", "seed = 42" if seed else "")
@@ -64,7 +64,7 @@ def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
         "the survivor trained while the reader moved"
     )
     assert "no checkpoint is read" in runs.log("second")
-    # A worker may read the first batches twice: it begins when the state of the beginning is taken.
+    # A worker may read the first batches twice, because it starts when the initial state is taken.
     first, second = list(dict.fromkeys(batches(runs, "first"))), batches(runs, "second")
     state = position // 16 * 16 - 32  # The last one that 32 checked batches have followed.
     if workers:
@@ -78,9 +78,7 @@ def test_a_joiner_is_behind_for_long_reads_little_and_leaves_a_checkpoint(
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("damaged", ["__0_0.distcp", pytest.param(".metadata", marks=pytest.mark.long)])
-def test_a_damaged_checkpoint_is_passed_over_and_one_of_a_model_only_is_refused(
-    runs: Runs, damaged: str
-) -> None:
+def test_a_damaged_checkpoint_is_skipped_and_a_model_only_one_is_refused(runs: Runs, damaged: str) -> None:
     runs.text += "reader_state_every = 3\n[checkpoint]\nenable = true\ninterval = 4\n"
     runs.start_lighthouse(expected=1)
 
@@ -111,7 +109,7 @@ def test_a_damaged_checkpoint_is_passed_over_and_one_of_a_model_only_is_refused(
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("mode", ["disabled", pytest.param("async", marks=pytest.mark.long)])
-def test_a_full_disk_ends_nothing_and_the_end_of_the_data_does(runs: Runs, mode: str) -> None:
+def test_a_full_disk_does_not_end_the_run_but_the_end_of_the_data_does(runs: Runs, mode: str) -> None:
     runs.text += f"[checkpoint]\nenable = true\ninterval = 2\nasync_mode = '{mode}'\n"
     runs.text += "[validation]\nenable = true\nfreq = 3\nsteps = 1\nlocal_batch_size = 1\nseq_len = 32\n"
     runs.text += "dataset = 'c4_test'\ndataset_path = '{folder}/text'\n"
@@ -129,7 +127,7 @@ def test_a_full_disk_ends_nothing_and_the_end_of_the_data_does(runs: Runs, mode:
 
 
 @pytest.mark.long
-def test_what_torchtitan_raises_before_the_first_step_is_status_2(runs: Runs) -> None:
+def test_a_torchtitan_error_before_the_first_step_gives_status_2(runs: Runs) -> None:
     assert runs.start(A, 5, "--training.dataset", "none").wait(200) == 2, runs.tails()
     old = versions.check_installed() < (0, 4)  # With 0.4 the plugin looks the dataset up itself.
     assert (
@@ -152,7 +150,7 @@ def test_an_override_of_the_loader_keeps_the_share(runs: Runs) -> None:
 
 
 @pytest.mark.long
-def test_diloco_leaves_within_a_window_and_goes_on_from_its_last_sync(runs: Runs) -> None:
+def test_diloco_leaves_within_a_window_and_resumes_from_its_last_sync(runs: Runs) -> None:
     runs.text += (
         "semi_sync_method = 'diloco'\nsync_steps = 10\nreader_state_every = 5\ncheckpoint_on_sigterm = true\n"
     )

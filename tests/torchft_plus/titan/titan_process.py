@@ -162,7 +162,7 @@ def spoil(micro_batch: int) -> None:
 
 
 def die_in_sync(sync: int) -> None:
-    """SIGKILL when the pseudo-gradient of that sync is on its way."""
+    """SIGKILL when the pseudo-gradient of that sync is in flight."""
     launch = Manager.launch_step
 
     def launch_step(self: Manager, weight: float) -> None:
@@ -267,7 +267,7 @@ def add_tiny_flavor() -> None:
 
 
 def local_parameters(part: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """By name; of a DTensor the local shard."""
+    """Return the parameters by name, with the local shard of each DTensor."""
     return {
         name: (parameter.to_local() if hasattr(parameter, "to_local") else parameter).detach()
         for name, parameter in part.named_parameters()

@@ -54,7 +54,7 @@ digest_every = 1
 
 
 def shown(run: Path) -> dict[str, dict[int, float]]:
-    """What TensorBoard's reader finds, by tag and step; no step may come twice or out of order."""
+    """Return what TensorBoard's reader finds, by tag and step. No step may be repeated or out of order."""
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     reader = EventAccumulator(str(run)).Reload()
@@ -80,7 +80,7 @@ class Runs:
         return everything | (self.wandb.environment if self.wandb else {})
 
     def enable_wandb(self) -> None:
-        """Groups log to ``wandb`` from now on, if its client is installed: torchtitan 0.2 does not bring it."""
+        """Groups log to ``wandb`` from now on, if its client is installed: torchtitan 0.2 does not install it."""
         if importlib.util.find_spec("wandb") is not None:
             self.wandb = WandbServer(self.folder)
             self.text = self.text.replace("[metrics]", "[metrics]\nenable_wandb = true")

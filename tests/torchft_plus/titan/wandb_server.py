@@ -10,7 +10,7 @@ from typing import Any
 
 
 class WandbServer(ThreadingHTTPServer):
-    """Serves until ``close``. ``environment`` leads a client here, and keeps its files in ``folder``."""
+    """Serves until ``close``. ``environment`` points a client at it, and keeps its files in ``folder``."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)

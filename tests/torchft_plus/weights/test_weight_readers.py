@@ -289,7 +289,7 @@ def test_the_learners_send_two_copies_however_many_read(run):
     until(lambda: sum(one.sent_bytes for one in publishers) == 2 * sum(direct[0].received_bytes.values()))
 
 
-def test_wrong_bytes_of_another_reader_are_replaced_by_the_learners(run):
+def test_corrupt_bytes_from_another_reader_are_refetched_from_the_learners(run):
     model, own = network(0), network(1)
     publisher = run.publisher(model)
     run.publish(1)
@@ -303,7 +303,7 @@ def test_wrong_bytes_of_another_reader_are_replaced_by_the_learners(run):
     assert_holds(own, model.state_dict())
 
 
-def test_a_download_outlasts_any_number_of_publications_in_two_copies(run, monkeypatch):
+def test_a_download_survives_any_number_of_publications_with_two_copies(run, monkeypatch):
     model, own = network(0), network(1)
     publisher = run.publisher(model)
     run.publish(1)
@@ -323,7 +323,7 @@ def test_a_download_outlasts_any_number_of_publications_in_two_copies(run, monke
     assert_holds(own, model.state_dict())
 
 
-def test_a_download_that_breaks_off_changes_nothing(run, monkeypatch):
+def test_an_interrupted_download_leaves_the_target_unchanged(run, monkeypatch):
     model, own = network(0), network(1)
     publisher = run.publisher(model)
     run.publish(1)
@@ -463,7 +463,7 @@ def test_a_target_that_changes_during_the_download_is_checked_again(run, monkeyp
     torch.testing.assert_close(own[0].weight, network(1)[0].weight, rtol=0, atol=0)
 
 
-def test_a_reader_serves_only_those_that_have_the_token(run):
+def test_a_reader_serves_only_callers_with_the_token(run):
     run.publisher(network(0))
     run.publish(1)
     reader = run.reader(network(1))
