@@ -46,7 +46,16 @@ class Run:
         return [sorted(ranks[step]) for step in range(1, max(ranks) + 1)]
 
 
-def run(folder, framework, groups=2, ranks=1, script=HERE / "framework_worker.py", deadline_s=200, **options):
+def run(
+    folder,
+    framework,
+    groups=2,
+    ranks=1,
+    script=HERE / "framework_worker.py",
+    deadline_s=200,
+    preload=PRELOAD,
+    **options,
+):
     folder.mkdir(exist_ok=True)
     arguments = [str(script), framework, json.dumps(options | {"folder": str(folder)})]
 
@@ -58,7 +67,7 @@ def run(folder, framework, groups=2, ranks=1, script=HERE / "framework_worker.py
             common |= {"REPLICA_ID": f"replica_{group}", "TORCHFT_LIGHTHOUSE": lighthouse.address()}
         own = [common | {"RANK": rank, "LOCAL_RANK": rank} for rank in range(ranks)]
         environments = [os.environ | {name: str(value) for name, value in one.items()} for one in own]
-        return [Forked(arguments, one, folder / f"{group}.log", PRELOAD) for one in environments]
+        return [Forked(arguments, one, folder / f"{group}.log", preload) for one in environments]
 
     def logs():
         return "\n".join(f"== {file.name}\n{file.read_text()[-3500:]}" for file in folder.glob("*.log"))

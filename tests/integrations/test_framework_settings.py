@@ -50,7 +50,6 @@ def make_trainer(manager, folder, data=None, batch=None, **arguments):
     ("name", "arguments"),
     [
         ("auto_find_batch_size", {"auto_find_batch_size": True}),
-        ("push_to_hub", {"push_to_hub": True}),
         ("FSDP1", {"fsdp": "full_shard", "fsdp_config": {"version": 1}}),
         ("split_batches", {"accelerator_config": {"split_batches": True}}),
         ("optim=schedule_free_sgd", {"optim": "schedule_free_sgd"}),

@@ -9,7 +9,14 @@ import pytest
 
 from torchft_plus import SettingsError
 from torchft_plus.integrations import checkpoint_folder
-from torchft_plus.integrations.staging import Staging, complete_update, files_in, leftovers, local_path
+from torchft_plus.integrations.staging import (
+    Staging,
+    complete_update,
+    files_in,
+    leftovers,
+    local_path,
+    standing_in,
+)
 
 NAMES = ("model", "optimizer", "shards/0", "shards/1")
 
@@ -67,6 +74,34 @@ def test_an_interrupted_removal_leaves_the_whole_checkpoint_or_nothing_under_its
         if not died:
             break
     assert operation > len(NAMES) and not list(old.parent.iterdir())
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_save_can_use_the_files_next_to_its_checkpoint(tmp_path, monkeypatch, has_links):
+    def refuse_link(*_):
+        raise PermissionError
+
+    if not has_links:
+        monkeypatch.setattr(os, "link", refuse_link)
+    for name in ("read", "moved", "extended", "replaced meanwhile"):
+        (tmp_path / name).write_text("old")
+    staging = Staging(tmp_path / "checkpoint-1", "replica_0", "1")
+    with standing_in(staging.path, tmp_path, "checkpoint-1"):
+        (new := staging.path / "checkpoint-1").mkdir()
+        (new / "read").write_text((staging.path / "read").read_text())
+        (staging.path / "moved").rename(new / "moved")
+        with (staging.path / "extended").open("a") as file:
+            file.write(" and new")
+        (staging.path / "logs").mkdir()
+        (staging.path / "logs/created").write_text("new")
+        (tmp_path / "replaced meanwhile").unlink()
+        (tmp_path / "replaced meanwhile").write_text("new")
+    staging.commit(new)
+    assert {str(name): (tmp_path / name).read_text() for name in files_in(tmp_path)} == {
+        **dict.fromkeys(("read", "checkpoint-1/read", "checkpoint-1/moved"), "old"),
+        **dict.fromkeys(("logs/created", "replaced meanwhile"), "new"),
+        "extended": "old and new",
+    }
 
 
 def test_another_groups_save_is_removed_only_once_it_is_abandoned(tmp_path):

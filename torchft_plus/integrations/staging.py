@@ -13,6 +13,7 @@ import os
 import re
 import shutil
 import time
+from collections.abc import Generator
 from pathlib import Path
 
 import xxhash
@@ -20,6 +21,9 @@ import xxhash
 from torchft_plus.manager.settings import SettingsError
 
 UPDATE = ".torchft_plus.new"
+HIDDEN_FILES = ".*.????????-????????*.partial/*"
+"""A glob for the files of unfinished saves, relative to the folder that holds them."""
+_COPIED_BYTES = 1 << 24
 _HIDDEN = re.compile(r"\..*\.([0-9a-f]{8})-([0-9a-f]{8})(\.\d+)?\.partial", re.DOTALL)
 
 
@@ -98,6 +102,43 @@ class Staging:
     def _hidden(self, path: Path, inside: bool = False, suffix: str = "") -> Path:
         name = f".{path.name[:100]}.{self._owner}-{self._version}{suffix}.partial"
         return (path if inside else path.parent) / name
+
+
+@contextlib.contextmanager
+def standing_in(stand_in: Path, folder: Path, staged: str) -> Generator[None]:
+    """Show the files of ``folder`` in ``stand_in`` within the block, and apply the changes to ``folder`` after it.
+
+    The code that writes a checkpoint may also use the files next to it. The entry ``staged`` stays in ``stand_in``.
+    """
+
+    def version(path: Path) -> tuple[int, int, int]:
+        status = path.lstat()
+        return status.st_ino, status.st_mtime_ns, status.st_size
+
+    stand_in.mkdir(parents=True, exist_ok=True)
+    shown: dict[str, tuple[int, int, int]] = {}
+    for file in folder.iterdir():
+        if file.name != staged and file.is_file() and _link_or_copy(file, stand_in / file.name):
+            shown[file.name] = version(stand_in / file.name)
+    yield
+    for name in shown.keys() - set(os.listdir(stand_in)):
+        if (stand_in / staged / name).exists():  # It was moved there.
+            remove(folder / name)
+    for entry in stand_in.iterdir():
+        if entry.name != staged and shown.get(entry.name) != version(entry):
+            is_folder = entry.is_dir() and not entry.is_symlink()
+            names = [entry.name / one for one in files_in(entry)] if is_folder else [Path(entry.name)]
+            move_files(stand_in, folder, names)
+
+
+def _link_or_copy(source: Path, target: Path) -> bool:
+    """Return whether ``target`` was created. Where there are no hard links, only small files are copied."""
+    with contextlib.suppress(OSError):
+        os.link(source.resolve(), target)
+        return True
+    with contextlib.suppress(OSError):
+        return source.stat().st_size <= _COPIED_BYTES and bool(shutil.copyfile(source, target))
+    return False
 
 
 def leftovers(folder: Path) -> list[Path]:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import copy
 import json
 import logging
+import math
 import os
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -26,10 +27,11 @@ from torchft_plus.integrations import checkpoint_folder
 from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.sharding import failing_together, plain_optimizers
-from torchft_plus.integrations.staging import complete_update, local_path
+from torchft_plus.integrations.staging import complete_update, local_path, standing_in
 from torchft_plus.integrations.support import check_hooks, refuse
 from torchft_plus.integrations.token_weights import TokenWeights
 from torchft_plus.integrations.trainer_data import TrainerLoaders
+from torchft_plus.integrations.trainer_hub import HubUploads
 from torchft_plus.integrations.trainer_turns import TrainerTurns, obstacle_in
 from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
@@ -43,11 +45,20 @@ logger = logging.getLogger(__name__)
 _STATE_FILE = "trainer_state.json"
 _PREFIX = "checkpoint-"
 _REPLACED_ON_INSTANCE = ("_track_num_input_tokens", "store_flos", "get_tp_size", "is_world_process_zero")
-_Base: Any = object
-"""A placeholder for the trainer class that follows the mixin in the MRO."""
+_INSTEAD = {
+    "model_init": "Create the model yourself, and pass it as model",
+    "device_map with several devices": "Load the model without it, and shard it with FSDP2",
+    "a model loaded with distributed_config": "Load the model without it, and shard it with FSDP2",
+    "FSDP1": 'Set "version": 2 in fsdp_config',
+    "auto_find_batch_size": "Turn it off, and set per_device_train_batch_size",
+    "enable_jit_checkpoint": "Turn it off: a group that gets SIGTERM leaves the run, and the others keep the state",
+    "ignore_data_skip": "Turn it off: a resumed run continues at its position in the data",
+    "several GPUs in one process": "Start one rank for each GPU",
+    "a second call of train()": "Start each training as a run of its own",
+}
 
 
-class FaultTolerantMixin(_Base):
+class FaultTolerantMixin(HubUploads):
     """Make a subclass of ``transformers.Trainer`` fault tolerant. List the mixin first.
 
     Example::
@@ -96,7 +107,8 @@ class FaultTolerantMixin(_Base):
                     self.model, "is_distributed_loading_by_transformers", False
                 ),
                 "parallelism_config": self.accelerator.parallelism_config,
-            }
+            },
+            _INSTEAD,
         )
         self.callback_handler = _Callbacks(self.callback_handler, self._job)
         self._token_weights = TokenWeights(self, self._job.storage.warn)
@@ -127,16 +139,16 @@ class FaultTolerantMixin(_Base):
                 "parallelism_config": args.parallelism_config,
                 "auto_find_batch_size": args.auto_find_batch_size,
                 "enable_jit_checkpoint": args.enable_jit_checkpoint,
-                "push_to_hub": args.push_to_hub,
                 # A restarted group would keep its initial reference model.
                 "sync_ref_model": getattr(args, "sync_ref_model", False),
                 "ignore_data_skip": args.ignore_data_skip,
                 "split_batches": args.accelerator_config.split_batches,
-                "several GPUs in one process (start one rank for each)": args.n_gpu > 1,
+                "several GPUs in one process": args.n_gpu > 1,
                 f"optim={args.optim.value}": any(
                     part in args.optim.value for part in ("lomo", "layerwise", "schedule_free")
                 ),
-            }
+            },
+            _INSTEAD | {f"optim={args.optim.value}": "Choose another optimizer, such as adamw_torch"},
         )
         local_path(args.output_dir, "output_dir")
         super().create_accelerator_and_postprocess()
@@ -203,6 +215,18 @@ class FaultTolerantMixin(_Base):
         self._take_over_batches()
         return prepared
 
+    def _warn_of_steps_for_one_group(self, steps_per_epoch: int) -> None:
+        """Some tools derive ``max_steps`` from the epochs and ``WORLD_SIZE``, which counts the ranks of one group."""
+        args = self.args
+        groups = self._training_loader().world_size // args.world_size
+        steps = args.num_train_epochs * steps_per_epoch
+        if groups > 1 and args.max_steps > 0 and math.isclose(args.max_steps, steps * groups, rel_tol=0.2):
+            self._job.storage.warn(
+                f"max_steps={args.max_steps} is {args.max_steps / steps_per_epoch:.1f} epochs of the {groups} groups, "
+                f"although num_train_epochs is {args.num_train_epochs:g}. If it was computed from WORLD_SIZE, which covers "
+                f"one group, set max_steps to {math.ceil(steps)}"
+            )
+
     def _take_over_batches(self) -> None:
         """Wrap methods on the instance, so that the versions of a subclass also run for the further turns."""
         training_step, loader, weights = self.training_step, self._training_loader(), self._token_weights
@@ -259,7 +283,7 @@ class FaultTolerantMixin(_Base):
             OSError: the last checkpoint could not be written by any group.
             GracefulExit: this group was asked to leave, or training ended before it had caught up.
         """
-        refuse({"a second call of train()": self._job.models})
+        refuse({"a second call of train()": self._job.models}, _INSTEAD)
         self._resume_from = self._find_checkpoint(resume_from_checkpoint) if resume_from_checkpoint else None
         # Trainer would read the checkpoint outside the methods that can fall back to the other groups.
         return super().train(None, *args, **kwargs)
@@ -484,8 +508,8 @@ class FaultTolerantMixin(_Base):
     def save_model(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Save the model if this is the writer group. After training the others wait, and one takes over if it fails."""
         storage, write_files = self._job.storage, partial(super().save_model, output_dir, *args, **kwargs)
-        if storage.active:  # It is part of a checkpoint.
-            with storage.together():
+        if storage.active:  # It is part of a checkpoint or an upload.
+            with storage.together() if self._staged_in else nullcontext():
                 write_files()
             return
 
@@ -494,12 +518,12 @@ class FaultTolerantMixin(_Base):
             write_files()
 
         folder = local_path(output_dir or self.args.output_dir, "the folder of save_model()")
-        options = (
-            {"misuse": "With FSDP2, call save_model on every rank"}
-            if self.is_fsdp_enabled
-            else {"local": True}
-        )
-        storage.save(os.path.relpath(folder, self.args.output_dir), write, self._is_over, **options)
+        self._save_output(os.path.relpath(folder, self.args.output_dir), write)
+
+    def _save_output(self, name: str, write: Callable[[RunningSave], object]) -> None:
+        misuse = "With FSDP2, call save_model and push_to_hub on every rank"
+        options = {"misuse": misuse} if self.is_fsdp_enabled else {"local": True}
+        self._job.storage.save(name, write, self._is_over, **options)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         storage, state = self._job.storage, self.state
@@ -512,7 +536,9 @@ class FaultTolerantMixin(_Base):
             best = str(target) if is_best else self._best_checkpoint()
             self._staged_in = self._job.services.exchange(str(staging.path))[0]
             try:
-                with storage.together():
+                with ExitStack() as stack, storage.together():
+                    if save.is_writer:
+                        stack.enter_context(standing_in(staging.path, target.parent, target.name))
                     write_files()
             finally:
                 self._staged_in, state.best_model_checkpoint = None, best
@@ -524,6 +550,8 @@ class FaultTolerantMixin(_Base):
                 checkpoint_folder.write_progress(folder, save.progress | self._shuffle_seed.saved())
                 staging.commit(folder)
                 save.committed()
+                if self.args.push_to_hub:
+                    self._push_checkpoint(target)
                 limit = self.args.save_total_limit
                 for old in checkpoint_folder.surplus(target, _PREFIX, limit, Path(best) if best else None):
                     staging.delete(old)
@@ -594,6 +622,7 @@ class FaultTolerantMixin(_Base):
         resume_from_checkpoint: str | None,
         trial: Any,
     ) -> Any:
+        self._warn_of_steps_for_one_group(num_update_steps_per_epoch)
         initialize = partial(
             super()._init_training_state, max_steps, num_update_steps_per_epoch, num_train_epochs
         )
