@@ -9,6 +9,7 @@ import threading
 import accelerate
 import pytest
 import torch
+import torch.distributed as dist
 import transformers
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
@@ -108,8 +109,54 @@ def test_trainer_refuses_a_loader_that_gives_every_rank_the_same_batches(manager
         def get_train_dataloader(self):
             return DataLoader(DATA, batch_sampler=[[0, 1], [2, 3]])
 
+    with pytest.raises(SettingsError, match="gives every rank the same batches"):
+        make_trainer(manager, tmp_path, Model(), Unsplit).train()
+
+
+def test_trainer_refuses_a_stream_that_is_not_split(manager, tmp_path):
+    class Unsplit(Trainer):
+        def get_train_dataloader(self):
+            return DataLoader(Locked())
+
     with pytest.raises(SettingsError, match="not split among the ranks"):
         make_trainer(manager, tmp_path, Model(), Unsplit).train()
+
+
+class ByProcessGroup:
+    """A batch sampler that asks torch.distributed for its rank whenever it is used."""
+
+    def __len__(self):
+        return len(DATA) // (dist.get_world_size() if dist.is_initialized() else 1)
+
+    def __iter__(self):
+        for step in range(len(self)):
+            yield [dist.get_rank() + step * dist.get_world_size() if dist.is_initialized() else step]
+
+
+class OwnIteration(DataLoader):
+    def __iter__(self):
+        yield from super().__iter__()
+
+
+@pytest.mark.parametrize("loader", [DataLoader, OwnIteration])
+def test_a_batch_sampler_that_asks_torch_distributed_gets_its_virtual_rank(manager, tmp_path, loader):
+    class Subclass(Trainer):
+        def get_train_dataloader(self):
+            assert self.args.process_index < 2  # Reading the rank does not show that the data is split by it.
+            return loader(DATA, batch_sampler=ByProcessGroup())
+
+    make_trainer(manager, tmp_path, model := Model(), Subclass).train()
+    summed_loss(expected := Model(), torch.tensor(6)).backward()
+    torch.testing.assert_close(model.weight, expected.weight - 0.01 * expected.weight.grad)
+    assert not dist.is_initialized()
+
+
+@pytest.mark.parametrize(("epochs", "warns"), [(1, True), (2, False)])
+def test_trainer_warns_of_max_steps_that_count_one_group(manager, tmp_path, caplog, epochs, warns):
+    trainer = make_trainer(manager, tmp_path, Model())
+    trainer.args.max_steps, trainer.args.num_train_epochs = 2, epochs
+    trainer.train()
+    assert ("set max_steps to 1" in caplog.text) == warns and trainer.state.global_step == 2
 
 
 def test_trainer_refuses_a_stream_that_cannot_be_copied(manager, tmp_path):

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+from torchft_plus.integrations.ranked_sampler import SplitBySampler, has_batch_sampler
 from torchft_plus.integrations.virtual_loaders import VirtualLoaders, can_split
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
@@ -37,6 +38,8 @@ class TrainerLoaders:
         """
         if not self._is_prepared and can_split(unsplit):
             return None
+        if not self._is_prepared and has_batch_sampler(unsplit):
+            return self._loaders.function(unsplit, SplitBySampler(self.build, self._loaders.copy))
         if not (self._is_prepared or self._knows_rank):
             raise SettingsError(
                 f"get_train_dataloader() returns a {type(unsplit).__name__} that is not split among the ranks: pass it to "

@@ -94,7 +94,7 @@ class VirtualLoaders:
         if isinstance(getattr(loader, "sampler", None), DistributedSampler) and can_split(loader):
             return None
         try:
-            self._copy(loader)
+            self.copy(loader)
         except (TypeError, RuntimeError, copy.Error) as error:
             problem = f"the training data's sampler or stream cannot be copied for each rank ({error})"
             if not can_split(loader):
@@ -109,7 +109,7 @@ class VirtualLoaders:
                     self._generator.manual_seed(self._seed.value or 0)
                 self._originals[key] = build(rank, ranks)
                 _refuse_other_split(self._originals[key], rank, ranks)
-            own = self._copy(self._originals[key])
+            own = self.copy(self._originals[key])
             if hasattr(
                 own, "lasts_one_epoch"
             ):  # Only now: each call of prepare() replaces the script's sampler.
@@ -163,7 +163,8 @@ class VirtualLoaders:
             parts += [] if isinstance(loader.dataset, IterableDataset) else [loader.dataset]
             self._kept |= {id(part): part for part in parts}
 
-    def _copy(self, loader: Any) -> Any:
+    def copy(self, loader: Any) -> Any:
+        """Return ``loader`` with a sampler or stream of its own."""
         self._keep(loader)
         return copy.deepcopy(loader, self._kept | {id(one): one for one in self._shared()})
 
