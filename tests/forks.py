@@ -1,6 +1,6 @@
 """Python processes for tests, forked by the launcher's own zygote: their imports would be most of the tests' time.
 
-Run as a script, this is what the zygote's forks begin with. It takes the place that ``Forked`` has ordered.
+Each fork starts by running this file, which applies the settings that ``Forked`` has requested.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A real terminal, by tmux, for what a program does only there."""
+"""A real terminal, by tmux, for behaviour that a program shows only on a terminal."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class Screen:
         ).stdout
 
     def type(self, *keys: str) -> None:
-        """Each is a text, or the name of a key such as Enter or C-c."""
+        """Send keys. Each is literal text, or the name of a key such as Enter or C-c."""
         self.tmux("send-keys", *keys)
 
     def await_text(self, text: str) -> str:
-        """Returns the whole screen at that point."""
+        """Wait for ``text``, and return the whole screen."""
         end_s = time.monotonic() + 60
         while text not in (shown := self.tmux("capture-pane", "-p")):
             assert time.monotonic() < end_s, f"waited in vain for {text!r}:\n{shown}"

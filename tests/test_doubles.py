@@ -78,7 +78,7 @@ def _double(module: str, name: str, patch: pytest.MonkeyPatch) -> Any:
 
 
 def _takes(real: Any, count: int) -> bool:
-    """So many arguments; pybind11 has its signatures in the docstring only."""
+    """Return whether it accepts ``count`` arguments. pybind11 exposes signatures only in docstrings."""
     try:
         return len(inspect.signature(real).parameters.keys() - {"self"}) >= count
     except ValueError:
@@ -86,7 +86,9 @@ def _takes(real: Any, count: int) -> bool:
 
 
 @pytest.mark.parametrize(("module", "name", "real"), DOUBLES, ids=[row[1] for row in DOUBLES])
-def test_methods_and_signatures(module: str, name: str, real: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_doubles_methods_and_signatures_exist_on_the_real_class(
+    module: str, name: str, real: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for method, function in vars(_double(module, name, monkeypatch)).items():
         if not method.startswith("_") and f"{name}.{method}" not in FOR_THE_TEST:
             theirs = getattr(real, method)
@@ -105,7 +107,7 @@ def test_a_failed_work_raises_where_torchs_does(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.slow
 @pytest.mark.titan
-def test_the_checkpointer_has_what_its_stand_ins_have() -> None:
+def test_the_real_checkpointer_has_every_member_of_its_stand_ins() -> None:
     """Some of these are read with a default, since they are optional: a new name would go unnoticed."""
     from torchft_plus.titan import adapters, versions
 

@@ -34,11 +34,11 @@ FLOORS = [
     "checkpointing coordination ddp futures local_sgd optim otel parameter_server process_group work",
     "__init__ __main__",
 ]
-"""A room may import those on lower floors only."""
+"""A package may import only packages on lower floors."""
 
 
 def _imports() -> dict[str, set[str]]:
-    """Of each module of the product, those in functions and for types too."""
+    """Return the imports of each product module, including those in functions and for type checking."""
     modules = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in PRODUCT}
     found: dict[str, set[str]] = {name: set() for name in modules}
     for name, path in modules.items():
@@ -61,7 +61,7 @@ def _room(module: str) -> str:
     return module.removeprefix("torchft_plus.").partition(".")[0]
 
 
-def test_imports_between_rooms_go_down() -> None:
+def test_packages_import_only_from_lower_floors() -> None:
     floor = {room: number for number, rooms in enumerate(FLOORS) for room in rooms.split()}
     arrows = [
         (one, other) for one, others in _imports().items() for other in others if _room(one) != _room(other)
@@ -69,11 +69,11 @@ def test_imports_between_rooms_go_down() -> None:
     assert [(one, other) for one, other in arrows if floor[_room(one)] <= floor[_room(other)]] == []
 
 
-def test_there_is_no_circle() -> None:
+def test_there_is_no_import_cycle() -> None:
     graphlib.TopologicalSorter(_imports()).prepare()
 
 
-def test_every_promise_rule_and_schedule_that_is_cited_stands_in_the_protocol() -> None:
+def test_every_cited_promise_rule_and_schedule_is_defined_in_the_protocol() -> None:
     protocol = (ROOT / "docs/protocol.md").read_text()
     defined = set(re.findall(r"^- \*\*([PMLRF]\d+)", protocol, re.MULTILINE))
     others = [
@@ -89,7 +89,7 @@ def test_every_promise_rule_and_schedule_that_is_cited_stands_in_the_protocol() 
     assert answered == {name for name in defined if name.startswith("F")}
 
 
-def test_every_variable_of_ours_is_on_a_page() -> None:
+def test_every_environment_variable_is_documented() -> None:
     pages = "".join(map(Path.read_text, PAGES))
     assert {
         name
@@ -107,7 +107,7 @@ def test_no_page_is_empty() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
+def test_every_link_resolves(page: Path) -> None:
     text = page.read_text()
     for name, anchor in re.findall(r"\]\(([\w./-]*)#?([\w-]*)\)", text):
         target = page.parent / name if name else page

@@ -11,7 +11,7 @@ PAGE = (ROOT / "docs" / "pytorch.md").read_text()
 
 
 def sentences() -> str:
-    """All texts of the product, formatted parts left out, each on a line."""
+    """Return all string literals of the product, one per line, without their formatted parts."""
     found: list[str] = []
     for path in [*ROOT.glob("torchft_plus/**/*.py"), *ROOT.glob("lighthouse/**/*.py")]:
         for node in ast.walk(ast.parse(path.read_text())):
@@ -23,7 +23,7 @@ def sentences() -> str:
     return "\n".join(found)
 
 
-def test_every_quoted_sentence_is_one_of_ours() -> None:
+def test_every_quoted_message_exists_in_the_code() -> None:
     table = PAGE.split("## What is refused")[1].split("\n## ")[0]
     quoted = re.findall(r'\| "(.+)" \|', table)
     assert len(quoted) >= 10

@@ -36,7 +36,7 @@ def _mutate(root: Path, *arguments: str) -> tuple[int, str]:
 
 
 @pytest.mark.slow
-def test_an_effect_that_no_test_looks_at_fails_the_run_until_it_is_listed(tmp_path: Path) -> None:
+def test_an_untested_effect_fails_the_run_until_it_is_listed(tmp_path: Path) -> None:
     (tmp_path / "tests/mutation/survivors").mkdir(parents=True)
     for name, text in PROJECT.items():
         (tmp_path / name).write_text(text)

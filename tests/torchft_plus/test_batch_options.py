@@ -33,7 +33,7 @@ def run_file(**table: object) -> RunFile:
         ({"budget": "tokens", "semi_sync_method": "diloco"}, "budget applies only when"),
     ],
 )
-def test_what_is_refused(table: dict[str, object], sentence: str) -> None:
+def test_invalid_batch_options_are_refused(table: dict[str, object], sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         run_file(**table)
 
@@ -50,7 +50,7 @@ def test_with_a_budget_of_tokens_the_launcher_does_not_know_the_last_step() -> N
     assert (run_file().commits, run_file(budget="tokens").commits) == (5, None)
 
 
-def test_the_rate_of_a_quarter_of_the_batch() -> None:
+def test_lr_scale_gives_the_factor_for_a_quarter_of_the_batch() -> None:
     assert [BatchOptions(lr_scale=rule).lr_factor(0.25) for rule in ("none", "sqrt", "linear")] == [
         1,
         0.5,
@@ -59,6 +59,6 @@ def test_the_rate_of_a_quarter_of_the_batch() -> None:
 
 
 @pytest.mark.parametrize(("most", "active", "read"), [(0, 0, None), (4, 0, None), (3, 0, 9), (4, 2, 8)])
-def test_a_limit_that_always_binds_is_told(most: int, active: int, read: int | None) -> None:
+def test_a_limit_that_leaves_shards_unread_is_reported(most: int, active: int, read: int | None) -> None:
     said = ShardOptions(max_micro_batches=most, active_groups=active).unread_shards(12, 3)
     assert said is None if read is None else f"only {read} of the 12 shards" in said

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 GOOD = '[fault_tolerance]\nenable = true\n[launch]\nreplicas = 2\ncommand = ["python", "-c", "pass"]\n'
 
 
-def test_importing_the_command_line_and_the_launcher_costs_no_torch() -> None:
+def test_the_command_line_and_the_launcher_do_not_import_torch() -> None:
     code = "import sys, torchft_plus.cli, torchft_plus.launch.run; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=60).returncode == 0
 
@@ -42,7 +42,9 @@ def test_a_folder_with_an_earlier_run_is_refused(tmp_path: Path, capsys: pytest.
     assert "holds an earlier run" in capsys.readouterr().err
 
 
-def test_lighthouse_and_status_are_those_of_the_lighthouse(capsys: pytest.CaptureFixture[str]) -> None:
+def test_lighthouse_and_status_delegate_to_the_lighthouse_commands(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert main(["status", "--address", "nowhere"]) == 2
     assert "nowhere" in capsys.readouterr().err
     assert main(["lighthouse", "--min_replicas", "few"]) == 2
@@ -52,7 +54,7 @@ def test_lighthouse_and_status_are_those_of_the_lighthouse(capsys: pytest.Captur
 @pytest.mark.parametrize(
     ("trap", "sentence"), [("open", "written by every user"), ("link", "token cannot be created")]
 )
-def test_a_prepared_folder_gets_no_token(
+def test_no_token_is_written_into_an_unsafe_folder(
     trap: str, sentence: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder, path = tmp_path / "run", tmp_path / "run.toml"
@@ -82,7 +84,9 @@ def test_each_help_has_dashes_and_the_exit_statuses(command: str, capsys: pytest
 
 
 @pytest.mark.parametrize("words", [["--version"], ["lighthouse", "--version"]])
-def test_there_is_one_version(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_version_flag_prints_the_package_version(
+    words: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(words) == 0
     assert capsys.readouterr().out == f"torchft-plus {torchft_plus.__version__}\n"
 
@@ -92,7 +96,7 @@ def test_the_helm_chart_has_the_package_version() -> None:
     assert chart["version"] == chart["appVersion"] == torchft_plus.__version__
 
 
-def test_the_lighthouse_s_own_distribution_follows_the_main_one() -> None:
+def test_the_lighthouses_own_distribution_matches_the_main_one() -> None:
     whole, part = (tomllib.loads((at / "pyproject.toml").read_text()) for at in (ROOT, ROOT / "lighthouse"))
     assert whole["tool"]["setuptools"]["dynamic"] == part["tool"]["setuptools"]["dynamic"]
     assert set(part["project"]["dependencies"]) < set(whole["project"]["dependencies"])
@@ -117,7 +121,7 @@ def test_the_lighthouse_s_own_distribution_follows_the_main_one() -> None:
         "FILE --json --launch.replicas 3 --fault_tolerance.min_replica_size 3",
     ],
 )
-def test_options_stand_before_or_after_the_file(
+def test_options_may_come_before_or_after_the_file(
     line: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "run.toml"
@@ -127,11 +131,11 @@ def test_options_stand_before_or_after_the_file(
 
 
 @pytest.mark.parametrize("words", [["--job-id", "a_b"], ["--job_id", "a_b"], ["--job_id=a_b"]])
-def test_underscores_are_taken_in_a_flag_and_kept_in_its_value(words: list[str]) -> None:
+def test_underscores_are_accepted_in_a_flag_and_kept_in_its_value(words: list[str]) -> None:
     assert _commands()["status"].parser().read(words).job_id == "a_b"
 
 
-def test_the_examples_are_copied_once_and_are_good_where_they_land(
+def test_the_examples_are_copied_once_and_pass_check_in_their_new_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -152,7 +156,9 @@ def test_the_examples_are_copied_once_and_are_good_where_they_land(
         (["xyz", "--"], []),
     ],
 )
-def test_what_is_completed(words: list[str], offers: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_completion_offers_the_expected_words(
+    words: list[str], offers: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["--complete", *words]) == 0
     assert capsys.readouterr().out.split() == offers
 
@@ -188,7 +194,7 @@ def test_another_shell_completes_at_its_own_prompt(shell: str, tmp_path: Path) -
         screen.await_text("kubernetes my.toml --launch.ranks_per_replica")
 
 
-def test_a_lighthouse_that_is_installed_alone_goes_by_its_own_name(
+def test_a_standalone_lighthouse_uses_its_own_command_name(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["bin/torchft-plus-lighthouse"])

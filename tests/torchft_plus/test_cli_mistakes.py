@@ -1,6 +1,6 @@
 """Every command answers a wrong input with a one-line error and its exit status, and starts nothing.
 
-What needs torchtitan's part of a run file is in titan/test_titan_check.py.
+Checks of torchtitan's part of a run file are in titan/test_titan_check.py.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Refusal = Callable[..., str]
 
 @pytest.fixture
 def refusal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Refusal:
-    """Runs a command line beside a run.toml, and returns its sentence."""
+    """Run a command line beside a run.toml, and return its error message."""
     monkeypatch.chdir(tmp_path)
     for name in {"TORCHFT_LIGHTHOUSE", *os.environ.keys() - without_security(os.environ).keys()}:
         monkeypatch.delenv(name, raising=False)
@@ -80,12 +80,14 @@ def closed_port() -> Iterator[int]:
     ids=lambda value: "" if "\n" in value else value,
 )
 @pytest.mark.parametrize("command", WITH_FILE, ids=lambda command: command.split()[0])
-def test_a_wrong_run_file(command: str, text: str, words: str, sentence: str, refusal: Refusal) -> None:
+def test_an_invalid_run_file_is_refused(
+    command: str, text: str, words: str, sentence: str, refusal: Refusal
+) -> None:
     assert sentence in refusal(f"{command} run.toml {words}", text)
 
 
 @pytest.mark.parametrize("command", WITH_FILE)
-def test_no_run_file(command: str, refusal: Refusal) -> None:
+def test_a_missing_run_file_is_refused(command: str, refusal: Refusal) -> None:
     assert "none.toml cannot be read" in refusal(f"{command} none.toml")
     assert "required: FILE" in refusal(command)
 
@@ -101,7 +103,7 @@ def test_no_run_file(command: str, refusal: Refusal) -> None:
     ids=["script", "program", "module", "table"],
 )
 @pytest.mark.parametrize("command", ["run", "check", "chaos"])
-def test_what_this_machine_lacks(
+def test_a_requirement_that_this_machine_lacks_is_named(
     command: str, text: str, words: str, sentence: str, refusal: Refusal
 ) -> None:
     assert sentence in refusal(f"{command} run.toml {words}", text)
@@ -143,24 +145,24 @@ def test_a_file_without_launch_starts_nothing(command: str, refusal: Refusal) ->
         ("completion tcsh", "invalid choice"),
     ],
 )
-def test_a_wrong_word(line: str, sentence: str, refusal: Refusal) -> None:
+def test_an_invalid_argument_is_refused(line: str, sentence: str, refusal: Refusal) -> None:
     assert sentence in refusal(line)
 
 
 @pytest.mark.parametrize("command", _commands())
-def test_an_unknown_flag(command: str, refusal: Refusal) -> None:
+def test_an_unknown_flag_points_to_the_help(command: str, refusal: Refusal) -> None:
     assert f"see torchft-plus {command} --help" in refusal(f"{command} --xyz")
 
 
 @pytest.mark.parametrize("command", WITH_ADDRESS)
-def test_a_wrong_address_or_job(command: str, refusal: Refusal) -> None:
+def test_an_invalid_address_or_job_id_is_refused(command: str, refusal: Refusal) -> None:
     assert "is not a valid address" in refusal(f"{command} --address host:70000")
     assert "neither a run folder nor an address" in refusal(f"{command} --address nowhere")
     assert "'a b' is not a valid name" in refusal(f"{command} --job-id 'a b'")
 
 
 @pytest.mark.parametrize("command", WITH_ADDRESS)
-def test_a_closed_port_and_an_unknown_host_are_told_apart(
+def test_a_closed_port_and_an_unknown_host_get_different_errors(
     command: str, closed_port: int, refusal: Refusal
 ) -> None:
     said = refusal(f"{command} --address 127.0.0.1:{closed_port}", status=1)

@@ -51,7 +51,7 @@ def refusal(tmp_path: Path, text: str, *arguments: str) -> str:
     return sentence
 
 
-def test_a_good_file(tmp_path: Path) -> None:
+def test_a_valid_file_loads(tmp_path: Path) -> None:
     run = load(tmp_path, GOOD)
     assert run.steps == 40
     assert run.replica_ids == ("replica_0", "replica_1", "replica_2")
@@ -127,14 +127,16 @@ def test_without_launch_the_trainer_reads_only_its_own_tables(tmp_path: Path) ->
         ("lighthouse", "min_replicas = 9", ("lighthouse.min_replicas (9)", "(3)")),
     ],
 )
-def test_one_sentence_for_each_mistake(tmp_path: Path, table: str, line: str, names: tuple[str, ...]) -> None:
+def test_each_mistake_gets_a_one_line_error(
+    tmp_path: Path, table: str, line: str, names: tuple[str, ...]
+) -> None:
     text = GOOD if f"[{table}]" in GOOD else GOOD.replace("[[chaos]]", f"[{table}]\n[[chaos]]")
     sentence = refusal(tmp_path, text.replace(f"[{table}]", f"[{table}]\n{line}"))
     for name in names:
         assert name in sentence
 
 
-def test_a_lone_group_has_no_use_for_a_standby(tmp_path: Path) -> None:
+def test_a_standby_is_refused_for_a_single_group(tmp_path: Path) -> None:
     assert "launch.replicas of 2 or more" in refusal(tmp_path, "[launch]\ncommand = ['x']\nstandbys = 1")
 
 
@@ -188,12 +190,12 @@ def test_the_file_as_a_whole_is_checked(tmp_path: Path, text: str, names: tuple[
         assert name in sentence
 
 
-def test_a_missing_file_is_one_sentence(tmp_path: Path) -> None:
+def test_a_missing_file_gets_a_one_line_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):
         RunFile.load(tmp_path / "none.toml")
 
 
-def test_overrides_go_before_the_file_and_pass_through_to_the_trainer(tmp_path: Path) -> None:
+def test_overrides_take_precedence_over_the_file_and_pass_through_to_the_trainer(tmp_path: Path) -> None:
     arguments = ["--launch.replicas", "2", "--fault_tolerance.timeout-ms=12000", "--training.steps", "50"]
     arguments.append("--metrics.enable_x")
     run = load(
@@ -226,7 +228,7 @@ def test_overrides_go_before_the_file_and_pass_through_to_the_trainer(tmp_path: 
         (["stray"], "'stray'"),
     ],
 )
-def test_bad_overrides(tmp_path: Path, arguments: list[str], name: str) -> None:
+def test_bad_overrides_are_refused(tmp_path: Path, arguments: list[str], name: str) -> None:
     assert name in refusal(tmp_path, GOOD, *arguments)
 
 
@@ -252,7 +254,7 @@ VALUES = st.one_of(st.booleans(), st.integers(), st.floats(allow_nan=False), st.
 
 
 @given(cls=st.sampled_from([FaultTolerance, WindowOptions, Launch, LighthouseTable, Chaos]), data=st.data())
-def test_any_value_is_taken_as_it_is_or_refused_by_name(cls: type[Any], data: st.DataObject) -> None:
+def test_any_value_is_accepted_unchanged_or_refused_by_name(cls: type[Any], data: st.DataObject) -> None:
     key = data.draw(st.sampled_from([f.name for f in fields(cls) if f.name in keys_of(cls)]))
     value = data.draw(VALUES)
     try:

@@ -63,5 +63,5 @@ def test_a_search_holds_no_tuple_that_is_still_being_built() -> None:
     assert heap.instances_of(Wanted) == [wanted] and built == [(1,)]
 
 
-def test_what_a_zygote_has_frozen_is_touched_only_if_it_has_such_an_object() -> None:
+def test_objects_frozen_by_a_zygote_are_thawed_only_if_they_include_a_match() -> None:
     assert not thaws("ours", "make") and thaws("make", "ours")

@@ -104,7 +104,7 @@ MISTAKES = [
 
 @pytest.fixture
 def call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Call:
-    """Runs a command on a run file with this text. Returns its output, or its one sentence if it is to refuse."""
+    """Run a command on a run file with this text. Return its output, or its error if a refusal is expected."""
     monkeypatch.chdir(tmp_path)
 
     def said(line: str, text: str = PLAIN, *, status: int = 0, path: str = "run.toml") -> str:
@@ -125,7 +125,7 @@ def test_a_wrong_value_is_refused_with_one_sentence(call: Call, line: str, text:
 
 
 @pytest.mark.parametrize("line", [*RENDERERS, f'{SSH} \'["a", "me@b"]\''])
-def test_without_the_wrong_value_it_is_taken(call: Call, line: str) -> None:
+def test_the_same_commands_pass_without_the_wrong_value(call: Call, line: str) -> None:
     assert "run.toml" in call(line)
 
 
@@ -171,7 +171,7 @@ def test_slurm_and_skypilot_ask_for_the_hosts_and_gpus_of_workers(call: Call) ->
         (f"{PLAIN}[checkpoint]\nenable = true", "", False),
     ],
 )
-def test_the_batch_script_asks_for_a_last_checkpoint_only_where_the_trainer_takes_that(
+def test_the_batch_script_asks_for_a_last_checkpoint_only_if_the_trainer_supports_it(
     call: Call, text: str, words: str, saves: bool
 ) -> None:
     assert ("--fault_tolerance.checkpoint_on_sigterm true" in call(f"slurm {words}", text)) == saves
@@ -187,7 +187,7 @@ def test_no_parser_can_take_a_string_for_a_number_or_a_boolean(call: Call) -> No
         assert not {token.value for token in scalars if token.plain} & {*words}
 
 
-def test_kubernetes_gives_back_the_dollar_signs_of_an_override(call: Call) -> None:
+def test_kubernetes_preserves_the_dollar_signs_of_an_override(call: Call) -> None:
     text = "$(HOST) $(TORCHFT_PLUS_TOKEN) $$ $DATA/x $"
     *_, job_set = yaml.safe_load_all(call(f"{KUBERNETES} --mine.note '{text}'"))
     pod = job_set["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]

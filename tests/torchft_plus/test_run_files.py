@@ -64,7 +64,7 @@ def check(capsys):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
-def test_byte_order_marks(encoding):
+def test_files_with_a_byte_order_mark_load(encoding):
     text = file(launch='folder = "größe"')
     assert load(f"\ufeff{text}".replace("\n", "\r\n").encode(encoding)) == load(text)
     Path("token").write_bytes(f"\ufeff{TOKEN}\r\n".encode(encoding))
@@ -72,7 +72,7 @@ def test_byte_order_marks(encoding):
     assert SecurityTable(token_file="token").resolve({}).token == TOKEN
 
 
-def test_whole_numbers_and_choices_in_any_spelling():
+def test_whole_numbers_and_choices_are_accepted_in_any_spelling():
     plain = file(
         'timeout_ms = 60000\nprocess_group = "nccl"\nsemi_sync_method = "diloco"',
         rest='[lighthouse]\nstore = "memory"\nhttp_bind = "off"\n[training]\nsteps = 1000\n'
@@ -147,7 +147,7 @@ REFUSED = {
 
 @pytest.mark.parametrize("command", ["check", "run"])
 @pytest.mark.parametrize(("text", "part"), REFUSED.values(), ids=REFUSED)
-def test_refusals(check, command, text, part):
+def test_invalid_files_get_one_short_error_and_create_nothing(check, command, text, part):
     (line,) = check(text, status=2, command=command)
     assert len(line) < 4_100
     assert part in line and sorted(os.listdir()) == ["run.toml", "w.py"]

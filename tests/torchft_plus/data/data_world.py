@@ -31,7 +31,7 @@ class Events:
 
 
 class FakeManager:
-    """Positions as the quorum has committed them, or, before the state has arrived, none."""
+    """Reports the committed positions, or none before the state has arrived."""
 
     def __init__(self, group: int, committed: dict[str, int], knows: bool) -> None:
         self._group = group
@@ -56,10 +56,7 @@ class FakeManager:
 
 @dataclass
 class World:
-    """What ``make`` makes for each group, and what was committed.
-
-    ``make``: (manager, group) -> data.
-    """
+    """Holds each group's data, built by ``make(manager, group)``, and records what was committed."""
 
     groups: int
     make: Callable[[FakeManager, int], Any]

@@ -62,7 +62,7 @@ def test_every_sample_of_every_epoch_is_committed_once(
 
 
 @given(st.integers(1, 200), st.integers(1, 7), st.integers(0, 5), st.integers(0, 5), st.booleans())
-def test_shares_are_a_pure_function_and_part_the_data(
+def test_shares_are_deterministic_and_partition_the_data(
     samples: int, groups: int, seed: int, epoch: int, shuffle: bool
 ) -> None:
     if samples < groups:
@@ -77,7 +77,7 @@ def test_shares_are_a_pure_function_and_part_the_data(
 
 
 @given(st.integers(1, 80), st.integers(1, 4), st.integers(1, 9), st.integers(1, 3))
-def test_the_ranks_of_a_group_part_each_batch_and_none_goes_without(
+def test_the_ranks_of_a_group_split_each_batch_and_none_is_empty(
     samples: int, ranks: int, batch_size: int, epochs: int
 ) -> None:
     if samples < ranks:
@@ -94,7 +94,7 @@ def test_the_ranks_of_a_group_part_each_batch_and_none_goes_without(
     assert [part.end for part in parts if part.ends_epoch] == [samples * n for n in range(1, epochs + 1)]
 
 
-def test_epochs_are_shuffled_apart_and_seeds_too() -> None:
+def test_each_epoch_and_seed_has_its_own_order() -> None:
     orders = [
         tuple(Share(50, 0, 1, 1, seed).indices(epoch).tolist()) for seed in range(4) for epoch in range(4)
     ]
@@ -102,14 +102,14 @@ def test_epochs_are_shuffled_apart_and_seeds_too() -> None:
     assert Share(5, 0, 1, shuffle=False).indices(3).tolist() == [0, 1, 2, 3, 4]
 
 
-def test_what_workers_have_read_ahead_is_not_counted() -> None:
+def test_batches_prefetched_by_workers_are_not_counted() -> None:
     world = world_of(64, 1, batch_size=4, epochs=1, num_workers=2, prefetch_factor=4)
     for _ in range(3):
         world.step()
     first = committed(world)
     assert sum(first.values()) == 12 and list(world.committed.values()) == [12]
     world.start(0)
-    world.step()  # drawn at position 0, before the state was there: it does not count
+    world.step()  # Drawn at position 0 before the state arrived, so it does not count.
     assert committed(world) == first
     world.finish()
     assert committed(world) == Counter(range(64))
@@ -123,8 +123,8 @@ def test_workers_may_be_spawned() -> None:
     assert committed(world) == Counter(range(8))
 
 
-def test_a_refused_batch_is_given_again_as_it_was_read() -> None:
-    """Also to a loop that changes what it is given: pops an entry, or adds noise in place."""
+def test_a_refused_batch_is_yielded_again_unmodified() -> None:
+    """This holds even if the loop modifies the batch, by popping an entry or adding noise in place."""
 
     reads: Counter[int] = Counter()
 
@@ -172,7 +172,7 @@ def test_a_second_draw_in_one_step_is_refused() -> None:
         {"shuffle": False},
     ],
 )
-def test_positions_of_another_cut_are_refused(other: dict[str, Any]) -> None:
+def test_positions_from_a_different_split_are_refused(other: dict[str, Any]) -> None:
     positions: dict[str, int] = {}
     first = FakeManager(0, positions, True)
     data = CommittedDataLoader(first, Numbers(8), groups=2)
@@ -187,7 +187,7 @@ def test_positions_of_another_cut_are_refused(other: dict[str, Any]) -> None:
     next(more)
 
 
-def test_another_batch_size_goes_on_at_the_same_sample() -> None:
+def test_another_batch_size_resumes_at_the_same_sample() -> None:
     positions: dict[str, int] = {}
     data = CommittedDataLoader(FakeManager(0, positions, True), Numbers(20), 3, shuffle=False, groups=2)
     next(data)
@@ -197,7 +197,7 @@ def test_another_batch_size_goes_on_at_the_same_sample() -> None:
     assert again.position == 3 and again.epoch == 0
 
 
-def test_a_group_that_is_through_waits_without_counting() -> None:
+def test_a_group_that_has_finished_its_share_abstains() -> None:
     world = world_of(9, 2, batch_size=1, epochs=1)  # shares of 5 and 4
     for _ in range(4):
         world.step()
@@ -206,7 +206,7 @@ def test_a_group_that_is_through_waits_without_counting() -> None:
     assert batch.tolist() == world.trained[-1][1].tolist(), "its last batch once more"
 
 
-def test_the_model_s_random_numbers_are_left_alone() -> None:
+def test_the_global_generator_is_not_advanced() -> None:
     torch.manual_seed(5)
     expected = torch.rand(3)
     torch.manual_seed(5)

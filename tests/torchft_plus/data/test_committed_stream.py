@@ -32,7 +32,7 @@ class Lines:
 
 
 class Stateful(Lines):
-    """A stream that can be set; iterating goes on from where it stands, as datasets of torchtitan do."""
+    """A stream with a loadable state. Iteration continues from the current position, as in torchtitan's datasets."""
 
     def __init__(self, count: int) -> None:
         super().__init__(count)
@@ -53,7 +53,7 @@ class Stateful(Lines):
 
 
 class Continued(Stateful):
-    """Begins anew at each iteration, except after a load: it goes on from there, also if that is the end."""
+    """Restarts at each iteration, except after a load. Then it continues from the loaded position, even at the end."""
 
     def __init__(self, count: int) -> None:
         super().__init__(count)
@@ -140,7 +140,7 @@ def test_every_batch_is_committed_once(
 
 
 @pytest.mark.parametrize(("kind", "expected"), [(Lines, 82), (Stateful, 34)])
-def test_a_noted_place_saves_reading(kind: type[Lines], expected: int) -> None:
+def test_a_saved_position_avoids_rereading(kind: type[Lines], expected: int) -> None:
     positions: dict[str, int] = {}
     manager = FakeManager(0, positions, True)
     data = CommittedStream(manager, kind(100), groups=1)
@@ -156,7 +156,7 @@ def test_a_noted_place_saves_reading(kind: type[Lines], expected: int) -> None:
     assert later.reads == expected, "32 are checked, and one is read ahead"
 
 
-def test_a_state_that_changes_later_is_not_the_noted_one() -> None:
+def test_a_saved_state_is_not_affected_by_later_mutation() -> None:
     class Aliasing(Stateful):
         def __init__(self, count: int) -> None:
             super().__init__(count)

@@ -1,4 +1,4 @@
-"""The gradient of an audit leaves no trace, and its sketch measures what the tolerance is about."""
+"""An audit's gradient has no side effects, and its sketch approximates the distance that the tolerance bounds."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import nn
 from torchft_plus.data.fingerprint import fingerprint, probe
 
 
-def test_a_probe_leaves_no_trace_and_does_not_depend_on_how_gradients_were_cleared() -> None:
+def test_a_probe_has_no_side_effects_and_does_not_depend_on_how_gradients_were_cleared() -> None:
     model, rows = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout()), torch.randn(8, 4)
     model.unused = nn.Parameter(torch.ones(2))
     state, generator = copy.deepcopy(model.state_dict()), torch.get_rng_state()

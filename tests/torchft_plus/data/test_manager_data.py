@@ -38,7 +38,7 @@ def wrapped(manager: Manager) -> tuple[nn.Module, Optimizer]:
     return replicated, Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
 
 
-def test_a_batch_that_did_not_count_is_given_again_and_a_skipped_one_is_told(
+def test_an_uncommitted_batch_is_yielded_again_and_a_skipped_one_is_reported(
     manager: Manager, tmp_path: Path
 ) -> None:
     model, optimizer = wrapped(manager)
@@ -104,7 +104,7 @@ def test_a_batch_that_was_drawn_for_another_position_does_not_count(manager: Man
     assert next(data).tolist() == [4, 5]
 
 
-def test_data_is_made_before_training_starts(manager: Manager) -> None:
+def test_a_loader_must_be_created_before_training_starts(manager: Manager) -> None:
     wrapped(manager)
     manager.start_quorum()
     with pytest.raises(ManagerError, match="create it before training starts"):

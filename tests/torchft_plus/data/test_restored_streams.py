@@ -109,7 +109,7 @@ LOADERS = {
 
 @pytest.mark.parametrize("lives", [(3, 52, 62, 60), (60, 1, 57, 60)])
 @pytest.mark.parametrize("kind", LOADERS)
-def test_restarts_change_no_batch(kind, lives):
+def test_restarts_do_not_change_the_batches(kind, lives):
     trained, events = run(LOADERS[kind], lives)
     assert trained == uninterrupted(LOADERS[kind](), sum(lives))
     assert events == []
@@ -129,7 +129,7 @@ def test_a_finite_run_keeps_its_number_of_epochs():
     assert (trained, events) == (uninterrupted(LOADERS["shuffle buffer"](), 180), [])
 
 
-def test_a_lossy_state_costs_only_the_current_epoch():
+def test_a_lossy_state_rereads_only_the_current_epoch():
     read = []
 
     def make():
@@ -180,7 +180,7 @@ def test_random_augmentation_does_not_cause_the_epoch_to_be_read_again():
     assert len(read) < 150
 
 
-def test_constant_labels_do_not_vouch_for_other_samples():
+def test_constant_labels_do_not_hide_changed_samples():
     noise = random.Random(0)
     _, events = run(
         lambda: StatefulDataLoader(range(200), collate_fn=lambda _: {"id": noise.random(), "mask": [1]}),
@@ -222,7 +222,7 @@ def test_fingerprints_follow_the_contents(make):
     )
 
 
-def test_seeking_forward_reads_on_and_stops_at_the_end_of_the_data():
+def test_seeking_forward_continues_reading_and_stops_at_the_end_of_the_data():
     read = []
     loader = StatefulDataLoader(range(10), collate_fn=lambda rows: read.extend(rows) or rows)
     reader = CheckedReader(loader, "data", print, saver=loader, epochs=1, note_every=1, state_every=1)

@@ -58,7 +58,7 @@ def test_every_sample_is_trained_on_once_per_epoch_whichever_groups_run(make_wor
 
 
 @pytest.mark.parametrize("running", [{0}, {0, 1}, {0, 1, 2}, {1, 3}, {0, 1, 2, 3}])
-def test_without_an_end_no_share_falls_behind_and_no_step_is_idle(make_world, running):
+def test_with_endless_epochs_no_share_falls_behind_and_no_step_is_idle(make_world, running):
     world = make_world(48, None)
     for _ in range(100):
         world.step_of(running)
@@ -76,7 +76,7 @@ def test_without_an_end_no_share_falls_behind_and_no_step_is_idle(make_world, ru
         (lambda manager: CommittedStream(manager, [1], groups=4, epochs=None), "2", ["own_share"]),
     ],
 )
-def test_a_loader_that_cannot_follow_says_so(monkeypatch, make, starting, kinds):
+def test_a_loader_that_does_not_support_scaling_reports_it(monkeypatch, make, starting, kinds):
     monkeypatch.setenv("TORCHFT_PLUS_LAUNCHED", "1")
     monkeypatch.setenv(STARTING_GROUPS_VARIABLE, starting)
     make(manager := FakeManager(0, {}, True))

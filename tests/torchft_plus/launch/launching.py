@@ -34,7 +34,7 @@ class Launched:
     mark: str
 
     def events(self, kind: str) -> list[dict[str, Any]]:
-        """Events of one kind of all logs so far."""
+        """Return the events of one kind from all logs so far."""
         lines = [
             line for log in (self.folder / "events").glob("*.jsonl") for line in log.read_text().splitlines()
         ]
@@ -62,7 +62,7 @@ class Launched:
         return self.process.returncode, output
 
     def summary(self) -> dict[str, Any]:
-        """What it wrote at the end."""
+        """Return the summary that the launcher wrote at the end."""
         return json.loads((self.folder / "summary.json").read_text())
 
     def zombies(self) -> list[str]:

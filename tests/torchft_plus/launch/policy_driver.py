@@ -56,7 +56,7 @@ class Policy(RestartPolicy):
         return effects
 
     def next_at(self, now_ms: int) -> list[PolicyEffect]:
-        """The effects of the next deadline, which must be exactly then."""
+        """Return the effects of the next deadline, which must be exactly at ``now_ms``."""
         assert self.deadline_ms() == now_ms and self.tick(now_ms - 1) == []
         effects = self.tick(now_ms)
         self.validate()

@@ -47,7 +47,7 @@ def test_a_restarted_group_is_stopped_while_the_others_still_save() -> None:
     assert policy.at(6, completed(B)) == terminated(C)
 
 
-def test_a_completed_group_is_restarted_only_if_training_goes_on() -> None:
+def test_a_completed_group_is_restarted_only_if_training_continues() -> None:
     policy = Policy((A, B), trained="ab")
     policy.at(5, completed(A))
     assert policy.die(A, 6, 1) == [Kill(A)] and policy.deadline_ms() is None
@@ -147,7 +147,7 @@ wait_for_exit(0); emit('took_over', step=5, previous='replica_0', complete={comp
 
 
 @pytest.mark.slow
-def test_a_refusal_after_training_ends_the_run_with_its_sentence(tmp_path: Path) -> None:
+def test_a_refusal_after_training_ends_the_run_with_its_message(tmp_path: Path) -> None:
     run = scripted(tmp_path, AFTER="end(); print('torchft-plus: this is a second Manager.'); sys.exit(2)")
     status, output = run.finish()
     assert status == 2 and len(run.events("spawn")) == 2, output
@@ -156,7 +156,9 @@ def test_a_refusal_after_training_ends_the_run_with_its_sentence(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("groups", "exiting"), [(1, True), (2, False)])
-def test_a_shutdown_in_the_middle_of_training_is_no_end(tmp_path: Path, groups: int, exiting: bool) -> None:
+def test_a_shutdown_in_the_middle_of_training_does_not_count_as_finished(
+    tmp_path: Path, groups: int, exiting: bool
+) -> None:
     step = f"""
 if (GROUP, LIFE, step) == (0, 1, 2): end(exiting={exiting}); sys.exit(1)
 if (GROUP, step) == (1, 2): wait_for_exit(0)"""

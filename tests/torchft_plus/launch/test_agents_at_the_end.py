@@ -70,7 +70,7 @@ def test_a_launcher_that_adopts_the_run_waits_for_the_writer(
 
 
 @pytest.mark.long
-def test_the_hosts_tell_a_group_that_writes_from_one_that_hangs(start: Start, tmp_path: Path) -> None:
+def test_the_hosts_distinguish_a_group_that_writes_from_one_that_hangs(start: Start, tmp_path: Path) -> None:
     step = """
 if (GROUP, LIFE, step) == (1, 1, 2):
     emit('left')

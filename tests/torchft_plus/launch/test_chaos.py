@@ -24,7 +24,7 @@ def commit(step: int, replica_id: str = "replica_0") -> Event:
     return Event(replica_id, 0, float(step), "commit", fields={"step": step})
 
 
-def test_at_step_fires_once_when_anybody_commits_it() -> None:
+def test_at_step_fires_once_when_any_group_commits_it() -> None:
     schedule = ChaosSchedule([Chaos(at_step=12, kill="replica_1")], 0.0)
     schedule.feed(commit(11), 11.0)
     assert schedule.tick(11.0, ALL) == []
@@ -67,7 +67,9 @@ def test_at_event_watches_the_targets_own_log() -> None:
 
 
 @given(seed=st.integers(0, 1000), every_s=st.floats(0.1, 10), times=st.integers(1, 20))
-def test_random_faults_keep_their_pace_and_leave_somebody(seed: int, every_s: float, times: int) -> None:
+def test_random_faults_keep_their_rate_and_spare_the_last_group(
+    seed: int, every_s: float, times: int
+) -> None:
     def run() -> list[tuple[float, str]]:
         schedule = ChaosSchedule([Chaos(every_s=every_s, kill="random", times=times, seed=seed)], 0.0)
         seen: list[tuple[float, str]] = []
@@ -81,7 +83,7 @@ def test_random_faults_keep_their_pace_and_leave_somebody(seed: int, every_s: fl
 
     seen = run()
     assert len(seen) == times
-    assert seen == run()  # by its seed
+    assert seen == run()  # The schedule depends only on its seed.
     assert seen[0][0] >= 0.5 * every_s
 
 
@@ -121,7 +123,7 @@ def test_a_pattern_draws_among_the_groups_that_fit_it() -> None:
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_each_kind_gets_from_its_key_into_the_summary(name: str) -> None:
+def test_each_fault_kind_is_scheduled_by_its_key_and_appears_in_the_summary(name: str) -> None:
     schedule, record = ChaosSchedule([Chaos(every_s=1, **{name: "replica_1"})], 0.0), RunRecord()
     (one,) = schedule.tick(2.0, ALL)
     record.add(Event("launcher", 0, 2.0, "chaos", fields={"action": one.action, "target": one.target}))

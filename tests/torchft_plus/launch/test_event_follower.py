@@ -12,7 +12,7 @@ from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
 from torchft_plus.launch.event_follower import EventFollower
 
 
-def test_what_was_appended_comes_once_and_in_order_whatever_the_pieces(tmp_path: Path) -> None:
+def test_appended_events_are_read_once_and_in_order_for_any_chunking(tmp_path: Path) -> None:
     logs = {
         name: EventLog(tmp_path / f"{name}.jsonl", name) for name in ("replica_0.0", "team.7.1", "lighthouse")
     }
@@ -43,7 +43,7 @@ def test_what_was_appended_comes_once_and_in_order_whatever_the_pieces(tmp_path:
     }
 
 
-def test_a_torn_line_of_a_killed_process_is_passed_over(tmp_path: Path) -> None:
+def test_a_torn_line_of_a_killed_process_is_skipped(tmp_path: Path) -> None:
     log = tmp_path / "replica_0.0.jsonl"
     log.write_bytes(
         b'{"time": 1.0, "kind": "commit", "st\n[1]\n{"kind": "x"}\n{"time": 2.0, "kind": "in_sync", "step": 3}\n'
@@ -74,7 +74,7 @@ def test_a_successor_begins_on_a_new_line(missing: int, commits: int, tmp_path: 
     assert path.read_bytes().count(b"\n") == 3
 
 
-def test_progress_knows_an_old_life_from_a_new_one(tmp_path: Path) -> None:
+def test_progress_distinguishes_an_old_incarnation_from_a_new_one(tmp_path: Path) -> None:
     launcher = EventLog(tmp_path / "launcher.jsonl", "launcher")
     log = EventLog(tmp_path / "replica_0.0.jsonl", "replica_0.0")
     follower, progress = EventFollower(tmp_path), RunProgress({"replica_0": ReplicaProgress("replica_0")})
@@ -125,7 +125,7 @@ def test_no_event_is_missed_when_logs_rotate(tmp_path: Path) -> None:
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 2000
 
 
-def test_what_cannot_be_written_reaches_the_launcher_and_is_counted(tmp_path: Path) -> None:
+def test_events_that_cannot_be_written_reach_the_launcher_and_are_counted(tmp_path: Path) -> None:
     path = tmp_path / "a.0.jsonl"
     path.mkdir()
     log, follower = EventLog(path, "a"), EventFollower(tmp_path)

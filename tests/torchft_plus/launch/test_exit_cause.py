@@ -27,11 +27,11 @@ TRACEBACK = ["Traceback (most recent call last):", '  File "train.py", line 1', 
     ],
     ids=["traceback", "chained", "refusal", "handled earlier", "nanobind", "long", "signal"],
 )
-def test_the_cause_in_a_rank_s_output(lines: list[str], status: int, cause: str) -> None:
+def test_the_cause_is_found_in_a_ranks_output(lines: list[str], status: int, cause: str) -> None:
     assert cause_of(0, status, (), explaining_lines(lines, status)) == cause
 
 
-def test_a_rank_that_only_lost_another_names_that_one_s_exception() -> None:
+def test_a_rank_that_only_lost_a_peer_rank_reports_that_ranks_exception() -> None:
     events = [
         Event("a", 0, 0.0, "fatal", fields={"reason": "rank 1 was lost"}),
         Event("a", 1, 0.1, "crashed", fields={"status": 1, "reason": "KeyError: 'x'"}),

@@ -24,7 +24,7 @@ from torchft_plus.pb import host_pb2 as pb
         ("sleep 600", 1_000, "it did not end within launch.host_check_timeout_s = 300"),
     ],
 )
-def test_the_result_of_a_check(tmp_path: Path, script: str, later_s: float, failure: str) -> None:
+def test_a_host_check_reports_its_result(tmp_path: Path, script: str, later_s: float, failure: str) -> None:
     launch = {
         "command": ["true"],
         "host_check": ["sh", "-c", script],

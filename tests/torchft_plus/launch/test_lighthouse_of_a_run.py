@@ -25,7 +25,7 @@ from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
 
 
 @pytest.mark.slow
-def test_a_lighthouse_that_dies_comes_back_at_the_same_address(tmp_path: Path) -> None:
+def test_a_lighthouse_that_dies_restarts_at_the_same_address(tmp_path: Path) -> None:
     chaos = '[[chaos]]\nat_step = 4\nkill = "lighthouse"\n[[chaos]]\nat_step = 4\nkill = "replica_1"'
     run = launch(tmp_path, more=chaos, lighthouse=True, FAKE_STEPS="60", FAKE_TOGETHER="2", FAKE_HOLD_AT="55")
     eventually(lambda: len(run.events("listening")) >= 2)
@@ -57,7 +57,7 @@ def test_a_lighthouse_that_cannot_listen_ends_the_run_before_it_begins(tmp_path:
 
 @contextmanager
 def listener(port: int, got: list[pb.ReportExitRequest]) -> Iterator[None]:
-    """Something that takes reports of exits, as the Lighthouse does."""
+    """Serve exit reports, as the Lighthouse does."""
 
     def take(request: bytes, context: grpc.ServicerContext) -> bytes:
         got.append(pb.ReportExitRequest.FromString(request))

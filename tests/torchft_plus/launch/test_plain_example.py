@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.mark.e2e
 @pytest.mark.smoke
 @pytest.mark.timeout(300)
-def test_the_plain_example_loses_a_group_and_ends_equal(tmp_path: Path) -> None:
+def test_the_plain_example_survives_a_kill_with_equal_replicas(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     command = [sys.executable, "-m", "torchft_plus", "run", "configs/plain_pytorch.toml"]
     overrides = ["--launch.folder", str(folder), "--launch.deadline_s", "240"]

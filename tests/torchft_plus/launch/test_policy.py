@@ -46,7 +46,7 @@ from torchft_plus.launch.policy.interface import (
 )
 
 
-def test_a_dead_rank_takes_its_group_with_it_and_only_its_group() -> None:
+def test_a_dead_rank_restarts_only_its_own_group() -> None:
     policy = Policy(ranks=2)
     assert policy.at(5_000, exited(B, 1), exited(B, 0)) == [Kill(B)]
     assert policy.tick(6_000) == [], "not before the last rank is gone"
@@ -63,7 +63,7 @@ def test_delays_double_and_progress_resets_them() -> None:
     policy, now_ms = Policy(max_restarts=6, restart_delay_max_ms=500), 0
     for delay_ms in (0, 100, 200, 400, 500, 500):
         policy.die(A, now_ms)
-        policy.at(now_ms, Progressed(A))  # A late event of a dead life does not count.
+        policy.at(now_ms, Progressed(A))  # A late event of a dead incarnation does not count.
         now_ms += delay_ms
         assert policy.next_at(now_ms) == [start(A)]
     policy.at(now_ms, Progressed(A))
@@ -74,7 +74,7 @@ def test_delays_double_and_progress_resets_them() -> None:
 
 
 @pytest.mark.parametrize("status", [-9, 0, 1])
-def test_a_group_that_gets_nowhere_is_given_up_and_the_others_go_on(status: int) -> None:
+def test_a_group_without_progress_is_given_up_and_the_others_continue(status: int) -> None:
     policy = Policy(max_restarts=2, min_replicas=2, trained="ab")
     for now_ms in (0, 10_000):
         policy.die(C, now_ms, status)
@@ -95,7 +95,7 @@ def test_too_few_groups_left_ends_the_run() -> None:
 
 
 @pytest.mark.parametrize("status", [-9, 0, 2])
-def test_injected_faults_do_not_count_and_the_story_stays_short(status: int) -> None:
+def test_injected_faults_do_not_count_and_the_decision_log_is_bounded(status: int) -> None:
     policy = Policy(max_restarts=0)
     for now_ms in range(0, 10_000, 100):
         policy.die(B, now_ms, status, injected=True)
@@ -115,7 +115,7 @@ def test_a_wrong_configuration_is_not_tried_again() -> None:
 
 
 @pytest.mark.parametrize(("status", "ends"), [(2, False), (75, False), (77, True), (78, True)])
-def test_which_statuses_of_a_group_that_has_trained_end_the_run(status: int, ends: bool) -> None:
+def test_only_fatal_statuses_of_a_group_that_has_trained_end_the_run(status: int, ends: bool) -> None:
     policy = Policy((A,), trained="a")
     for now_ms, how in ((0, -9), (1_000, status)):
         last = [*policy.die(A, now_ms, how), *policy.tick(now_ms + 500)][-1]
@@ -136,13 +136,13 @@ def test_replicas_that_differ_end_the_run_and_the_first_status_stays() -> None:
     assert policy.tick(10**9) == [], "the end is told once"
 
 
-def test_a_fatal_status_after_the_first_has_finished_spoils_the_run_but_stops_nobody() -> None:
+def test_a_fatal_status_after_the_first_finish_fails_the_run_but_stops_no_group() -> None:
     policy = Policy(trained="abc")
     assert policy.finish(A, 1) + policy.die(B, 2, 76) == [Kill(B)]
     assert policy.finish(C, 3) == [End(False, "all groups have ended", 76)]
 
 
-def test_the_first_to_finish_ends_the_run_for_late_comers() -> None:
+def test_the_first_group_to_finish_stops_groups_that_have_not_trained() -> None:
     policy = Policy(trained="ab")
     assert policy.finish(A, 50) == terminated(C)
     assert policy.die(C, 60, 2) == [Kill(C)], "how it takes the signal says nothing about its configuration"
@@ -157,7 +157,7 @@ def test_a_group_that_waits_for_its_restart_is_not_started_after_the_work_is_don
     assert policy.story()[-2:] == ["2 ms: a is finished", "2 ms: b is stopped with the run"]
 
 
-def test_a_stop_before_the_first_tick_is_told_and_starts_nothing() -> None:
+def test_a_stop_before_the_first_tick_is_announced_and_starts_nothing() -> None:
     assert RestartPolicy(IDS, 1, hosts_of(IDS), LIMITS).handle(STOP, 0) == [
         Say(STOP.reason),
         End(False, STOP.reason),
@@ -172,7 +172,7 @@ def test_only_its_own_progress_extends_the_grace_of_a_group() -> None:
     assert policy.next_at(20 + GRACE_MS) == terminated(C)
 
 
-def test_a_group_of_which_a_rank_leaves_early_comes_back_as_a_new_life() -> None:
+def test_a_group_whose_rank_exits_early_is_restarted() -> None:
     policy = Policy(ranks=2, trained="ab", max_restarts=0)
     assert policy.at(5, exited(B, 0, 0, finished=True), exited(B, 1, 0), gone(B)) == []
     assert policy.next_at(5) == [start(B)]
@@ -200,7 +200,7 @@ def test_a_group_that_has_exited_and_does_not_disappear_does_not_crash_the_launc
     assert policy.groups[A].phase is Phase.FINISHED
 
 
-def test_stop_is_polite_first_and_then_forceful() -> None:
+def test_a_stop_sends_sigterm_and_then_sigkill() -> None:
     policy = Policy(ranks=2)
     assert policy.at(10, STOP) == [Say(STOP.reason), *terminated(*IDS)]
     assert policy.at(20, exited(A, 0, 0), exited(A, 1, 0), gone(A), exited(B, 0, 0)) == []
@@ -215,7 +215,7 @@ def test_only_a_second_stop_does_not_wait() -> None:
     assert policy.at(3, STOP) == [Say(STOP.reason), Kill(B), Kill(C)]
 
 
-def test_the_end_of_a_run_waits_for_a_save_but_not_for_ever() -> None:
+def test_the_end_of_a_run_waits_for_a_save_up_to_a_limit() -> None:
     policy = Policy((A, B))
     policy.at(5, STOP, Busy(A, begins=True), Busy(B, begins=True))
     policy.at(1_780_000, Busy(B, begins=False))
@@ -224,7 +224,7 @@ def test_the_end_of_a_run_waits_for_a_save_but_not_for_ever() -> None:
 
 
 @pytest.mark.parametrize("ending", [False, True])
-def test_what_cannot_be_killed_is_given_up_for_good(ending: bool) -> None:
+def test_a_group_that_cannot_be_killed_is_given_up_permanently(ending: bool) -> None:
     policy = Policy((A, B), min_replicas=1 + ending)
     policy.at(1, Busy(A, begins=True), Busy(B, begins=True), exited(A), *[STOP] * ending)
     assert policy.next_at(30_001) == [given_up("a is still running 30 s after SIGKILL")]
@@ -341,7 +341,7 @@ class World:
     spares=st.sampled_from([(), ("x",), ("x", "y")]),
     last=st.sampled_from(["stop", "finish"]),
 )
-def test_any_schedule(
+def test_the_run_ends_cleanly_under_any_schedule(
     seed: int,
     ranks: int,
     max_restarts: int,
@@ -382,7 +382,7 @@ def test_any_schedule(
         world.advance(world.now_ms + 200_000, finished=False)
         assert sum(map(len, world.starts.values())) == started, "started after the stop"
     elif world.end is None:
-        world.advance(world.now_ms + 60_000, finished=False)  # those that wait come up
+        world.advance(world.now_ms + 60_000, finished=False)  # Lets waiting groups start.
         for replica_id in IDS:
             for rank in range(ranks):
                 world.crash(replica_id, rank, 0)
@@ -392,7 +392,7 @@ def test_any_schedule(
     assert not any(world.alive.values()) and not world.standbys
 
 
-def test_a_group_that_fails_audits_is_left_out_although_it_trains_between_them() -> None:
+def test_a_group_that_fails_audits_is_excluded_although_it_trains_between_them() -> None:
     policy = Policy(trained="abc")
     assert policy.die(A, 0, status=79) == [Kill(A)] and policy.next_at(0) == [start(A)]
     policy.at(200, Progressed(A))

@@ -47,7 +47,7 @@ def test_the_group_of_a_lost_host_moves_at_once_and_the_host_is_a_spare_when_it_
     assert policy.at(3, HostUp("host_a")) == [*moves(B, "host_b", "host_a"), Start(B, ("host_a",))]
 
 
-def test_without_a_spare_a_group_waits_for_its_host_but_not_for_ever() -> None:
+def test_without_a_spare_a_group_waits_for_its_host_up_to_a_limit() -> None:
     policy = Policy(trained="abc", host_wait_s=60)
     policy.at(0, HostLost("host_a"), gone(A), HostLost("host_b"), gone(B))
     policy.tick(0)
@@ -55,7 +55,7 @@ def test_without_a_spare_a_group_waits_for_its_host_but_not_for_ever() -> None:
     assert policy.next_at(60_000) == [given_up("b found no host within 60 s")]
 
 
-def test_a_host_whose_time_out_is_over_is_found_at_the_end_of_the_wait() -> None:
+def test_a_host_whose_exclusion_has_expired_is_used_at_the_end_of_the_wait() -> None:
     policy = Policy(spares=("x",), trained="abc", max_restarts=0, failure_window_s=10, host_wait_s=60)
     policy.die(A, 0)
     policy.at(0, HostLost("host_b"), gone(B))
@@ -63,7 +63,7 @@ def test_a_host_whose_time_out_is_over_is_found_at_the_end_of_the_wait() -> None
     assert policy.next_at(60_000)[-1] == Start(B, ("host_a",))
 
 
-def test_a_group_without_a_host_does_not_keep_the_run_from_its_end() -> None:
+def test_a_group_without_a_host_does_not_delay_the_end_of_the_run() -> None:
     policy = Policy((A, B), trained="ab")
     policy.at(0, HostLost("host_a"), gone(A))
     policy.tick(0)
@@ -76,7 +76,7 @@ def test_a_host_that_is_lost_while_its_group_is_to_end_is_not_waited_for() -> No
     assert [type(one).__name__ for one in policy.at(1, HostLost("host_a"), gone(A))] == ["Kill", "End"]
 
 
-def test_the_standby_goes_with_the_host() -> None:
+def test_a_lost_host_also_ends_its_standby() -> None:
     policy = Policy(standbys=1)
     policy.at(0, *map(Progressed, (A, B, C, A)))
     assert policy.at(1, HostLost("host_a")) == [KillStandby(A), Kill(A)]
@@ -90,7 +90,7 @@ def test_losses_count_against_host_and_run_unless_they_were_injected() -> None:
     assert "more than launch.max_run_failures" in policy.at(9, HostLost("host_a"), gone(A))[1].text
 
 
-def test_of_several_hosts_the_one_where_the_failures_begin_is_left_out() -> None:
+def test_only_the_host_where_a_groups_failures_begin_is_excluded() -> None:
     limits = replace(LIMITS, restarts=RestartOptions(max_host_failures=1), hosts_per_replica=2)
     for second, hosts in (
         (exited(A, 3), ("1", "x")),
@@ -104,7 +104,7 @@ def test_of_several_hosts_the_one_where_the_failures_begin_is_left_out() -> None
         assert effects[-1] == Start(A, hosts)
 
 
-def test_groups_of_an_earlier_launcher_run_on_where_they_are() -> None:
+def test_groups_of_an_earlier_launcher_keep_running_on_their_hosts() -> None:
     policy = RestartPolicy((A, B), 1, ("1", "2", "3"), LIMITS, running={B: ("1",)})
     assert policy.tick(0) + [one for host in "123" for one in policy.handle(HostUp(host), 1)] == [
         Start(A, ("2",))

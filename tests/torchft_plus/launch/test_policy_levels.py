@@ -35,7 +35,7 @@ def with_standbys(ids: tuple[str, ...] = IDS, **options: object) -> Policy:
 
 
 def fail(policy: Policy, who: str, now_ms: int, status: int = -9) -> list[PolicyEffect]:
-    """It has trained, dies, and is started again if that is due at once."""
+    """Let a group train and die, and restart it if that is due immediately."""
     policy.at(now_ms, Progressed(who))
     return policy.die(who, now_ms, status)[1:] + policy.tick(now_ms)
 
@@ -47,7 +47,7 @@ def moves(who: str, why: str, left: str, how_long: str, host: str) -> list[Polic
     ]
 
 
-def test_a_standby_takes_over_at_the_first_sign_and_is_replaced_when_all_train_again() -> None:
+def test_a_standby_takes_over_at_the_first_exit_and_is_replaced_when_all_train_again() -> None:
     policy = with_standbys()
     assert policy.at(5, exited(B)) == [Kill(B), Promote(B)]
     assert policy.at(6, Progressed(A)) == [] and not policy.is_calm() and policy.deadline_ms() is None
@@ -72,7 +72,7 @@ def test_without_a_group_that_holds_the_state_a_new_process_loads_the_checkpoint
 
 
 @pytest.mark.parametrize("options", [{"max_restarts": 0}, {"max_failed_audits": 1}])
-def test_the_standby_of_a_hopeless_group_goes_with_it(options: dict[str, int]) -> None:
+def test_the_standby_of_a_group_that_is_given_up_is_killed(options: dict[str, int]) -> None:
     policy = with_standbys(**options)
     assert policy.die(B, 5, 79)[:2] == [Kill(B), KillStandby(B)]
     assert policy.is_calm()
@@ -99,7 +99,7 @@ def test_standbys_that_keep_ending_are_given_up_and_their_group_is_not() -> None
     assert fail(policy, A, 4) == [start(A)]
 
 
-def test_a_group_that_fails_often_waits_longer_and_longer_although_it_trains_between() -> None:
+def test_a_group_that_fails_often_gets_growing_delays_although_it_trains_between() -> None:
     policy = with_standbys(max_group_failures=1, failure_window_s=60)
     assert policy.at(0, exited(A)) == [Kill(A), Promote(A)]
     for count, now_ms, delay_ms in ((2, 1_000, 100), (3, WINDOW_MS - 1, 200), (3, WINDOW_MS + 999, 200)):
@@ -110,7 +110,7 @@ def test_a_group_that_fails_often_waits_longer_and_longer_although_it_trains_bet
     assert policy.at(2 * WINDOW_MS + 999, Progressed(A), exited(A))[1:] == [Kill(A), Promote(A)]
 
 
-def test_a_host_that_fails_often_is_left_out_for_longer_each_time() -> None:
+def test_a_host_that_fails_often_is_excluded_for_longer_each_time() -> None:
     policy, why = (
         Policy(spares=("spare",), max_host_failures=1, failure_window_s=60),
         "failed 2 times within 60 s",
@@ -133,7 +133,7 @@ def test_a_fresh_spare_comes_before_a_host_that_is_back_and_the_standby_does_not
         assert (effects[0], effects[-1]) == (KillStandby(A), Start(A, (host,)))
 
 
-def test_a_group_that_gets_nowhere_tries_one_other_host() -> None:
+def test_a_group_without_progress_tries_one_other_host() -> None:
     policy, why = Policy(spares=("x", "y"), max_restarts=0), "failed once without contributing to a new step"
     assert policy.die(A, 0)[1:] + policy.tick(0) == [
         *moves(A, why, "host_a", "for 3600 s", "x"),
@@ -142,13 +142,13 @@ def test_a_group_that_gets_nowhere_tries_one_other_host() -> None:
     assert policy.die(A, 5) == [Kill(A), given_up(f"a {why}")]
 
 
-def test_a_host_that_computes_wrong_never_comes_back() -> None:
+def test_a_host_that_fails_audits_is_excluded_permanently() -> None:
     policy, why = Policy(spares=("x",), max_failed_audits=1), "computed wrong gradients in 1 of the audits"
     assert fail(policy, A, 0, 79) == [*moves(A, why, "host_a", "permanently", "x"), Start(A, ("x",))]
     assert fail(policy, A, 10**12, 79) == [given_up(f"a {why}")]
 
 
-def test_too_many_failures_in_all_end_the_run() -> None:
+def test_too_many_failures_in_total_end_the_run() -> None:
     policy = with_standbys(max_run_failures=1)
     reason = "The run ends: its groups failed 2 times within 3600 s, more than launch.max_run_failures."
     assert policy.at(0, exited(A)) == [Kill(A), Promote(A)]
@@ -170,7 +170,7 @@ def test_a_delay_stops_doubling() -> None:
     assert doubled(1, 10**9) == 1 << 40
 
 
-def test_a_host_that_is_left_out_for_long_does_not_stand_before_one_that_is_free() -> None:
+def test_a_host_with_a_long_exclusion_does_not_block_one_with_a_shorter_one() -> None:
     often, once = (
         Host(name, Budget(1, WINDOW_MS), HostState.UP, exclusions=count)
         for name, count in (("x", 2), ("y", 0))

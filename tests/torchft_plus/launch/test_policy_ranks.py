@@ -13,7 +13,7 @@ def policy_of(**options: object) -> Policy:
 
 
 @pytest.mark.parametrize("status", [-9, -11, 1])
-def test_a_rank_that_dies_is_replaced_alone_again_and_again(status: int) -> None:
+def test_a_dead_rank_is_replaced_alone_each_time(status: int) -> None:
     policy = policy_of()
     for now_ms, rank in enumerate((1, 0, 1)):
         assert policy.at(now_ms, exited(A, rank, status)) == [ReplaceRank(A, rank)]
@@ -22,17 +22,17 @@ def test_a_rank_that_dies_is_replaced_alone_again_and_again(status: int) -> None
 
 
 @pytest.mark.parametrize("status", [2, 75, 76, 77, 78, 79, 80])
-def test_a_status_that_speaks_of_the_group_ends_the_group(status: int) -> None:
+def test_a_group_level_exit_status_ends_the_whole_group(status: int) -> None:
     assert policy_of().at(1, exited(A, 1, status))[0] == Kill(A)
 
 
-def test_a_group_that_cannot_reproduce_the_updates_is_given_up_at_once_and_the_run_goes_on() -> None:
+def test_a_group_that_cannot_reproduce_the_updates_is_given_up_and_the_run_continues() -> None:
     policy = Policy(trained="abc")
     assert policy.die(A, 1, 80) == [Kill(A), given_up("a cannot reproduce the other groups' updates")]
     assert policy.deadline_ms() is None and policy.is_calm()
 
 
-def test_only_a_life_that_trains_with_all_its_other_ranks_keeps_them() -> None:
+def test_ranks_are_kept_only_if_their_incarnation_has_trained_and_is_otherwise_intact() -> None:
     assert Policy(ranks=2, trained="abc").at(1, exited(A, 1)) == [Kill(A)]
     assert Policy(ranks=2, restart="rank").at(1, exited(A, 1)) == [Kill(A)]
     assert policy_of().at(1, RankExited(A, 1, -9, False, False, alone=False)) == [Kill(A)]
@@ -53,12 +53,12 @@ def test_a_rank_that_does_not_unwind_ends_the_whole_group() -> None:
     assert policy.at(20_000, gone(A)) + policy.tick(20_000) == [start(A)]
 
 
-def test_a_failure_that_is_over_a_budget_climbs_to_the_group() -> None:
+def test_a_rank_failure_over_the_budget_restarts_the_whole_group() -> None:
     policy = policy_of(max_group_failures=1)
     assert policy.at(1, exited(A, 1), Unwound(A), Progressed(A), exited(A, 1)) == [ReplaceRank(A, 1), Kill(A)]
 
 
-def test_unwinding_takes_no_deadline_away_from_a_group_that_is_to_end() -> None:
+def test_unwinding_does_not_clear_the_deadline_of_a_group_that_is_ending() -> None:
     policy = policy_of()
     policy.at(1, exited(A, 1), exited(B, 1), exited(B, 0, 0), Unwound(B))
     assert policy.groups[B].until_ms == 1 + GRACE_MS

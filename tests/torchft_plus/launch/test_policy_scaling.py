@@ -84,7 +84,7 @@ def test_a_removed_group_stays_away_however_it_ends_and_returns_on_request(statu
     assert only(Start, run.do(Scale("", 4))) == [Start("d", ("4",))]
 
 
-def test_groups_that_hold_no_state_go_first_and_a_leaving_group_can_be_called_back():
+def test_groups_without_state_are_removed_first_and_a_removal_can_be_reversed():
     run = Run(running=3)
     run.leave("a", -9)
     assert only(Terminate, run.do(Scale("", 1), Progressed("b"))) == [Terminate("a"), Terminate("c")]
@@ -131,7 +131,7 @@ def test_a_group_that_is_being_drained_is_removed_first():
 
 
 @pytest.mark.parametrize("out_of_sync", ["", "ab"], ids=["not noticed yet", "both are overdue"])
-def test_a_removed_group_trains_on_until_the_hung_one_that_stays_is_back(out_of_sync):
+def test_a_removed_group_keeps_training_until_the_hung_one_that_stays_is_back(out_of_sync):
     run = Run()
     effects = run.do(Scale("", 1, out_of_sync=frozenset(out_of_sync)), Progressed("b"), Hung("a", "it hangs"))
     assert not only(Terminate, effects + run.leave("a", -9) + run.do(Progressed("b")))
@@ -236,7 +236,7 @@ def test_a_drained_host_is_not_used_when_its_group_is_added_again():
         ({"on_slow": "evict", "least": 2}, Slow("b", 3, True), "reported"),
     ],
 )
-def test_what_is_done_about_a_slow_group(options, slow, action):
+def test_a_slow_group_gets_the_configured_action_once(options, slow, action):
     run = Run(**options)
     effects = run.do(slow, slow)
     assert [one["action"] for one in emitted("slow", effects)] == [action]
@@ -270,7 +270,7 @@ def test_a_group_that_is_slow_everywhere_moves_once_and_its_hosts_are_checked_ag
         ([1] * 20 + [1.5], [(20, True)]),
     ],
 )
-def test_who_is_slow_and_whether_the_others_are_faster_without_it(own_s, expected):
+def test_find_slow_names_slow_groups_and_whether_the_others_are_faster_without_them(own_s, expected):
     slow = find_slow({str(index): seconds for index, seconds in enumerate(own_s)}, max(own_s))
     assert [(int(one.replica_id), one.is_dispensable) for one in slow] == expected
 

@@ -24,14 +24,12 @@ def wait_gone(child: ChildProcess) -> None:
     ("flags", "code", "status"),
     [(0x400040, 0, None), (0x40004C, 9, -9), (0x40004C, 0x0300, 3), (0x40004C, 0x8B, -11), (0x40004C, 0, 0)],
 )
-def test_the_line_of_proc_is_read_whatever_the_command_is_called(
-    flags: int, code: int, status: int | None
-) -> None:
+def test_the_proc_stat_line_is_parsed_for_any_command_name(flags: int, code: int, status: int | None) -> None:
     fields = ["R", "1", "2", "2", "0", "-1", str(flags), *["0"] * 42, str(code)]
     assert parse_exiting(f"77 (a) b (c)) {' '.join(fields)}\n".encode()) == status
 
 
-def test_death_shows_before_a_big_process_is_gone(tmp_path: Path) -> None:
+def test_a_death_is_detected_before_a_large_process_is_reaped(tmp_path: Path) -> None:
     code = "import time; b = bytearray(b'x') * (1 << 29); print('big', flush=True); time.sleep(600)"
     child = ChildProcess([sys.executable, "-c", code], os.environ, tmp_path / "log")
     deadline = time.monotonic() + 60
@@ -58,7 +56,7 @@ def test_the_status_seen_while_dying_is_the_final_one(tmp_path: Path, number: si
     assert early == child.exit_status() == -number
 
 
-def test_the_rest_of_its_session_dies_with_it(tmp_path: Path) -> None:
+def test_the_rest_of_a_childs_session_is_killed_with_it(tmp_path: Path) -> None:
     child = ChildProcess(["sh", "-c", "sleep 600 & echo $!; exit 3"], os.environ, tmp_path / "log")
     wait_gone(child)
     assert child.reap() and child.exit_status() == 3

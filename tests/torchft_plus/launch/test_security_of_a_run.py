@@ -38,7 +38,7 @@ def test_a_local_run_makes_a_token_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_file_s_settings_reach_lighthouse_and_ranks(tmp_path: Path) -> None:
+def test_the_run_files_security_settings_reach_the_lighthouse_and_the_ranks(tmp_path: Path) -> None:
     security = make_security(tmp_path / "tls")
     tls = security.tls
     assert tls is not None
@@ -57,7 +57,7 @@ def test_the_file_s_settings_reach_lighthouse_and_ranks(tmp_path: Path) -> None:
     assert status == 0, output
 
 
-def test_a_lighthouse_that_does_not_let_the_run_in_ends_it_before_it_begins(tmp_path: Path) -> None:
+def test_a_lighthouse_that_refuses_the_token_ends_the_run_before_it_begins(tmp_path: Path) -> None:
     with LighthouseServer("127.0.0.1:0", security=Security(TOKEN)) as server:
         run = launch(tmp_path, address=server.address(), TORCHFT_PLUS_TOKEN=OTHER_TOKEN)
         status, output = run.finish()
@@ -78,14 +78,14 @@ def test_a_lighthouse_that_does_not_let_the_run_in_ends_it_before_it_begins(tmp_
         ("token_file = 3", "expected a string"),
     ],
 )
-def test_a_wrong_key_names_the_nearest(tmp_path: Path, table: str, words: str) -> None:
+def test_a_misspelled_key_gets_a_suggestion(tmp_path: Path, table: str, words: str) -> None:
     path = tmp_path / "run.toml"
     path.write_text(f"[security]\n{table}\n")
     with pytest.raises(ConfigError, match=words):
         RunFile.load(path)
 
 
-def test_a_wrong_file_is_a_sentence_about_the_key(tmp_path: Path) -> None:
+def test_an_invalid_security_setting_gets_an_error_that_names_the_key(tmp_path: Path) -> None:
     tls = make_tls(tmp_path)
     path = tmp_path / "run.toml"
     path.write_text(f'[security]\ntls_cert = "{tls.certificate}"\n')

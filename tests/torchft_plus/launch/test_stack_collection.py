@@ -112,7 +112,7 @@ def test_the_command_prints_all_stacks(start: Start) -> None:
     assert run.summary()["hangs"] == []
 
 
-def test_without_py_spy_a_stopped_rank_is_named_and_a_stranger_is_not_read(
+def test_without_py_spy_a_stopped_rank_is_named_and_a_foreign_process_is_not_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stack_reader.shutil, "which", lambda *_, **__: None)

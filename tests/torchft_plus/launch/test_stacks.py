@@ -121,7 +121,7 @@ def test_control_characters_are_not_printed() -> None:
 @pytest.mark.parametrize(
     "value", [None, "x", [1], [{}], [{"ranks": [["a"]]}], [{"ranks": [["a", None, "h"]]}]]
 )
-def test_malformed_stacks_are_left_out(value: object) -> None:
+def test_malformed_stacks_are_ignored(value: object) -> None:
     assert stacks_in(value) == []
 
 
@@ -140,7 +140,7 @@ def test_one_hang_is_explained_once_and_the_next_again() -> None:
     assert triggers.suspects == [] and triggers.feed(overdue, 4, 9.0) == first
 
 
-def test_groups_that_only_wait_are_explained_once_if_nobody_is_stuck() -> None:
+def test_groups_that_only_wait_are_explained_once_if_none_is_stuck() -> None:
     triggers = StackTriggers(lambda *_: True, 100.0)
     for group in "ab":
         triggers.feed(event(group, "overdue", step=4, ranks=[]), 4, 0.0)

@@ -67,7 +67,7 @@ KILLED = [
 ]
 
 
-def test_the_time_line_of_a_kill() -> None:
+def test_the_summary_has_the_timeline_of_a_kill() -> None:
     summary = judge(KILLED)
     assert (summary.exit_code, summary.steps, summary.loss) == (0, 8, 1.5)
     (failure,) = summary.failures
@@ -101,7 +101,7 @@ def test_the_time_line_of_a_kill() -> None:
     assert summary.as_json()["failures"][0]["healed"] is True
 
 
-def test_in_a_run_with_windows_the_words_are_about_syncs() -> None:
+def test_a_run_with_windows_is_summarized_in_syncs() -> None:
     end = End(True, "all groups have ended")
     events = [*KILLED, commit("replica_0.0", 9.0, 9, 3, contributed=False, contributors=1)]
     summary = summary_of(events, end, steps_wanted=9, digests_expected=False, steps_per_commit=20)
@@ -117,7 +117,7 @@ def test_in_a_run_with_windows_the_words_are_about_syncs() -> None:
     assert (without.lost_steps, without.exit_code) == ([], 0), "a joiner's first window is not lost"
 
 
-def test_a_death_of_its_own_and_one_that_nobody_heals() -> None:
+def test_an_uninjected_death_without_a_recovery_is_reported() -> None:
     events = [
         event("launcher", 0.0, "spawn", replica_id="replica_1"),
         commit("replica_0.0", 1.0, 1),
@@ -132,7 +132,7 @@ def test_a_death_of_its_own_and_one_that_nobody_heals() -> None:
     assert " had not contributed again when the run ended" in "\n".join(summary_lines(judge(events)))
 
 
-def test_an_exit_in_the_life_of_a_fault_belongs_to_the_fault() -> None:
+def test_an_exit_in_the_incarnation_hit_by_a_fault_is_attributed_to_that_fault() -> None:
     events = [
         event("launcher", 0.0, "spawn", replica_id="replica_1"),
         event("launcher", 1.0, "chaos", action="stop", target="replica_1.0"),
@@ -149,7 +149,7 @@ def test_an_exit_in_the_life_of_a_fault_belongs_to_the_fault() -> None:
     assert "when it failed again" in "\n".join(summary_lines(judge(events)))
 
 
-def test_two_groups_at_once_do_not_spoil_each_others_gap() -> None:
+def test_simultaneous_failures_do_not_inflate_each_others_gap() -> None:
     events = [
         *(commit(f"replica_{r}.0", float(step), step) for step in range(1, 5) for r in range(3)),
         *(event("launcher", 4.5, "chaos", action="kill", target=f"replica_{r}") for r in (1, 2)),
@@ -189,7 +189,9 @@ def test_two_groups_at_once_do_not_spoil_each_others_gap() -> None:
         ),
     ],
 )
-def test_the_comparison_of_digests(events: list[Event], expected: bool, code: int, words: str) -> None:
+def test_the_digest_comparison_decides_the_exit_status(
+    events: list[Event], expected: bool, code: int, words: str
+) -> None:
     summary = judge(events, expected=expected)
     assert summary.exit_code == code
     assert words in "\n".join(summary_lines(summary))
@@ -228,7 +230,7 @@ def test_two_lineages_are_found_unless_a_loss_was_announced() -> None:
     assert judge([*events, waiting]).exit_code == 3
 
 
-def test_many_failures_are_a_table() -> None:
+def test_many_failures_are_shown_as_a_table() -> None:
     events = list(KILLED)
     for turn in range(10):
         later = [replace(e, time=e.time + 10.0 * turn) for e in KILLED]
@@ -250,7 +252,7 @@ def test_many_failures_are_a_table() -> None:
         (End(False, "SIGTERM"), 15, 143),
     ],
 )
-def test_how_it_ended_decides_the_exit_status(end: End, signal: int, code: int) -> None:
+def test_the_way_the_run_ended_decides_the_exit_status(end: End, signal: int, code: int) -> None:
     summary = summary_of([], end, steps_wanted=None, digests_expected=False, signal=signal)
     assert summary.exit_code == code
 
@@ -261,7 +263,7 @@ def divergence(source: str, time: float, step: int, outcome: str, **fields: Any)
     return event(source, time, "divergence", step=step, outcome=outcome, **{**values, **fields})
 
 
-def test_a_difference_that_was_healed_is_told_and_explains_its_digests() -> None:
+def test_a_healed_divergence_is_reported_and_explains_its_digests() -> None:
     events = [
         *(digest(f"replica_{r}.0", step, "a") for step in (1, 2, 6) for r in (0, 1, 2)),
         *(digest("replica_0.0", step, "a") for step in (3, 4)),
@@ -283,7 +285,7 @@ def test_a_difference_that_was_healed_is_told_and_explains_its_digests() -> None
     assert judge(before, expected=True).exit_code == 3, "nor one at which they were said to be equal"
 
 
-def test_a_difference_that_nobody_can_decide() -> None:
+def test_a_divergence_without_a_majority_fails_the_run() -> None:
     ended = [divergence("replica_0.0", 4.5, 4, "end", condemned=[])]
     end = End(False, "The run ends: replicas differ.", status=76)
     summary = summary_of(ended, end, steps_wanted=10, digests_expected=False)
@@ -332,7 +334,7 @@ MOVED = [
 
 
 @pytest.mark.parametrize(("order", "later"), [("stop", []), ("drain", []), ("drain", MOVED)])
-def test_to_leave_by_an_operator_s_order_is_no_failure(order: str, later: list[Event]) -> None:
+def test_leaving_on_an_operators_order_is_not_a_failure(order: str, later: list[Event]) -> None:
     summary = judge([*_told_to_leave(order), *later])
     assert (summary.failure_count, summary.lost_steps) == (0, [])
     is_told = "1 x replica_1 was drained by an operator (step 1)." in summary_lines(summary)
@@ -340,7 +342,7 @@ def test_to_leave_by_an_operator_s_order_is_no_failure(order: str, later: list[E
 
 
 @pytest.mark.parametrize(("at_s", "later"), [(1.7, []), (3.3, MOVED[:2]), (5.0, MOVED)])
-def test_a_drain_excuses_no_death(at_s: float, later: list[Event]) -> None:
+def test_a_death_around_a_drain_is_still_a_failure(at_s: float, later: list[Event]) -> None:
     death = event("launcher", at_s, "exit", replica_id="replica_1", rank=0, signal="SIGKILL", first=True)
     before = [one for one in _told_to_leave("drain") if one.time < at_s]
     assert [one.what for one in judge([*before, *later, death]).failures] == ["replica_1.0 died (SIGKILL)"]
@@ -351,7 +353,7 @@ def test_a_run_that_was_not_meant_to_finish_does_not_read_like_a_failure() -> No
     assert text.startswith("Run ended (") and "NOT FINISHED" not in text and "Exit status" not in text
 
 
-def test_a_commit_that_a_woken_group_makes_up_for_is_not_its_return() -> None:
+def test_a_late_commit_of_a_woken_group_does_not_count_as_its_return() -> None:
     events = [
         *(commit(name, 1.0, 1) for name in ("replica_0.0", "replica_1.0")),
         event("launcher", 1.5, "chaos", action="stop", target="replica_1"),

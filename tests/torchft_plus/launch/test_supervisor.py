@@ -11,7 +11,7 @@ import pytest
 from launching import eventually, launch
 
 
-def test_a_killed_group_comes_back_alone_and_the_run_is_good(tmp_path: Path) -> None:
+def test_a_killed_group_restarts_alone_and_the_run_succeeds(tmp_path: Path) -> None:
     run = launch(
         tmp_path,
         more='[[chaos]]\nat_step = 6\nkill = "replica_1"',
@@ -39,7 +39,7 @@ def test_a_killed_group_comes_back_alone_and_the_run_is_good(tmp_path: Path) -> 
     assert not run.left_behind()
 
 
-def test_a_rank_that_dies_takes_its_group_with_it(tmp_path: Path) -> None:
+def test_a_dead_rank_restarts_its_whole_group(tmp_path: Path) -> None:
     run = launch(
         tmp_path,
         table="replicas = 2\nranks_per_replica = 2",
@@ -93,11 +93,11 @@ def test_a_group_that_always_crashes_is_given_up(tmp_path: Path) -> None:
         "NOT FINISHED" not in output and "the run finished, but the launcher gave up on replica_1" in output
     )
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_1"]) == 3
-    assert run.summary()["steps"] == 120  # the other one went on to its end
+    assert run.summary()["steps"] == 120  # The other group finished.
 
 
 @pytest.mark.slow
-def test_a_group_that_gets_nowhere_on_its_gpus_moves_to_spare_ones(tmp_path: Path) -> None:
+def test_a_group_that_keeps_crashing_on_its_gpus_moves_to_spare_ones(tmp_path: Path) -> None:
     table, plan = "gpus_per_rank = 1\nspare_hosts = 1\nmax_restarts = 1", {"*": "crash_on_gpu_5"}
     run = launch(
         tmp_path, table=table, plan=plan, CUDA_VISIBLE_DEVICES="4,5,6", FAKE_STEPS="150", FAKE_HOLD_AT="130"
@@ -119,14 +119,14 @@ def test_a_trainer_that_finds_its_configuration_wrong_ends_the_run(tmp_path: Pat
     assert len(run.events("spawn")) == 2
 
 
-def test_unequal_digests_are_loud(tmp_path: Path) -> None:
+def test_unequal_digests_give_status_3(tmp_path: Path) -> None:
     run = launch(tmp_path, plan={"replica_1": "other_digest"}, FAKE_TOGETHER="2")
     status, output = run.finish()
     assert status == 3
     assert "REPLICAS DIFFER" in output and "first at step 6" in output
 
 
-def test_lost_steps_are_an_exit_status(tmp_path: Path) -> None:
+def test_lost_steps_give_status_4(tmp_path: Path) -> None:
     run = launch(tmp_path, plan={"replica_1": "refused_step"}, FAKE_TOGETHER="2")
     status, output = run.finish()
     assert status == 4
@@ -143,7 +143,7 @@ def test_a_group_that_leaves_before_the_end_is_restarted(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_a_late_comer_does_not_start_the_training_anew(tmp_path: Path) -> None:
+def test_a_group_that_restarts_too_late_does_not_train_again(tmp_path: Path) -> None:
     chaos = '[[chaos]]\nat_step = 18\nkill = "replica_1"'
     run = launch(
         tmp_path,
@@ -173,7 +173,7 @@ def test_a_terminated_group_is_not_taken_for_finished(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_sigterm_ends_everything_even_what_ignores_it(tmp_path: Path) -> None:
+def test_sigterm_ends_all_processes_even_those_that_ignore_it(tmp_path: Path) -> None:
     plan = {"replica_0": "ignore_sigterm", "replica_1": "grandchild"}
     run = launch(tmp_path, table="stop_grace_s = 3", plan=plan, FAKE_STEPS="100000", FAKE_TOGETHER="2")
     eventually(lambda: len(run.events("commit")) > 4)
@@ -206,7 +206,7 @@ def test_nothing_outlives_a_launcher_that_is_killed(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("known_steps", [True, False])
-def test_the_deadline_of_the_run(tmp_path: Path, known_steps: bool) -> None:
+def test_the_deadline_ends_the_run(tmp_path: Path, known_steps: bool) -> None:
     run = launch(tmp_path, table="deadline_s = 1.5", known_steps=known_steps, FAKE_STEPS="100000")
     status, output = run.finish()
     assert status == 1
@@ -231,7 +231,7 @@ def test_without_a_known_number_of_steps_a_frozen_group_can_still_finish(tmp_pat
     assert len([e for e in run.events("spawn") if e["replica_id"] == "replica_0"]) == 1
 
 
-def test_a_program_without_a_manager_has_kept_no_promise(tmp_path: Path) -> None:
+def test_a_program_without_a_manager_fails_the_run(tmp_path: Path) -> None:
     status, output = launch(tmp_path, program="true", known_steps=False).finish()
     assert status == 1 and "does it create a Manager?" in output
 
@@ -244,7 +244,7 @@ def test_a_group_that_always_dies_at_the_same_step_is_given_up(tmp_path: Path) -
     assert status == 1 and "failed 4 times in a row" in output
 
 
-def test_a_closed_terminal_ends_the_run_in_good_order(tmp_path: Path) -> None:
+def test_a_closed_terminal_ends_the_run_gracefully(tmp_path: Path) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
     run = launch(tmp_path, plan={"*": "grandchild"}, FAKE_STEPS="100000")
     signal.signal(signal.SIGHUP, before)

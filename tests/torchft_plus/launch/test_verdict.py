@@ -1,4 +1,4 @@
-"""The last line of a run says "all promises kept" only if that is so, after minutes or after a month."""
+"""The last line of a run says "all promises kept" only if that is true, however long the run was."""
 
 from __future__ import annotations
 
@@ -82,14 +82,14 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
         ),
     ],
 )
-def test_what_happened_is_told(more: Event, told: str, verdict: str) -> None:
+def test_each_incident_appears_in_the_summary_and_the_verdict(more: Event, told: str, verdict: str) -> None:
     lines = summary_lines(judge([*GOOD, more]))
     assert told in "\n".join(lines) and verdict in lines[-1]
 
 
 @pytest.mark.slow
 def test_the_record_of_a_month_is_no_larger_than_that_of_two_weeks() -> None:
-    """A kill every six minutes. The record's size is that of all that it refers to."""
+    """A kill every six minutes. The record's size includes everything that it references."""
     record, sizes = RunRecord(), []
     story = sorted(GOOD, key=lambda one: one.time)
     for turn in range(7_200):
@@ -110,7 +110,7 @@ def test_progress_is_a_new_step_with_a_contribution() -> None:
         assert progress.replicas["replica_0"].furthest_step == 5
 
 
-def test_a_group_that_is_told_to_leave_while_it_is_busy_is_told_of() -> None:
+def test_a_group_asked_to_leave_while_busy_is_reported() -> None:
     away = event("replica_1.0", 9, "away", activity="validating")
     summary = judge([*GOOD, away, event("replica_1.0", 9.5, "end", done=False)])
     assert summary.failures[-1].what == "replica_1 was asked to leave"

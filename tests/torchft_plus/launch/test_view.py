@@ -52,7 +52,7 @@ def event(source: str, kind: str, **fields: Any) -> Event:
         (event("replica_0.0", "fatal", reason="no disk"), "replica_0.0 failed: no disk"),
     ],
 )
-def test_what_happens_is_said(seen: Event, words: str) -> None:
+def test_notable_events_get_a_message(seen: Event, words: str) -> None:
     assert words in (message_of(seen) or "")
 
 
@@ -66,7 +66,7 @@ def test_what_happens_is_said(seen: Event, words: str) -> None:
         event("replica_0.0", "a kind of tomorrow"),
     ],
 )
-def test_the_rest_is_not(seen: Event) -> None:
+def test_other_events_get_no_message(seen: Event) -> None:
     assert message_of(seen) is None
 
 
@@ -82,7 +82,7 @@ def progress() -> RunHistory:
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_one_line_for_the_run_on_a_terminal_and_in_a_log(terminal: bool) -> None:
+def test_the_run_has_one_status_line_on_a_terminal_and_in_a_log(terminal: bool) -> None:
     output = io.StringIO()
     console = Console(file=output, force_terminal=terminal, width=120)
     with View(console, steps=40) as view:
@@ -121,7 +121,7 @@ def test_syncs_are_shown_as_the_steps_between_them() -> None:
     assert "replica_1 is in sync again at sync 7" in output.getvalue()
 
 
-def test_markup_in_a_message_is_shown_and_not_obeyed() -> None:
+def test_markup_in_a_message_is_shown_literally() -> None:
     output = io.StringIO()
     with View(Console(file=output, width=120), steps=None) as view:
         view.say("[rank0] said [red]stop[/red] [/nothing]")
@@ -129,7 +129,7 @@ def test_markup_in_a_message_is_shown_and_not_obeyed() -> None:
 
 
 @pytest.mark.parametrize("done", [True, False])
-def test_the_quorums_of_groups_that_leave_after_the_last_step_are_not_told(done: bool) -> None:
+def test_quorums_formed_as_groups_leave_after_the_last_step_are_not_shown(done: bool) -> None:
     output = io.StringIO()
     with View(Console(file=output, width=120), steps=None) as view:
         view.see(event("replica_0.0", "end", step=9, done=done))
@@ -139,7 +139,7 @@ def test_the_quorums_of_groups_that_leave_after_the_last_step_are_not_told(done:
     assert ("quorum 2" in output.getvalue()) != done and "quorum 3" in output.getvalue()
 
 
-def test_a_loss_that_a_script_tells_by_an_event_is_shown() -> None:
+def test_a_loss_that_a_script_reports_as_an_event_is_shown() -> None:
     output, history = io.StringIO(), progress()
     history.add(event("replica_0.0", "loss", value=1.5))
     history.add(event("replica_0.0", "commit", step=8, contributors=2))

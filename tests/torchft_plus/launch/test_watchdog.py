@@ -66,7 +66,9 @@ def killed_after_s(
         "only quiet",
     ],
 )
-def test_when_a_group_is_killed(vitals: Vitals, other: Vitals, seconds: int | None) -> None:
+def test_a_group_is_killed_at_the_limit_that_applies_to_it(
+    vitals: Vitals, other: Vitals, seconds: int | None
+) -> None:
     assert killed_after_s(vitals, other) == seconds
 
 
@@ -90,7 +92,7 @@ def test_moving_again_ends_an_eviction_but_not_a_departure(has_left: bool) -> No
     assert pulse.is_out == has_left
 
 
-def test_the_default_limits(tmp_path: Path) -> None:
+def test_the_hang_limits_have_the_expected_defaults(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text("[fault_tolerance]\nenable = true\n[launch]\ncommand = ['true']")
     assert hang_limits(RunFile.load(tmp_path / "run.toml", [])) == LIMITS
 

@@ -92,7 +92,7 @@ def test_workers_get_the_gpus_after_the_ranks(tmp_path: Path, backend: str, expe
     }
 
 
-def test_a_worker_gets_its_words_as_written_and_no_way_to_the_run_s_token(tmp_path: Path) -> None:
+def test_a_worker_gets_its_arguments_as_written_and_no_access_to_the_runs_token(tmp_path: Path) -> None:
     (tmp_path / "token").write_text(TOKEN)
     (tmp_path / "token").chmod(0o600)
     pool = '[[launch.workers]]\nname = "a"\ncommand = ["python", "$DATA/w.py", 3.10, 7]\nenv = { B = 1.50, C = "$DATA/c" }'
@@ -157,7 +157,7 @@ class Hosts:
         return read_history(self.folder).summary().reservations
 
 
-def test_only_a_worker_s_own_failures_within_the_window_use_its_budget(tmp_path: Path) -> None:
+def test_only_a_workers_own_failures_within_the_window_use_its_budget(tmp_path: Path) -> None:
     hosts = Hosts(tmp_path, f"failure_window_s = 100\n{POOL}count = 3\nmax_restarts = 2", "xy")
     assert hosts.places() == {0: "x0:1", 1: "y0:1", 2: "x1:1"}
     hosts.exit(1, 0)

@@ -101,7 +101,7 @@ def test_a_fork_ends_as_a_cold_start_ends(make: Make, end: str) -> None:
 
 
 @pytest.mark.slow
-def test_forks_draw_numbers_of_their_own_and_may_use_threads(make: Make) -> None:
+def test_forks_have_independent_random_generators_and_may_use_threads(make: Make) -> None:
     source = (
         "import numpy, random, torch; ones = numpy.ones((300, 300)); ones @ ones; torch.ones(1 << 20).sum()\n"
     )
@@ -123,7 +123,7 @@ def test_forks_draw_numbers_of_their_own_and_may_use_threads(make: Make) -> None
         ("import time; time.sleep(600)", "did not finish within"),
     ],
 )
-def test_imports_that_cannot_be_forked_cost_only_warm_starts(
+def test_imports_that_cannot_be_forked_only_disable_warm_starts(
     make: Make, preload: str, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if "within" in why:
@@ -167,7 +167,7 @@ def test_a_lost_zygote_costs_one_cold_start_and_no_rank(
         ("", False),
     ],
 )
-def test_which_commands_a_fork_can_stand_in_for(words: str, forks: bool) -> None:
+def test_only_plain_python_commands_are_forked(words: str, forks: bool) -> None:
     assert (python_arguments([sys.executable, *words.split()]) is not None) is forks
     assert python_arguments(["torchrun", *words.split()]) is None
 

@@ -46,7 +46,7 @@ def test_a_partly_registered_model_is_refused(manager: Manager) -> None:
         manager.start_quorum()
 
 
-def test_state_behind_torchft_s_callables_counts_as_registered() -> None:
+def test_state_behind_torchfts_callables_counts_as_registered() -> None:
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         model = model_of()
         manager = Manager(

@@ -48,7 +48,7 @@ def accumulated(how: str) -> Callable[[Kit], list[float]]:
     return per_step(step)
 
 
-# --- where zero_grad stands, and what else a loop does ---------------------------------------------------------------------
+# --- the position of zero_grad, and other variations -----------------------------------------------------------------------
 
 
 def ordered(
@@ -77,7 +77,7 @@ def ordered(
                 clear()
             loss = loss_of(wrapped(x), y)
             if between == "nan" and number % 2:
-                continue  # all groups throw the same step away
+                continue  # All groups discard the same step.
             try:
                 if between == "error" and number % 2:
                     raise MemoryError

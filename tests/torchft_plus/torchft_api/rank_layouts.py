@@ -45,7 +45,7 @@ def layer(seed):
 
 
 def sgd(parameters):
-    """The decay tells a gradient of zeros from none."""
+    """The weight decay distinguishes a zero gradient from a missing one."""
     return torch.optim.SGD(parameters, lr=0.1, momentum=0.9, weight_decay=0.1)
 
 

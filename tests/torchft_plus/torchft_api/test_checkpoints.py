@@ -100,7 +100,7 @@ def resume(folder, steps=8):
 
 @pytest.mark.parametrize("background", [False, True])
 @pytest.mark.parametrize("failing", [2, 4])
-def test_a_full_disk_is_reported_and_costs_no_older_checkpoint(tmp_path, disk, events, background, failing):
+def test_a_full_disk_is_reported_and_keeps_the_older_checkpoint(tmp_path, disk, events, background, failing):
     disk.on_write = fail(FULL, [failing])
     with lone_job() as job:
         job.train(5, tmp_path, keep=1, background=background)

@@ -64,7 +64,7 @@ def test_the_copy_of_a_local_folder_loads_without_markers(bucket, tmp_path):
     assert resume(f"{bucket.url}/run") == (4, plain_weights(8))
 
 
-def test_an_upload_that_breaks_off_leaves_the_earlier_file_of_its_step(bucket, monkeypatch):
+def test_an_interrupted_upload_keeps_the_earlier_file_of_its_step(bucket, monkeypatch):
     monkeypatch.setattr(s3fs.S3FileSystem, "default_block_size", 5 << 20)
     large, write = {"table": torch.arange(5 << 20, dtype=torch.int32)}, s3fs.S3File.write
 

@@ -34,9 +34,7 @@ def results() -> list[dict[str, tuple[Any, Any]]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LOOPS)
-def test_a_loop_computes_what_it_computes_with_torch_s_ddp(
-    name: str, results: list[dict[str, tuple[Any, Any]]]
-) -> None:
+def test_each_loop_matches_torchs_ddp(name: str, results: list[dict[str, tuple[Any, Any]]]) -> None:
     for ours, theirs in (one[name] for one in results):
         assert not isinstance(ours, str), ours
         assert not isinstance(theirs, str), theirs

@@ -44,7 +44,7 @@ def by_groups(model, step):
 
 
 @pytest.mark.parametrize("place", ["after start_quorum", "after the forward", "a step ahead"])
-def test_a_weight_counts_for_the_step_that_has_no_gradient_yet(place, caplog):
+def test_a_weight_applies_to_the_step_that_has_no_gradient_yet(place, caplog):
     def run(manager, group):
         model = net()
         wrapped, optimizer = wrap(manager, model), sgd(manager, model)

@@ -127,7 +127,7 @@ Way = Callable[[ManagedProcessGroup, torch.Tensor], torch.Tensor]
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_every_way_to_call_it_goes_through_the_manager(default_group: None, way: Way) -> None:
+def test_every_allreduce_api_goes_through_the_manager(default_group: None, way: Way) -> None:
     manager = FakeManager()
     pg = ManagedProcessGroup(manager).register("dp_replicate")
     assert way(pg, torch.ones(2)).tolist() == [10.0, 10.0]
@@ -138,7 +138,9 @@ def test_every_way_to_call_it_goes_through_the_manager(default_group: None, way:
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("kind", ["late", "start", "future"])
-def test_every_way_gives_a_handle_and_records_the_error(default_group: None, way: Way, kind: str) -> None:
+def test_every_allreduce_api_returns_a_handle_and_records_the_error(
+    default_group: None, way: Way, kind: str
+) -> None:
     error = RuntimeError("peer left")
     failing = {
         "start": FakeManager(start=error),
@@ -156,7 +158,7 @@ def test_every_way_gives_a_handle_and_records_the_error(default_group: None, way
     ("op", "dtype"),
     [(ReduceOp.MAX, torch.float32), (ReduceOp.SUM, torch.int64), (ReduceOp.AVG, torch.float32)],
 )
-def test_the_reduction_asked_for_is_the_one_done(op: Any, dtype: torch.dtype) -> None:
+def test_the_requested_reduction_is_passed_on(op: Any, dtype: torch.dtype) -> None:
     manager = FakeManager()
     tensor = torch.ones(2, dtype=dtype)
     dist.all_reduce(tensor, op=op, group=ManagedProcessGroup(manager))
@@ -175,7 +177,7 @@ def test_a_list_of_tensors_is_one_handle() -> None:
     assert work.result() == tensors
 
 
-def test_size_and_rank_are_the_quorum_s() -> None:
+def test_size_and_rank_come_from_the_quorum() -> None:
     manager = FakeManager()
     pg = ManagedProcessGroup(manager)
     assert (pg.size(), pg.rank()) == (3, 2)
@@ -184,7 +186,7 @@ def test_size_and_rank_are_the_quorum_s() -> None:
     assert pg.getBackendName() == "torchft_plus-managed"
 
 
-def test_it_is_a_dimension_of_a_mesh_and_can_be_taken_back(default_group: None) -> None:
+def test_a_managed_group_can_be_a_mesh_dimension_and_can_be_unregistered(default_group: None) -> None:
     pg = ManagedProcessGroup(FakeManager())
     assert pg.register("dp_replicate") is pg
     with pytest.raises(RuntimeError, match="unregister"):

@@ -18,7 +18,7 @@ from torchft_plus.manager.training.outcome import ManagerError
 # --- the end of a step -------------------------------------------------------------------------------------------------
 
 
-def test_a_gradient_that_comes_after_the_step_s_end_is_refused_also_within_no_sync(manager: Manager) -> None:
+def test_a_gradient_after_the_end_of_the_step_is_refused_even_within_no_sync(manager: Manager) -> None:
     model = net()
     wrapped, optimizer = wrap(manager, model), sgd(manager, model)
     for late in (wrapped, model):
@@ -29,7 +29,7 @@ def test_a_gradient_that_comes_after_the_step_s_end_is_refused_also_within_no_sy
         optimizer.step()
 
 
-def test_clipping_what_was_not_averaged_is_refused_and_names_the_parameter(manager: Manager) -> None:
+def test_clipping_unaveraged_gradients_is_refused_and_names_the_parameter(manager: Manager) -> None:
     model = net()
     wrapped, optimizer = wrap(manager, model), sgd(manager, model)
     for clip in (False, True):
@@ -48,7 +48,7 @@ def test_clipping_what_was_not_averaged_is_refused_and_names_the_parameter(manag
 def assigned(
     manager: Manager, change: Callable[[list[torch.Tensor]], object], value: float = 1.0
 ) -> list[torch.Tensor]:
-    """A step with gradients by ``autograd.grad``; those that the optimizer was given."""
+    """Run a step with gradients from ``autograd.grad``, and return those that the optimizer received."""
     model = net()
     wrapped, optimizer = wrap(manager, model), sgd(manager, model)
     optimizer.zero_grad()
@@ -70,17 +70,17 @@ def assigned(
     ],
     ids=["clamped", "clipped", "one of them"],
 )
-def test_clipping_what_was_assigned_by_hand_is_refused(
+def test_clipping_manually_assigned_gradients_is_refused(
     manager: Manager, change: Callable[[list[torch.Tensor]], object]
 ) -> None:
-    """It would be clipped on each group by itself, and averaged then."""
+    """Each group would clip its own gradients before they are averaged."""
     with pytest.raises(
         RuntimeError, match=r"gradient of 2\.bias was assigned|gradient of 0\.\w+ was assigned"
     ):
         assigned(manager, change)
 
 
-def test_what_was_assigned_by_hand_is_averaged_in_the_optimizer_s_step() -> None:
+def test_manually_assigned_gradients_are_averaged_in_the_optimizer_step() -> None:
     def own(value: float) -> list[torch.Tensor]:
         model = net()
         return list(
@@ -93,7 +93,7 @@ def test_what_was_assigned_by_hand_is_averaged_in_the_optimizer_s_step() -> None
 
 
 def test_a_backward_past_the_outputs_of_a_waiting_forward_does_not_end_the_step(manager: Manager) -> None:
-    """Who clips then is told; who does not has averages at the step."""
+    """A script that clips at this point gets an error. One that does not gets averaged gradients at the step."""
     model = net()
     wrapped, optimizer = wrap(manager, model), sgd(manager, model)
     optimizer.zero_grad()
@@ -135,7 +135,7 @@ def test_a_step_begins_with_whatever_comes_first(manager: Manager) -> None:
     optimizer.zero_grad()
     with torch.no_grad():
         wrapped(torch.ones(2, 4))
-    optimizer.step()  # nothing but zero_grad: a step in which nothing is computed here
+    optimizer.step()  # Only zero_grad came before, so this group computes nothing in the step.
     assert manager.current_step() == 3
     manager.start_quorum()
     backward(wrapped)
@@ -153,7 +153,7 @@ def test_a_forward_that_bypasses_the_wrapper_may_not_change_buffers(manager: Man
         backward(model)
 
 
-def test_what_zero_grad_asked_for_may_begin_with_a_reduction_by_hand(manager: Manager) -> None:
+def test_a_step_requested_by_zero_grad_may_begin_with_a_manual_reduction(manager: Manager) -> None:
     model = net()
     wrapped, optimizer = wrap(manager, model), sgd(manager, model)
     for _ in range(2):
@@ -169,7 +169,7 @@ def test_what_zero_grad_asked_for_may_begin_with_a_reduction_by_hand(manager: Ma
 def test_a_step_is_applied_once(manager: Manager) -> None:
     model = net()
     wrapped, optimizer = wrap(manager, model), sgd(manager, model)
-    assert optimizer.step() is None  # before everything: torch's does nothing, either
+    assert optimizer.step() is None  # Before the first step this does nothing, as in torch.
     backward(wrapped)
     assert optimizer.step() is None
     with pytest.raises(ManagerError, match="second time for the gradients of one step"):
@@ -193,7 +193,7 @@ def test_gradients_of_a_step_that_has_ended_may_be_thrown_away(manager: Manager)
     assert manager.current_step() == 8
 
 
-def test_a_refused_step_is_said(manager: Manager) -> None:
+def test_a_refused_step_is_reported_and_changes_nothing(manager: Manager) -> None:
     model = net()
     wrapped, optimizer = wrap(manager, model), sgd(manager, model)
     optimizer.zero_grad()
@@ -223,7 +223,7 @@ def test_a_module_that_was_replaced_after_wrapping_is_named_on_every_group() -> 
         assert "'2.weight' was put into the wrapped model after" in sentence, sentence
 
 
-def test_a_parameter_that_nobody_reduces_is_named_on_every_group_before_the_step_is_applied() -> None:
+def test_an_unreduced_parameter_is_named_on_every_group_before_the_step_is_applied() -> None:
     common = nn.Linear(1, 2)  # With weights of its own, a group would be changed by the state it fetches.
 
     def run(manager: Manager, rank: int) -> list[Any]:
@@ -232,7 +232,7 @@ def test_a_parameter_that_nobody_reduces_is_named_on_every_group_before_the_step
         manager.state.register_module("extra", extra)
         optimizer = Optimizer(manager, torch.optim.SGD([*model.parameters(), *extra.parameters()], 0.1))
         backward(wrapped)
-        optimizer.step()  # it has no gradient as yet
+        optimizer.step()  # It has no gradient yet.
         optimizer.zero_grad()
         before = [parameter.detach().clone() for parameter in model.parameters()]
         extra(wrapped(torch.ones(2, 4))).sum().backward()
@@ -314,7 +314,7 @@ def test_parameters_added_in_mid_run_must_be_registered(manager: Manager) -> Non
 # --- threads --------------------------------------------------------------------------------------------------------------------
 
 
-def test_an_error_at_the_end_of_a_backward_in_another_thread_is_that_backward_s(manager: Manager) -> None:
+def test_an_error_at_the_end_of_a_backward_is_raised_in_that_backwards_thread(manager: Manager) -> None:
     model = net()
     wrapped, optimizer = wrap(manager, model), sgd(manager, model)
     optimizer.zero_grad()

@@ -21,7 +21,7 @@ from torchft_plus.torchft_api.process_group import FakeProcessGroupWrapper, Proc
 def both(
     run: Callable[[Manager, FakeProcessGroupWrapper, int], Any], least: int = 2, **options: Any
 ) -> list[Any]:
-    """Let two groups ``run``; what they return."""
+    """Call ``run`` in two groups, and return their results."""
     lighthouse = LighthouseServer("127.0.0.1:0", least, join_timeout_ms=60_000, expected_replicas=2)
 
     def one(rank: int) -> Any:
@@ -51,7 +51,7 @@ def both(
         lighthouse.shutdown()
 
 
-def test_a_communicator_that_breaks_during_the_backward_is_told_though_no_peer_is_dead() -> None:
+def test_a_communicator_that_breaks_during_the_backward_is_reported_although_no_peer_died() -> None:
     def run(manager: Manager, pg: FakeProcessGroupWrapper, rank: int) -> list[float]:
         found: list[float] = []
         for step in range(3):
@@ -66,11 +66,11 @@ def test_a_communicator_that_breaks_during_the_backward_is_told_though_no_peer_i
 
     started = time.monotonic()
     assert both(run) == [[1.5, 2.5, 3.5, 6]] * 2
-    assert time.monotonic() - started < 14  # the deadline of a step, which would name an innocent one
+    assert time.monotonic() - started < 14  # Below the step deadline, which would blame a healthy peer.
 
 
-def test_a_result_is_there_at_once_also_in_the_first_step() -> None:
-    """Who looks at it before the vote (to clip, say) must see the same on every replica."""
+def test_a_result_is_available_before_the_vote_even_in_the_first_step() -> None:
+    """A script that reads it before the vote (to clip, for example) must see the same value on every replica."""
 
     def run(manager: Manager, pg: FakeProcessGroupWrapper, rank: int) -> tuple[float, bool]:
         manager.start_quorum()
@@ -85,7 +85,7 @@ def test_a_result_is_there_at_once_also_in_the_first_step() -> None:
     assert both(run) == [(3.0, True)] * 2
 
 
-def test_gradients_that_no_hook_reduces_are_averaged_all_the_same() -> None:
+def test_gradients_that_no_hook_reduces_are_still_averaged() -> None:
     def run(manager: Manager, pg: FakeProcessGroupWrapper, rank: int) -> list[float]:
         ManagedProcessGroup(manager)
         model = nn.Linear(2, 1, bias=False)
@@ -101,7 +101,7 @@ def test_gradients_that_no_hook_reduces_are_averaged_all_the_same() -> None:
     assert first == second
 
 
-def test_a_state_dict_of_a_manager_says_where_it_stands() -> None:
+def test_a_managers_state_dict_holds_its_step_batches_and_quorum() -> None:
     def run(manager: Manager, pg: FakeProcessGroupWrapper, rank: int) -> int:
         manager.load_state_dict({"step": 7, "batches_committed": 14})
         manager.start_quorum()

@@ -21,7 +21,7 @@ from torchft_plus import Manager, Optimizer
 # --- the optimizer wrapper ----------------------------------------------------------------------------------------------------
 
 
-def test_hooks_of_the_wrapper_are_the_optimizer_s(manager: Manager) -> None:
+def test_hooks_registered_on_the_wrapper_run_on_the_optimizer(manager: Manager) -> None:
     model = net()
     inner = torch.optim.SGD(model.parameters(), 0.1)
     wrapped, optimizer = wrap(manager, model), Optimizer(manager, inner)
@@ -48,7 +48,7 @@ def test_hooks_of_the_wrapper_are_the_optimizer_s(manager: Manager) -> None:
     assert told == expected
 
 
-def test_a_container_s_hooks_are_those_of_all_its_optimizers(manager: Manager) -> None:
+def test_hooks_registered_on_a_container_run_on_all_its_optimizers(manager: Manager) -> None:
     model = net()
     parts = [torch.optim.SGD(part.parameters(), 0.1) for part in (model[0], model[2])]
 
@@ -98,7 +98,7 @@ SCHEDULERS: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def test_every_scheduler_moves_the_wrapper_as_the_optimizer(manager: Manager, recwarn: Any) -> None:
+def test_every_scheduler_works_on_the_wrapper_as_on_the_optimizer(manager: Manager, recwarn: Any) -> None:
     model = net()
     wrapped = wrap(manager, model)
     optimizers = {
@@ -124,7 +124,7 @@ def test_every_scheduler_moves_the_wrapper_as_the_optimizer(manager: Manager, re
     assert not [str(one.message) for one in recwarn if "before" in str(one.message)]
 
 
-def test_the_wrapper_is_an_optimizer_to_whoever_holds_it(manager: Manager) -> None:
+def test_the_wrapper_behaves_like_an_optimizer(manager: Manager) -> None:
     model = net()
     inner = torch.optim.AdamW(model.parameters(), 0.1, fused=True)
     optimizer = Optimizer(manager, inner)
@@ -180,7 +180,7 @@ def test_a_copy_of_the_wrapped_model_takes_part_in_no_step_and_is_not_trained(ma
         pickle.dumps(wrapped)
 
 
-def test_torch_s_attributes_and_what_takes_the_place_of_its_methods(manager: Manager) -> None:
+def test_torchs_ddp_attributes_work_and_unsupported_methods_name_an_alternative(manager: Manager) -> None:
     wrapped = wrap(manager, net())
     assert wrapped.require_backward_grad_sync is True
     with wrapped.no_sync():
@@ -196,7 +196,7 @@ def test_torch_s_attributes_and_what_takes_the_place_of_its_methods(manager: Man
 
 
 class Counting(nn.Module):
-    """``how`` it keeps the mean of what it has seen."""
+    """Keeps a running mean of its inputs, in the way that ``how`` names."""
 
     def __init__(self, how: str) -> None:
         super().__init__()
@@ -233,12 +233,12 @@ def counted(how: str) -> list[Any]:
     def run(manager: Manager, rank: int) -> list[float]:
         model = Counting(how)
         for parameter in model.parameters():
-            nn.init.ones_(parameter)  # equal on both: nobody has to fetch
+            nn.init.ones_(parameter)  # Equal on both groups, so neither has to fetch.
         wrapped, optimizer = wrap(manager, model), sgd(manager, model)
         for step in range(3):
             optimizer.zero_grad()
             if step == 0:
-                begun.wait()  # A group that is refused and leaves must not take the other's first quorum along.
+                begun.wait()  # A group that is refused and leaves must not end the other's first quorum.
             backward(wrapped, float(rank + step))
             optimizer.step()
         return [float(model.mean[0]), float(model.twin.mean[0])]  # type: ignore[index]
@@ -271,5 +271,5 @@ def test_a_buffer_that_no_layout_holds_is_named(how: str, sentence: str) -> None
         assert sentence in said and 'buffers="local"' in said
 
 
-def test_buffers_that_are_no_state_may_come_later() -> None:
+def test_non_persistent_buffers_may_be_added_later() -> None:
     assert counted("transient") == [[0.0, 0.0]] * 2

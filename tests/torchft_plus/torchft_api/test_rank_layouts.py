@@ -35,7 +35,7 @@ def test_a_layout_trains_as_plain_torch_does(name, results):
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_cannot_be_right_ends_on_every_rank_in_the_same_step(name, results):
+def test_an_unsupported_layout_is_refused_on_every_rank_in_the_same_step(name, results):
     _, step, pattern = REFUSED[name]
     for one in results:
         assert re.search(pattern, one[name].error)

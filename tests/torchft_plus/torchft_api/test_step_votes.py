@@ -30,7 +30,7 @@ def test_a_vote_is_over_when_the_script_moves_on() -> None:
         assert votes.may_follow(1) == (opened_by is OpenedBy.ZERO_GRAD), opened_by
 
 
-def test_whoever_clears_its_gradients_follows_no_older_vote_but_others_may() -> None:
+def test_an_optimizer_that_clears_its_gradients_follows_no_older_vote_but_others_may() -> None:
     votes = StepVotes()
     votes.finished()
     votes.forgo(1)
@@ -59,7 +59,7 @@ def test_gradients_of_attached_reductions_are_covered_and_no_others() -> None:
     assert coverage.unreduced([*held, *loose], alone=False) is None
 
 
-def test_what_the_script_reduces_by_hand_is_covered_in_that_step() -> None:
+def test_gradients_that_the_script_reduces_manually_are_covered_in_that_step() -> None:
     coverage = Coverage()
     held, loose = parameters(3), parameters(5, 6)
     coverage.attach(held)

@@ -1,4 +1,4 @@
-"""Name by name: what a script imports from torchft 0.2.0 is here, and takes its arguments."""
+"""Every name that a script imports from torchft 0.2.0 exists here, and accepts the same arguments."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def parameters(function: Any, bound: bool) -> list[inspect.Parameter]:
 
 
 def check_call(name: str, function: Any, theirs: str, bound: bool) -> None:
-    """Whatever is a call of theirs is a call of ours: by position and by keyword."""
+    """Check that every call that torchft accepts is accepted by ours, by position and by keyword."""
     found = parameters(function, bound)
     kinds = inspect.Parameter
     any_keyword = any(one.kind is kinds.VAR_KEYWORD for one in found)
@@ -57,7 +57,7 @@ def check_call(name: str, function: Any, theirs: str, bound: bool) -> None:
 
 
 @pytest.mark.parametrize("name", torchft_names.CLASSES)
-def test_a_class_has_their_methods_and_arguments(name: str) -> None:
+def test_each_class_has_torchfts_methods_and_arguments(name: str) -> None:
     cls = ours(name)
     for method, theirs in torchft_names.CLASSES[name].items():
         function = inspect.getattr_static(cls, method)
@@ -66,16 +66,16 @@ def test_a_class_has_their_methods_and_arguments(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", torchft_names.FUNCTIONS)
-def test_a_function_has_their_arguments(name: str) -> None:
+def test_each_function_has_torchfts_arguments(name: str) -> None:
     check_call(name, ours(name), torchft_names.FUNCTIONS[name], bound=False)
 
 
 @pytest.mark.parametrize("name", torchft_names.VALUES)
-def test_a_value_is_there(name: str) -> None:
+def test_each_torchft_value_exists(name: str) -> None:
     assert ours(name) is not None
 
 
-def test_what_is_not_offered_is_in_the_guide() -> None:
+def test_every_unsupported_name_is_in_the_guide() -> None:
     guide = (ROOT / "docs" / "from-torchft.md").read_text()
     missing = [
         name for name in torchft_names.NOT_OFFERED if f"`{name.removeprefix('torchft.')}`" not in guide
@@ -87,8 +87,8 @@ def test_what_is_not_offered_is_in_the_guide() -> None:
 @pytest.mark.skipif(
     TORCHFT_PYTHON is None, reason="no torchft: set TORCHFT_PYTHON to a Python with torchft 0.2.0"
 )
-def test_the_list_of_names_is_whole() -> None:
-    """Each public name of the real torchft is one of the list, or belongs to one that is not offered."""
+def test_the_list_of_torchft_names_is_complete() -> None:
+    """Each public name of the real torchft is in the list, or belongs to one that is not offered."""
     assert TORCHFT_PYTHON is not None
     walk = Path(__file__).with_name("torchft_walk.py")
     done = subprocess.run([TORCHFT_PYTHON, str(walk)], capture_output=True, text=True, timeout=120)
@@ -144,7 +144,7 @@ def test_public_modules_are_files_that_export_every_class_and_function_of_their_
     assert ours("torchft.manager.Manager") is ours("torchft.Manager")
 
 
-def test_the_alias_refuses_to_come_too_late() -> None:
+def test_the_alias_is_refused_after_torchft_was_imported() -> None:
     said = run(
         "import sys, types\n"
         "sys.modules['torchft'] = types.ModuleType('torchft')\n"

@@ -15,7 +15,7 @@ from torchft_plus.reduce.codec import codec
 
 
 @pytest.mark.parametrize("compiled", [False, pytest.param(True, marks=pytest.mark.e2e)])
-def test_a_warm_up_joins_no_quorum_and_leaves_no_trace(manager: Manager, compiled: bool) -> None:
+def test_a_warm_up_joins_no_quorum_and_has_no_side_effects(manager: Manager, compiled: bool) -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout(0.5), nn.Linear(4, 1))
     plain, graphs = copy.deepcopy(model), []
     wrapped, optimizer = wrap(manager, model), sgd(manager, model)

@@ -164,7 +164,7 @@ def test_a_wait_has_its_own_deadline(store: TCPStore) -> None:
         group.shutdown()
 
 
-def test_an_installed_communicator_stays_its_owner_s(store: TCPStore) -> None:
+def test_an_installed_communicator_is_not_retired_by_the_group(store: TCPStore) -> None:
     group = ProcessGroupGloo()
     communicators = [
         group.backend().create(CommunicatorSpec(HashStore(), 0, 1, number, 1000)) for number in (1, 2)
@@ -181,7 +181,7 @@ def test_an_installed_communicator_stays_its_owner_s(store: TCPStore) -> None:
     assert own is not None and own.error is not None  # made by configure: retired
 
 
-def test_a_dummy_is_alone_and_at_once() -> None:
+def test_a_dummy_group_has_one_member_and_completes_immediately() -> None:
     group = ProcessGroupDummy(0, 1)
     group.configure("nowhere", "r", 0, 1)
     tensor = torch.ones(2)

@@ -16,7 +16,7 @@ def public_modules():
 
 
 def is_own(module, value):
-    """Defined by torchft: classes and functions, and words in capitals (names of environment variables)."""
+    """Return whether torchft defines it. This covers classes, functions and upper-case names of environment variables."""
     home = getattr(value, "__module__", "") or ""
     if inspect.isclass(value) or inspect.isfunction(value):
         return home == module or (
@@ -36,7 +36,7 @@ def methods(cls):
 for module_name in public_modules():
     try:
         module = importlib.import_module(module_name)
-    except (ImportError, TypeError):  # its own needs are not met: triton, torchcomms, torchx
+    except (ImportError, TypeError):  # Its own dependencies are missing: triton, torchcomms, torchx.
         print(module_name)
         continue
     for name, value in vars(module).items():
