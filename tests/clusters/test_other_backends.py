@@ -262,6 +262,20 @@ def test_the_monarch_backend_survives_a_killed_process_a_killed_mesh_and_an_excl
     assert [failure["healed"] for failure in run.finish()["failures"]] == [True] * 3
 
 
+@pytest.mark.long
+@pytest.mark.skipif(importlib.util.find_spec("monarch") is None, reason="needs the extra monarch")
+def test_a_pause_of_a_monarch_process_ends_no_group(make_run: MakeRun) -> None:
+    run = make_run(2, 'backend = "monarch"')
+    run.launch()
+    run.await_all()
+    process = parent_of(agent_of(run, "replica_0"))
+    os.kill(process, signal.SIGSTOP)
+    time.sleep(4)
+    os.kill(process, signal.SIGCONT)
+    run.await_all(time.time() + 3)
+    assert not run.finish()["failures"]
+
+
 @pytest.mark.parametrize("trouble", ["run file", "directory", "interpreter"])
 def test_an_agent_that_fails_to_start_does_not_prove_that_its_predecessor_is_gone(
     make_run: MakeRun, trouble: str

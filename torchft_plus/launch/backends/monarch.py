@@ -15,16 +15,13 @@ from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import AgentCommand, Backend
 from torchft_plus.launch.fleet import Loss
 
-_SUPERVISION = {
-    # By default Monarch notices a dead process after 10 s, and a dead mesh after 30 s.
-    "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY": "100ms",
-    "HYPERACTOR_MESH_GET_ACTOR_STATE_MAX_IDLE": "2s",
-}
 _END_S = 10.0
 
 
 class MonarchBackend(Backend):
     """Runs one supervisor actor per host in this process. Each owns a process mesh on its host, which runs the agent.
+
+    Monarch keeps its own long timeouts, because one late reply makes it end a healthy mesh. The agents' heartbeats find deaths.
 
     Args:
         hosts: The host names, from ``numbered_hosts``.
@@ -41,8 +38,6 @@ class MonarchBackend(Backend):
             raise ConfigError(
                 'launch.backend is "monarch", which is not installed: pip install "torchft-plus[monarch]".'
             )
-        for name, value in _SUPERVISION.items():
-            os.environ.setdefault(name, value)
         actors: Any = importlib.import_module("torchft_plus.launch.backends.monarch_actors")
         meshes = _split(function, len(hosts)) if function else [None] * len(hosts)
         self._supervisors = {
