@@ -32,6 +32,7 @@ TINY = {
     "fault_tolerance.min_replica_size": 1,
     "fault_tolerance.digest_every": 1,
     "fault_tolerance.timeout_ms": 240_000,
+    "launch.backend": "local",
     "launch.replicas": 2,
     "launch.gpus_per_rank": 1,
 }

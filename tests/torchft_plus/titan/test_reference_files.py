@@ -64,6 +64,21 @@ def test_the_slurm_file_renders(capsys):
     assert "--nodes=16 " in script and "--gpus-per-node=8" in script
 
 
+@pytest.mark.parametrize("name", ["h100", "mi300", "mi300_diloco"])
+def test_the_llama_files_render_as_shipped(name, capsys):
+    file = f"configs/llama3_8b_{name}.toml"
+    assert main(["slurm", file]) == 0, capsys.readouterr().err
+    script = capsys.readouterr().out
+    assert "--nodes=16 " in script and "--gpus-per-node=8" in script
+    assert (
+        main(
+            ["kubernetes", file, "--image", "trainer", "--data-claim", "data", "--job.dump_folder=/data/run"]
+        )
+        == 0
+    ), capsys.readouterr().err
+    assert ("nvidia.com/gpu" if name == "h100" else "amd.com/gpu") in capsys.readouterr().out
+
+
 def test_the_kubernetes_file_renders(capsys):
     job_sets = [one for one in yaml.safe_load_all(render(KUBERNETES, capsys)) if one["kind"] == "JobSet"]
     gpus = 0
