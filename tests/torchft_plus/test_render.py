@@ -313,7 +313,7 @@ def test_a_host_requests_the_catch_up_memory_of_all_its_ranks(call: Call) -> Non
 )
 def test_skypilot_installs_a_torch_for_the_accelerator(call: Call, words: str, is_amd: bool) -> None:
     setup = yaml.safe_load(call(f"skypilot --accelerator {words}"))["setup"]
-    assert ("--torch-backend=auto" in setup) == ("torch.version.hip" in setup) == is_amd
+    assert ("/whl/rocm" in setup) == ("torch.version.hip" in setup) == is_amd
     assert yaml.safe_load(call(f"skypilot --accelerator {words} --setup ''"))["setup"] == ""
 
 

@@ -19,9 +19,11 @@ uv venv --allow-existing --python 3.11 {_ENVIRONMENT}
 source {_ENVIRONMENT}/bin/activate
 """
 SETUP = f'{_VENV}uv pip install torch==2.16.0 ".[titan]"\n'
-# The default build of torch is for CUDA. uv picks a ROCm build if it detects the GPU, and otherwise one for the CPU.
+# The default build of torch is for CUDA. Each release has builds for two versions of ROCm, which uv does not know by name.
 _ROCM_SETUP = f"""\
-{_VENV}uv pip install --torch-backend=auto torch==2.16.0 ".[titan]"
+{_VENV}uv pip install torch==2.16.0 --index-url https://download.pytorch.org/whl/rocm10.0 ||
+  uv pip install torch==2.16.0 --index-url https://download.pytorch.org/whl/rocm7.14
+uv pip install ".[titan]"
 python -c 'import sys, torch; torch.version.hip or sys.exit("torch is not built for ROCm: install one that is with --setup")'
 """
 _RUN = """\
