@@ -28,17 +28,19 @@ def test_a_restarted_group_is_bit_identical_in_all_its_state(
     make_cluster: MakeCluster, habit: str, waits: bool
 ) -> None:
     groups = GROUPS[:2] if habit == "sam" else GROUPS  # so that the only donor moves its weights
-    cluster = started(make_cluster, groups, script=SCRIPT, habit=habit)
-    victim = groups[1]
+    # Where a replay is expected, the fetch lasts until some steps are recorded.
+    script = {"script": SCRIPT} if waits else {"script": SCRIPT.with_name("slow_replay.py"), "inner": SCRIPT}
+    cluster = started(make_cluster, groups, habit=habit, **script)
+    victim, recorded = groups[1], []
     for _ in range(2):
         cluster.until_step(groups[0], cluster.step(groups[0]) + 10)
         when = cluster.kill(victim)
         cluster.until_step(groups[0], cluster.step(groups[0]) + 3)
-        cluster.start(victim)
+        cluster.start(victim, must_replay=1)
         in_sync = cluster.until_event(victim, "in_sync", timeout_s=150, after=when)
         cluster.until_step(groups[0], in_sync["step"] + 5)
-        recorded = cluster.until_event(victim, "caught_up", after=when)["recorded_steps"]
-        assert recorded == 0 if waits else recorded >= 0
+        recorded.append(cluster.until_event(victim, "caught_up", after=when)["recorded_steps"])
+    assert any(recorded) != waits, recorded
     for group in groups:
         told = WAITED_FOR in (cluster.folder / f"{group}.0.log").read_text()
         assert told == waits, f"{group}: {told}"

@@ -334,24 +334,27 @@ def test_closing_the_server_ends_the_copy_thread(monkeypatch: pytest.MonkeyPatch
 def test_versions_stay_intact_under_rapid_publishes_and_updates(data: st.DataObject) -> None:
     """The helper and the training thread are not synchronized here, so they interleave freely."""
     donor = Donor()
-    kept: dict[int, Version] = {}
+    captured: dict[int, Version] = {}
+    kept: list[int] = []
     for step in range(data.draw(st.integers(1, 8))):
         if data.draw(st.booleans()):
-            kept[step] = donor.capture(step, readers=data.draw(st.integers(1, 2)))
+            captured[step] = donor.capture(step, readers=data.draw(st.integers(1, 2)))
+            kept.append(step)
         donor.store.publish(head_at(step), update_follows=data.draw(st.booleans()))
         if data.draw(st.integers(0, 4)) == 0:
             donor.store.withdraw()
             kept.clear()
         donor.update()
+        del kept[:-2]  # The store keeps the two newest copies.
+        for number, version in captured.items():
+            if number in kept:
+                assert _content(version) == bytes([number]) * (COUNT * SIZE)
+            else:
+                with pytest.raises(StateError, match="was released"):
+                    _content(version)
         if data.draw(st.booleans()) and kept:
-            which = data.draw(st.sampled_from(sorted(kept)))
-            donor.store.unpin(head_at(which))
-        for version in kept.values():
-            try:
-                content = _content(version)
-            except StateError:
-                continue
-            assert content == bytes([version.head.step]) * (COUNT * SIZE)
+            kept.remove(unpinned := data.draw(st.sampled_from(kept)))
+            donor.store.unpin(head_at(unpinned))
     donor.store.close()
     assert not donor.store._helpers
 

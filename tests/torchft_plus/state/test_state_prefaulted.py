@@ -19,7 +19,6 @@ from torchft_plus.state.donor import prefaulted
 from torchft_plus.state.donor.prefaulted import DataLayout, PrefaultedMemory
 from torchft_plus.state.donor.version import Version
 from torchft_plus.state.donor.version_store import NotServed, VersionStore
-from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.manifest import TensorSpec
 
 COUNT, SIZE = 6, 100
@@ -364,10 +363,7 @@ def test_versions_stay_intact_under_rapid_steps_and_pins(data: st.DataObject) ->
             donor.store.withdraw()
         donor.finish()
         for head in donor.store.served()[1]:
-            try:
-                assert _content(donor.version(head.step)) == bytes([head.step]) * (COUNT * SIZE)
-            except StateError:
-                continue
+            assert _content(donor.version(head.step)) == bytes([head.step]) * (COUNT * SIZE)
     donor.store.close()
     assert not donor.store._helpers
     assert donor.store._prefaulted is None
