@@ -177,7 +177,14 @@ class GradientReducer:
         """Parameters whose hooks have fired and are not counted yet. Hooks append without the lock."""
         self._due = 0
         """The length of ``_arrived`` at which a hook must count."""
-        self._retry = self._stale = self._held = self._in_step = False
+        self._in_step = False
+        """True from ``begin`` until ``write_back`` or ``discard``. The buffers' values from before the step are saved."""
+        self._held = False
+        """More micro-batches follow, so neither hooks nor ``flush`` post. ``post`` still does. Only ``hold`` changes it."""
+        self._stale = False
+        """A gradient changed after its bucket was posted. Implies ``_order.posted > 0``, and ``_restart`` clears both."""
+        self._retry = False
+        """The next ``post`` starts again at the first bucket, even on the same communicator. ``_restart`` clears it."""
         self._hook_failure: Exception | None = None
         self._finite: bool | None = None
         self.module = module
