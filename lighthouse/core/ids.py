@@ -36,7 +36,7 @@ class QuorumIds:
         self.highest = 0
         self._last = self.epoch << COUNTER_BITS
 
-    def see(self, quorum_id: int) -> None:
+    def observe(self, quorum_id: int) -> None:
         """Record an existing id, unless it is so large that no id could follow it."""
         if quorum_id >> COUNTER_BITS < MAX_EPOCH:
             self.highest = max(self.highest, quorum_id)

@@ -295,13 +295,13 @@ class QuorumCore:
     def _learn(self, peer: Peer, quorum: Quorum | None) -> None:
         """Record the ids, steps and quorum that a peer reports."""
         position = peer.position
-        self._ids.see(position.fenced_id)
+        self._ids.observe(position.fenced_id)
         for head in filter(None, (position.head, position.disk_head)):
-            self._ids.see(head.quorum_id)
+            self._ids.observe(head.quorum_id)
         self._count_steps(peer, position.head.step)
         if quorum is None:
             return
-        self._ids.see(quorum.id)
+        self._ids.observe(quorum.id)
         newest = self._reported or self.q_last
         if (newest is None or newest.id < quorum.id) and quorum.id <= self._ids.highest:
             if self._reported is None:

@@ -50,7 +50,7 @@ def test_ids_count_within_an_epoch_until_a_higher_one_is_seen() -> None:
     ids = QuorumIds(None, 0)
     assert [ids.highest, ids.take(), ids.take()] == [0, 1 << 22 | 1, 1 << 22 | 2]
     for seen in (7 << 22 | 5, 3, MAX_NUMBER):
-        ids.see(seen)
+        ids.observe(seen)
     assert (ids.take(), ids.epoch) == (8 << 22 | 1, 8)
 
 

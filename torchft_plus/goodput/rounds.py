@@ -106,14 +106,14 @@ class _Trial:
         oracle, world = self._simulation.cluster.quorums, self._world
         seen = len(oracle.lineage.head_of_step)
 
-        def look() -> bool:
+        def note_commits_and_check() -> bool:
             nonlocal seen
             if len(oracle.lineage.head_of_step) > seen:
                 seen = len(oracle.lineage.head_of_step)
                 self._commits_ms.append(world.now_ms)
             return done()
 
-        if not world.scheduler.run(world.now_ms + LIMIT_MS, look):
+        if not world.scheduler.run(world.now_ms + LIMIT_MS, note_commits_and_check):
             raise AssertionError(
                 f"seed {world.settings.seed}: timed out after {LIMIT_MS} ms waiting until {what}"
             )

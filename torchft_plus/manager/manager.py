@@ -376,7 +376,7 @@ class Manager:
             raise ManagerError(
                 "the previous step left the state partly updated: restart this group, so that it fetches the state from its peers"
             )
-        self._healing.end_if_it_fails_for_ever()
+        self._healing.raise_if_failing_repeatedly()
         self._pace.step_begins(time.monotonic())
         if self._loop.core.leaving and self._loop.try_to_leave(self._runtime.timeouts.current.shutdown_ms):
             self._compare_last_state()
@@ -393,13 +393,15 @@ class Manager:
             self.state.check(self._loop.core.head.step)
         if not self.windowed:
             last = self.last_outcome
-            self._healing.see(self.state.movement.boundary(applied=last is not None and last.applied))
+            self._healing.add_obstacles(
+                self.state.movement.boundary(applied=last is not None and last.applied)
+            )
         if self._unapplied and self._loop.core.catching_up:
             # The script skipped the update, as it did on all groups (a GradScaler's skip, for example).
             self._healing.record([], averaged=True)
         report, was_catching_up = None, self._loop.core.catching_up
         if was_catching_up and not in_backward:
-            if (report := self._healing.stand_at_boundary(self._pace.spare_ms)) is not None:
+            if (report := self._healing.wait_at_boundary(self._pace.spare_ms)) is not None:
                 self._caught_up(report)
         elif was_catching_up and self._runtime.fetcher.report is not None:
             raise ManagerError(
@@ -573,7 +575,7 @@ class Manager:
             observer.before_update()
         movement = self.state.movement
         if not self.windowed:
-            self._healing.see(movement.before_step())
+            self._healing.add_obstacles(movement.before_step())
         if self._loop.core.catching_up:
             result = None
             self._healing.record(optimizers, container)

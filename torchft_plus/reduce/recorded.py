@@ -37,7 +37,7 @@ _BITWISE = (ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR)
 class Repeater(Protocol):
     """Retries a step's operations while the step is open (``manager.retrier``). Callable on any thread; never blocks."""
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """Check the operations: some have failed, lack a communicator, or may be awaited for a long time (see ``awaited``)."""
         ...
 
@@ -242,7 +242,7 @@ class RecordedOperations:
     def failed(self) -> None:
         """Handle an operation that failed or lacks a communicator. Without a repeater it has no result before ``post``."""
         if self._repeater is not None:
-            self._repeater.look()
+            self._repeater.wake()
         else:
             self.give_up()
             self.deliver()
@@ -252,7 +252,7 @@ class RecordedOperations:
         with self._lock:
             new, self._looked_after = not self._looked_after, True
         if new and self._repeater is not None:
-            self._repeater.look()
+            self._repeater.wake()
 
     # --- Reduction -----------------------------------------------------------------------------------------------------
 

@@ -133,12 +133,12 @@ class RecordedWork(Work):
             while True:
                 left = PATIENCE_S if end is None else end - time.monotonic()
                 self._settled.wait(max(0.0, min(PATIENCE_S, left)))
-                found = self.look(late=end is not None and time.monotonic() >= end)
+                found = self.try_wait(late=end is not None and time.monotonic() >= end)
                 if found is not None:
                     return found
                 self._owner.look_after()
 
-    def look(self, late: bool = False) -> bool | None:
+    def try_wait(self, late: bool = False) -> bool | None:
         """Return what ``wait`` would return now and mark it as shown, or None if ``wait`` would block. Never blocks.
 
         Args:
@@ -157,7 +157,7 @@ class RecordedWork(Work):
             RuntimeError: as ``wait``.
         """
         self._owner.demand()
-        found = self.look()
+        found = self.try_wait()
         self._polled = found is None
         if found is None:
             self._owner.look_after()

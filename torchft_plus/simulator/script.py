@@ -54,7 +54,7 @@ class Script:
     def _wait(self, index: int, limit_ms: int) -> None:
         if limit_ms:
             sleep(self._life, limit_ms)
-        found = bool(self._works[index].look(late=True)) if limit_ms else self._works[index].wait()
+        found = bool(self._works[index].try_wait(late=True)) if limit_ms else self._works[index].wait()
         if found:  # A successful wait supersedes earlier waits that timed out.
             self._shown = [entry for entry in self._shown if entry[0] != index or entry[2]]
         self._shown.append((index, float(self._tensors[index][0]), found))

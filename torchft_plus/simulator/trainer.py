@@ -156,11 +156,11 @@ class Trainer:
     def _open(self) -> bool:
         """Begin a step. Return True if the group has just caught up."""
         core, healing, since_ms = self._core, self.runtime.healing, self._life.now_ms
-        healing.end_if_it_fails_for_ever()
+        healing.raise_if_failing_repeatedly()
         if core.leaving and self._loop.try_to_leave(self._settings.timeouts.shutdown_ms):
             self._cluster.steps.leaves(self.view, self._life.now_ms - since_ms)
             raise Left
-        fetched = healing.stand_at_boundary(self._world.between((0, 40))) if core.catching_up else None
+        fetched = healing.wait_at_boundary(self._world.between((0, 40))) if core.catching_up else None
         if fetched is not None:
             self._cluster.sentinels.fetched(self.view, cast(Fetched, fetched))
             healing.caught_up()

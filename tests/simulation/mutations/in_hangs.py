@@ -44,7 +44,7 @@ def restart_readmits_a_hung_group(m: pytest.MonkeyPatch) -> None:
 
 @mutation("M20: a stall is reported, so that the watchdog can end it", schedule=schedules.all_groups_hang)
 def stall_is_not_reported(m: pytest.MonkeyPatch) -> None:
-    m.setattr(StallWatch, "look", lambda self, attempt, timeouts, now_ms: None)
+    m.setattr(StallWatch, "sample", lambda self, attempt, timeouts, now_ms: None)
 
 
 @mutation("M20: pauses raise the limit", schedule=schedules.a_pause_recurs_in_one_group)

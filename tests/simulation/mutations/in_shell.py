@@ -146,13 +146,13 @@ def replaced_is_forgotten(m: pytest.MonkeyPatch) -> None:
 
 @mutation("P1: a wait that ends too early has shown the input", "shown")
 def early_wait_shows_nothing(m: pytest.MonkeyPatch) -> None:
-    original = RecordedWork.look
+    original = RecordedWork.try_wait
 
-    def look(self: RecordedWork, late: bool = False) -> bool | None:
+    def try_wait(self: RecordedWork, late: bool = False) -> bool | None:
         found = original(self)
         return False if found is None and late else found
 
-    m.setattr(RecordedWork, "look", look)
+    m.setattr(RecordedWork, "try_wait", try_wait)
 
 
 @mutation("P1: all reductions of a step are of one quorum, and in one order", "shown")

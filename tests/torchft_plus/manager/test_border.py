@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from step_driver import Driver
 from test_relay import Leaders
 
-from torchft_plus.manager.core.border import Border, WireError, check_report
+from torchft_plus.manager.core.border import FrameValidator, WireError, check_report
 from torchft_plus.manager.core.topology import Topology
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -24,7 +24,7 @@ WORK = {"replica_rank": CHILD, "shards": [0, 1]}
 
 
 def admit(members: int, frame: dict[str, Any]) -> None:
-    Border(Topology(members, 1), pb.PeerHello(**HELLO)).admit(CHILD, pb.PeerFrame(**frame))
+    FrameValidator(Topology(members, 1), pb.PeerHello(**HELLO)).admit(CHILD, pb.PeerFrame(**frame))
 
 
 def raw(**fields: Any) -> bytes:
@@ -110,7 +110,7 @@ def test_frames_just_within_the_limits_are_accepted() -> None:
 
 
 def test_repeated_hellos_are_rejected() -> None:
-    border, frame = Border(Topology(9, 1), pb.PeerHello(**HELLO)), pb.PeerFrame(**hellos(CHILD))
+    border, frame = FrameValidator(Topology(9, 1), pb.PeerHello(**HELLO)), pb.PeerFrame(**hellos(CHILD))
     border.admit(CHILD, frame)
     with pytest.raises(WireError, match="twice"):
         border.admit(CHILD, frame)

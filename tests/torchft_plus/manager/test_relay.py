@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.core import tally
-from torchft_plus.manager.core.border import Border, WireError
+from torchft_plus.manager.core.border import FrameValidator, WireError
 from torchft_plus.manager.core.control_blocks import for_verdict, summarise, wrong_head
 from torchft_plus.manager.core.effects import ConnectMesh, Emit, SendPeers, Tell
 from torchft_plus.manager.core.relay import Deliver, Relay, Write
@@ -34,7 +34,7 @@ class Leaders:
             StepCore(GroupInfo(one, "", "", 1, windowed=windowed), TIMEOUTS, Head()) for one in processes
         ]
         self.relays: list[Relay] = []
-        self.borders: list[Border] = []
+        self.borders: list[FrameValidator] = []
         self.tamper: Callable[[int, pb.PeerFrame], None] | None = None
         self.refused: set[int] = set()
         self.commits: list[pb.CommitCommand] = []
@@ -58,7 +58,7 @@ class Leaders:
             match effect := left.popleft():
                 case ConnectMesh():
                     self.relays.append(Relay(effect.topology, TIMEOUTS.vote_ms))
-                    self.borders.append(Border(effect.topology, HELLO))
+                    self.borders.append(FrameValidator(effect.topology, HELLO))
                     left += self.relays[rank].connected(dict.fromkeys([rank, *effect.topology.beyond], HELLO))
                 case SendPeers():
                     left += self.relays[rank].send(effect.frame, self.now_ms)

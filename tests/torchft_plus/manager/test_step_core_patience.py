@@ -171,4 +171,4 @@ def test_a_poll_is_answered_once_when_all_ranks_are_at_the_same_count() -> None:
 def test_a_stopwatch_accumulates_while_its_condition_holds_at_the_same_place() -> None:
     watch = Stopwatch()
     looks = [("x", True), ("x", True), ("x", False), ("x", True), ("x", True), ("y", True)]
-    assert [watch.look(*look, 10 * at, 99) for at, look in enumerate(looks)] == [0, 10, 0, 10, 20, 0]
+    assert [watch.sample(*look, 10 * at, 99) for at, look in enumerate(looks)] == [0, 10, 0, 10, 20, 0]

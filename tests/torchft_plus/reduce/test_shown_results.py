@@ -38,7 +38,7 @@ class Helper:
         self.looks = 0
         recorded.repeat_by(self)
 
-    def look(self) -> None:
+    def wake(self) -> None:
         self.looks += 1
         communicator = self.communicator
         if communicator is not None:

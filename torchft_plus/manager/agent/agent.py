@@ -183,7 +183,7 @@ class Agent(ABC):
             self.failure = error
             self._stop.set()
 
-    def _obey(self, command: pb.Command) -> None:
+    def _handle_command(self, command: pb.Command) -> None:
         """Carry out a command of the leader on this rank."""
         if command.HasField("overdue"):
             self.on_overdue(command.overdue)
@@ -268,7 +268,7 @@ class RankAgent(Agent):
                 limit_ms = max(self._settings.busy_timeout_ms, self._timeouts.current.timeout_ms)
                 asyncio.get_running_loop().call_later(limit_ms / 1000, self._end_if_hung, limit_ms)
         self._failed |= command.WhichOneof("body") == "fatal"
-        self._obey(command)
+        self._handle_command(command)
 
     def _end_if_hung(self, limit_ms: int) -> None:
         """Exit unless the training thread has read the command to leave. The leader no longer watches it (rule M9)."""

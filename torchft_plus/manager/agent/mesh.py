@@ -19,7 +19,7 @@ from torchft_plus.manager.agent.alarm import Alarm
 from torchft_plus.manager.agent.handshake import FrameServer
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.agent.transport import FrameConnection, PeerRefused
-from torchft_plus.manager.core.border import Border, WireError
+from torchft_plus.manager.core.border import FrameValidator, WireError
 from torchft_plus.manager.core.relay import Deliver, Relay, RelayEffect, Write
 from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
@@ -183,7 +183,7 @@ class Mesh:
         Raises:
             MeshError: If a member refuses the connection, or does not connect within ``timeout_ms``.
         """
-        self._border = Border(self._relay.topology, hello)
+        self._validator = FrameValidator(self._relay.topology, hello)
         hellos, end_s = {self.rank: hello}, self._loop.time() + timeout_ms / 1000
         tasks = {
             rank: asyncio.create_task(
@@ -266,14 +266,14 @@ class Mesh:
         await self._system.connect(connection, self.quorum.members[rank].address, self._security)
         self._add(rank, connection)
         self._greet(rank, connection, hello)
-        self._border.check_hello(theirs := await answer)
+        self._validator.check_hello(theirs := await answer)
         return theirs
 
     async def _answer(self, rank: int, service: PeerService, hello: pb.PeerHello) -> pb.PeerHello:
         connection, theirs = await service.take(self.quorum.id, self.quorum.members[rank].process)
         connection.on_frame, connection.on_lost = self._frame, self._lost
         self._add(rank, connection)
-        self._border.check_hello(theirs)
+        self._validator.check_hello(theirs)
         self._greet(rank, connection, hello)
         for message in connection.take_early():
             self._frame(connection, message)
@@ -303,7 +303,7 @@ class Mesh:
         if rank is None or self._closed:
             return
         try:
-            self._border.admit(rank, frame)
+            self._validator.admit(rank, frame)
         except WireError as error:
             connection.close()
             self._on_lost(self.quorum.id, self._ranks.pop(connection), str(error))

@@ -175,7 +175,7 @@ class Stopwatch:
         self._looked_ms: int | None = None
         self._total_ms = 0
 
-    def look(self, place: object, holds: bool, now_ms: int, longest_ms: int) -> int:
+    def sample(self, place: object, holds: bool, now_ms: int, longest_ms: int) -> int:
         """Take a sample. Return the accumulated milliseconds, or 0 if the condition does not hold now.
 
         Args:

@@ -24,7 +24,7 @@ _IN_TOTAL = frozenset({"weight", "heaviest", "ranks", "scalars"})
 _IN_OWN = frozenset({"positions", "reader_states", "work", "speeds"})
 
 
-class Border:
+class FrameValidator:
     """Validates the frames that a leader receives from its neighbours in one quorum. ``own`` is its hello."""
 
     def __init__(self, topology: Topology, own: pb.PeerHello) -> None:

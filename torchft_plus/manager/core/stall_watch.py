@@ -38,7 +38,7 @@ class StallWatch:
         if self._replica.in_sync:
             self._limit.begin(self._replica.head.step, now_ms)
 
-    def look(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
+    def sample(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
         """Take a sample. Call once per heartbeat interval."""
         member, replica, ranks = self._member, self._replica, self._attendance.ranks
         progress = member.position().progress
@@ -46,7 +46,7 @@ class StallWatch:
         works = not excused and progress.phase not in WAITING_PHASES
         waits = not excused and member.standing is Standing.READY and attempt.since_ms is not None
         place = (progress.counter, works or attempt.moved_ms)
-        still_ms = self._still.look(place, works or waits, now_ms, timeouts.heartbeat_timeout_ms)
+        still_ms = self._still.sample(place, works or waits, now_ms, timeouts.heartbeat_timeout_ms)
         if still_ms < self._paused_ms:
             self._limit.paused(self._paused_ms)
         self._paused_ms = still_ms if works else 0

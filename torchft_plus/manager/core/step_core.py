@@ -525,7 +525,7 @@ class StepCore:
         if self.ended is None and _is_due(self._look_ms, now_ms):
             self._look_ms = now_ms + LOOK_MS
             patience_ms = self.timeouts.shutdown_ms if self._is_donor() else LEAVE_PATIENCE_MS
-            if self._lingering.look(self.head, self._only_waits(), now_ms, 2 * LOOK_MS) >= patience_ms:
+            if self._lingering.sample(self.head, self._only_waits(), now_ms, 2 * LOOK_MS) >= patience_ms:
                 member.leave("asked to leave while waiting for other groups")
         return self._out.take()
 
@@ -535,7 +535,7 @@ class StepCore:
         self._step_aside(now_ms)
         self._watch_replay(now_ms)
         if self.ended is None:
-            self._stalls.look(self._voting.attempt, self.timeouts, now_ms)
+            self._stalls.sample(self._voting.attempt, self.timeouts, now_ms)
         self._watch_hang(now_ms)
         return self._leave_if_unneeded()
 
@@ -544,7 +544,9 @@ class StepCore:
         attempt, progress = self._voting.attempt, self._attendance.progress(self.in_force())
         rank_missing = self.in_force() and bool(attempt.posted) and attempt.phase is Phase.COMPUTING
         stalled = rank_missing or progress.phase not in (*WAITING_PHASES, FINISHED)
-        stalled_ms = self._stalled.look(progress.counter, stalled, now_ms, self.timeouts.heartbeat_timeout_ms)
+        stalled_ms = self._stalled.sample(
+            progress.counter, stalled, now_ms, self.timeouts.heartbeat_timeout_ms
+        )
         awaited = rank_missing or self._attendance.change_wanted or not self.in_force()
         awaited |= bool(self._attendance.phases and (attempt.heard.posted or attempt.heard.ended))
         limit_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
@@ -566,7 +568,7 @@ class StepCore:
         """
         replaying, limit_ms = self._attendance.replaying, self.timeouts.timeout_ms * 3 // 4
         oldest = min(replaying.values(), default=None)
-        hung_ms = self._replaying.look(oldest, bool(replaying), now_ms, self.timeouts.heartbeat_timeout_ms)
+        hung_ms = self._replaying.sample(oldest, bool(replaying), now_ms, self.timeouts.heartbeat_timeout_ms)
         if hung_ms >= limit_ms:
             reason = (
                 f"ranks {sorted(replaying)} have been replaying one optimizer step for {limit_ms} ms. If the step"

@@ -97,7 +97,7 @@ class Healing:
                 "all groups will wait while a restarted group downloads the state, because %s", obstacle
             )
 
-    def see(self, moves: Mapping[str, str]) -> None:
+    def add_obstacles(self, moves: Mapping[str, str]) -> None:
         """Treat tensors that change outside the replayed update as obstacles from now on.
 
         Args:
@@ -120,7 +120,7 @@ class Healing:
 
     # --- a boundary --------------------------------------------------------------------------------------------------
 
-    def stand_at_boundary(self, spare_ms: float) -> FetchReport | None:
+    def wait_at_boundary(self, spare_ms: float) -> FetchReport | None:
         """Wait at the boundary before a step while catching up, and replay if the state has arrived.
 
         Args:
@@ -133,7 +133,7 @@ class Healing:
             ManagerError: If the state was fetched but cannot be brought up to date.
         """
         reshard_all()
-        self._give_up_what_went_wrong()
+        self._start_over_if_invalidated()
         self._replay_ahead(spare_ms)
         if not self._loop.boundary(self._must_wait, self._needs_all, self._has_data, patient=self._windowed):
             return None
@@ -184,7 +184,7 @@ class Healing:
             known = self._state.movement.outside
             new = {name: where for name, where in manifest.moves.items() if name not in known}
             known.update(new)
-            self.see(new)
+            self.add_obstacles(new)
         return True
 
     def _replay_ahead(self, spare_ms: float) -> None:
@@ -208,7 +208,7 @@ class Healing:
         finally:
             self._loop.recovering(pb.RankRecovery.NONE)
 
-    def _give_up_what_went_wrong(self) -> None:
+    def _start_over_if_invalidated(self) -> None:
         """Start over at a new base if the training loop has invalidated the recorded steps or the received bytes."""
         if self._windowed or self._catch_up.abandoned:
             return
@@ -281,7 +281,7 @@ class Healing:
             pb.RankFrame(fetch_failed=pb.RankFetchFailed(reason=reason, epoch=self._loop.core.join_epoch))
         )
 
-    def end_if_it_fails_for_ever(self) -> None:
+    def raise_if_failing_repeatedly(self) -> None:
         """Raise ManagerError if this group has failed to get in sync too often for one reason."""
         for reason, times in list(self._failures.items()):
             if times >= MAX_EQUAL_FAILURES:

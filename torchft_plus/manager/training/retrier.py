@@ -22,7 +22,7 @@ LOOK_MS = 1_000
 
 
 class Retrier:
-    """Calls ``retry`` at each turn of the mailbox, and at the deadlines it returns. The first ``look`` starts it.
+    """Calls ``retry`` at each turn of the mailbox, and at the deadlines it returns. The first ``wake`` starts it.
 
     Args:
         mailbox: Signals new communicators, commands and failures.
@@ -38,7 +38,7 @@ class Retrier:
         self._thread: threading.Thread | None = None
         self._closing = False
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """Wake the retrier, starting its thread if necessary. Any thread; never blocks."""
         with self._lock:
             if self._thread is None and not self._closing:

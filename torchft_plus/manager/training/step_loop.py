@@ -303,10 +303,10 @@ class StepLoop:
 
     # --- while the step is open: any thread ----------------------------------------------------------------------
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """See ``Repeater``."""
         if self.core.phase is RankPhase.COMPUTING:
-            self._retrier.look()
+            self._retrier.wake()
 
     def retry(self) -> int | None:
         """Repost the recorded reductions if there is a new communicator, so that the script gets its results.
@@ -413,7 +413,7 @@ class StepLoop:
             if isinstance(effect, pb.RankFrame):
                 self._agent.report(effect)
             elif isinstance(effect, pb.Command):
-                outcome = self._obey(effect)
+                outcome = self._handle_command(effect)
             elif isinstance(effect, Begin):
                 for reduction in self.reductions:
                     reduction.begin(communicator if effect.at_once else None, effect.weight)
@@ -449,7 +449,7 @@ class StepLoop:
         else:
             self._agent.report(*frames, done(report.attempt, None))
 
-    def _obey(self, command: pb.Command) -> StepOutcome | None:
+    def _handle_command(self, command: pb.Command) -> StepOutcome | None:
         body = command.WhichOneof("body")
         if body == "commit":
             return self._commit(command.commit)
