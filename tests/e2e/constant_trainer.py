@@ -1,4 +1,4 @@
-"""A script with a constant batch, and the same training by torch alone. Micro-batches have unequal sizes, some none."""
+"""A script with a constant batch, and the same training in plain torch. Micro-batches have unequal sizes, some none."""
 
 from __future__ import annotations
 

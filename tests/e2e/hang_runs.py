@@ -107,12 +107,12 @@ class HangRun:
         assert sizes and sizes == sorted(sizes, reverse=True) and sizes[-1] == 1, (mark.name, sizes)
 
     def finish(self) -> dict[str, Any]:
-        """Stop the run, compare its result with that of torch alone, and return its summary."""
+        """Stop the run, compare its result with that of plain torch, and return its summary."""
         self._process.send_signal(signal.SIGINT)
         return self.wait()
 
     def wait(self, group: str = GROUPS[0]) -> dict[str, Any]:
-        """Wait for the run's end, compare a group's result with that of torch alone, and return the summary."""
+        """Wait for the run's end, compare a group's result with that of plain torch, and return the summary."""
         self._process.wait(_DEADLINE_S)
         (steps, first), (_, second) = (torch.load(self.folder / f"{group}.{rank}.pt") for rank in (0, 1))
         result = [torch.cat(pair) for pair in zip(first, second, strict=True)] if self._is_sharded else first

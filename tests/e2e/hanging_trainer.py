@@ -1,4 +1,4 @@
-"""A script with a constant batch that hangs on request, and the same training by torch alone.
+"""A script with a constant batch that hangs on request, and the same training in plain torch.
 
 The file "hang-PLACE-RANK" in the run folder makes the first such rank that reaches PLACE hang in ``hang_in_PLACE``.
 TRAINER_FSDP=1 shards the model, and TRAINER_DEVICE=cuda needs the fake CUDA. TRAINER_STEPS ends the loop.

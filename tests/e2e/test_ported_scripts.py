@@ -17,7 +17,7 @@ DDP, FSDP = re.findall(r"```diff\n(.*?)```", PAGE.read_text(), re.DOTALL)
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    """Starts a group, and returns a function that waits for it: its number of updates and its whole parameters."""
+    """Start a group. Return a function that waits for it and returns its number of updates and its full parameters."""
     monkeypatch.chdir(tmp_path)
     processes, log, ports = [], tmp_path / "log", PortPicker()
 

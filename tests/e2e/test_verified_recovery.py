@@ -83,7 +83,7 @@ def test_noise_from_the_global_generator_survives_a_recovery(make_cluster: MakeC
     assert cluster.events(A, "commit")[-1]["contributors"] == 2
 
 
-def test_a_group_that_can_never_be_equal_ends_alone(make_cluster: MakeCluster) -> None:
+def test_a_group_that_can_never_be_equal_exits_and_the_others_continue(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, GROUPS, noise="own", script=HERE / "noisy_trainer.py")
     cluster.kill(B)
     cluster.start(B)
@@ -97,7 +97,7 @@ def test_a_group_that_can_never_be_equal_ends_alone(make_cluster: MakeCluster) -
 
 
 @LONG
-def test_a_group_whose_replay_hangs_ends_and_comes_back_without_a_replay(make_cluster: MakeCluster) -> None:
+def test_a_group_whose_replay_hangs_exits_and_rejoins_without_a_replay(make_cluster: MakeCluster) -> None:
     cluster = started(
         make_cluster, GROUPS, 2, replay="hangs", timeout_ms=8_000, fsdp=1, **around("trainer.py")
     )

@@ -56,7 +56,7 @@ def guarded() -> Iterator[str]:
 
 @pytest.mark.parametrize("secret", ["token", "key"])
 @pytest.mark.parametrize(("mode", "refused"), [(0o602, True), (0o604, True), (0o660, False), (0o400, False)])
-def test_a_secret_that_everybody_can_read_or_write_is_refused(
+def test_a_world_readable_or_writable_secret_is_refused(
     secret: str, mode: int, refused: bool, tmp_path: Path
 ) -> None:
     tls, token = make_tls(tmp_path), tmp_path / "token"

@@ -200,7 +200,7 @@ def run_schedule(seed: int, steps: int) -> None:
 
 
 @pytest.mark.parametrize("block", range(4))
-def test_random_schedules(block: int) -> None:
+def test_the_promises_hold_under_random_schedules(block: int) -> None:
     """A failing seed is named and replays with run_schedule(seed, 120)."""
     for seed in range(block * 100, block * 100 + 100):
         try:

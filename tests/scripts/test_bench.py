@@ -67,7 +67,7 @@ def test_ratio_is_paired_by_round() -> None:
     assert (ratio["least"], ratio["most"]) == pytest.approx((1.1, 1.1))
 
 
-def test_the_sentinels_cost_is_paired_and_its_own_time_a_share() -> None:
+def test_the_sentinels_cost_is_paired_by_round_and_its_own_time_is_a_fraction() -> None:
     cost = overhead._sentinel_cost(_blocks(10.0, 20.2), _blocks(10.0, 20.0)) | {"workload": "mlp"}
     assert cost["ratio"]["median"] == pytest.approx(1.005)
     result = {"other_load_cores": {}, "sentinel": [cost], "digest_gb_s": {"xxh3 (host)": 9.0}}

@@ -30,7 +30,7 @@ def play(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_scenario(path: Path) -> None:
+def test_each_scenario_meets_its_expectations(path: Path) -> None:
     assert heading(path), "a scenario begins with a comment that says what it shows"
     assert any(line.text.startswith("expect") for line in read_lines(path))
     play(path)

@@ -34,7 +34,7 @@ def thaws(*actions: str) -> bool:
 
 
 @pytest.mark.parametrize("actions", [*itertools.permutations(["make", "ours", "theirs"])], ids="-".join)
-def test_an_object_is_found_whoever_has_frozen_it(actions: tuple[str, ...]) -> None:
+def test_an_object_is_found_regardless_of_what_froze_it(actions: tuple[str, ...]) -> None:
     thaws(*actions, "make")
 
 

@@ -120,7 +120,7 @@ def call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
 
 
 @pytest.mark.parametrize(("line", "text", "sentence"), MISTAKES, ids=[line for line, _, _ in MISTAKES])
-def test_a_wrong_value_is_refused_with_one_sentence(call: Call, line: str, text: str, sentence: str) -> None:
+def test_a_wrong_value_gets_a_one_line_error(call: Call, line: str, text: str, sentence: str) -> None:
     assert sentence in call(line, text, status=2)
 
 

@@ -92,7 +92,7 @@ def test_flags_without_effect_are_explained(capsys):
         assert sentence in written.err
 
 
-def test_ranks_get_the_words_unchanged(tmp_path):
+def test_ranks_get_the_arguments_unchanged(tmp_path):
     (tmp_path / "show.py").write_text(
         "import json, os, sys\n"
         "with open(os.environ['REPLICA_ID'] + '.' + os.environ['RANK'], 'w') as file:\n"

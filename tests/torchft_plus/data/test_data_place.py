@@ -1,4 +1,4 @@
-"""Which share a process reads is found without torch's process group."""
+"""A process finds its share of the data without torch's process group."""
 
 from __future__ import annotations
 

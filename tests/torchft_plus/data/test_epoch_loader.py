@@ -91,7 +91,7 @@ def test_a_batch_that_no_group_trained_on_is_repeated_and_a_break_ends_the_epoch
     assert seen == [(2, 0), (2, 1), (3, 0), (3, 1), (3, 2), (3, 2)]
 
 
-def test_a_sampler_gives_every_process_the_same_order_and_leaves_the_generator_alone(manager):
+def test_a_sampler_gives_every_process_the_same_order_and_does_not_advance_the_generator(manager):
     def first_batch(name):
         sampler = WeightedRandomSampler([1.0] * 50, 20)
         loader = EpochDataLoader.from_loader(manager, DataLoader(Numbers(50), 20, sampler=sampler), name=name)

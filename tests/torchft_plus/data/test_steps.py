@@ -114,7 +114,7 @@ def test_an_epoch_ends_with_the_shortest_stream_and_stop_counts_across_epochs(ma
     assert (loader.epoch, loader.batches_done) == (2, 1)
 
 
-def test_batches_leave_the_global_generators_alone_and_differ_in_their_random_numbers(manager):
+def test_batches_get_distinct_random_numbers_without_advancing_the_global_generators(manager):
     model, optimizer, loader = training(manager, DataLoader(Numbers(12)), accumulate=2)
     before, drawn = (random.getstate(), torch.get_rng_state().tolist()), set()
     for step in loader.steps():

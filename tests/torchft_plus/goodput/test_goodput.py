@@ -185,7 +185,7 @@ def test_a_study_depends_on_its_seeds_only() -> None:
 
 
 def test_the_arithmetic_agrees_with_the_whole_protocol() -> None:
-    """Every step of 100 s played for real, with four deaths, beside the same run counted by arithmetic."""
+    """Simulate every step of 100 s with four deaths, and compare with the arithmetic for the same run."""
     scenario = Scenario(
         replicas=3,
         hours=100 / 3_600,

@@ -40,7 +40,7 @@ def test_a_host_check_reports_its_result(tmp_path: Path, script: str, later_s: f
     eventually(checker.close)
 
 
-def test_its_paths_are_expanded_and_a_missing_script_is_refused(tmp_path: Path) -> None:
+def test_host_check_paths_are_expanded_and_a_missing_script_is_refused(tmp_path: Path) -> None:
     launch = {"command": ["true"], "host_check": ["python", "$TOOLS/check.py", "-c", "$HOSTNAME"]}
     run = for_host(RunFile.from_document(tmp_path, {"launch": launch}), {"TOOLS": str(tmp_path)})
     assert run.launch.restarts.host_check == ("python", f"{tmp_path}/check.py", "-c", "$HOSTNAME")

@@ -150,7 +150,7 @@ class Hosts:
         self.wait(0)
 
     def places(self) -> dict[int, str]:
-        """Each running worker's host, slot and life."""
+        """Return each running worker's host, slot and incarnation number."""
         return {order.index: f"{host}{order.slot}:{order.number}" for host, order in self.running.values()}
 
     def reservations(self) -> list[str]:

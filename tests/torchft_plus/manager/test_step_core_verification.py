@@ -169,7 +169,7 @@ def test_a_joiner_can_become_overdue_while_it_waits_for_one_of_its_own_ranks() -
 
 
 @pytest.mark.parametrize("moves", [True, False])
-def test_only_a_replay_that_stalls_ends_its_group_and_before_the_others_give_up(moves: bool) -> None:
+def test_only_a_stalled_replay_ends_its_group_and_it_does_so_before_the_others_time_out(moves: bool) -> None:
     a, did = Driver("bA", ranks=2), {}
     for now_ms in range(0, TIMEOUTS.timeout_ms, 200):
         if moves or not now_ms:

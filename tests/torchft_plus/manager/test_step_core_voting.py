@@ -168,7 +168,7 @@ def test_peers_lost_after_voting_end_the_quorum_only_after_the_commit() -> None:
     assert a.peer_lost(7, 1, "reset") == FAULT, "this group still lacks data"
 
 
-def test_a_group_whose_gradients_alone_are_not_finite_ends() -> None:
+def test_a_group_exits_if_only_its_own_gradients_stay_nonfinite() -> None:
     a = Driver(max_nonfinite_steps=2)
     assert a.step(**NAN).of["log nonfinite"] == {"step": 4, "in_a_row": 1}
     a.step()

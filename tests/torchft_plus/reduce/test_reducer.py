@@ -31,7 +31,7 @@ def _sum(communicator: Communicator, tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _finish(reducer: GradientReducer, communicator: Communicator, votes: Communicator, total: float) -> int:
-    """What a Manager does after the backward; returns how often everything was posted again."""
+    """Do what a Manager does after the backward, and return how often everything was posted again."""
     repeats = 0
     while True:
         posted = reducer.post(communicator)

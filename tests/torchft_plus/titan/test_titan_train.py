@@ -57,7 +57,7 @@ def test_one_replica_alone_equals_the_stock_trainer_bit_for_bit(runs: Runs) -> N
     assert alone == stock
     assert refused == stock
     commits = [event["step"] for event in runs.events("replica_0", "commit")]
-    assert commits.count(5) == 2  # alone, infinite
+    assert commits.count(5) == 2  # The runs "alone" and "infinite".
     # A non-finite step is counted and its batches are consumed, but no update is applied and no group exits.
     assert [event["step"] for event in runs.events("replica_0", "skip")] == [2]
     assert (infinite["step"], infinite["tokens"]) == (6, 320)

@@ -1,4 +1,4 @@
-"""What the loops of ``ddp_loops.py`` are written with."""
+"""Building blocks for the loops of ``ddp_loops.py``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ STEPS = 4
 
 
 class Kit:
-    """What a loop gets: one group's rank of torch's DDP, or one of ours."""
+    """The context that a loop gets: one group's rank, with torch's DDP or with ours."""
 
     def __init__(self, rank: int, manager: Any = None) -> None:
         self.rank = rank

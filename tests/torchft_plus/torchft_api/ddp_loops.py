@@ -146,7 +146,7 @@ def closure(kit: Kit) -> list[float]:
             loss.backward()
             return loss
 
-        assert float(optimizer.step(compute)) > 0  # what the closure returned, as torch's
+        assert float(optimizer.step(compute)) > 0  # The step returns the closure's result, as in torch.
         seen += kit.numbers()
     return seen
 

@@ -1,4 +1,4 @@
-"""What a training loop computes with our wrappers is what it computes with torch's DDP over gloo."""
+"""Training loops compute the same values with our wrappers as with torch's DDP over gloo."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a ported script uses beside the loader: prepare, steps, the writer, shared scalars and checkpoints."""
+"""Features that a ported script uses besides the loader: prepare, steps, the writer, shared scalars and checkpoints."""
 
 import json
 import random

@@ -246,7 +246,7 @@ def test_an_unreduced_parameter_is_named_on_every_group_before_the_step_is_appli
         assert untouched
 
 
-def test_a_parameter_beside_the_wrapped_model_may_be_reduced_by_hand() -> None:
+def test_a_parameter_outside_the_wrapped_model_may_be_reduced_manually() -> None:
     common = nn.Linear(1, 2)  # Made in a thread, it would draw from the other group's seed.
 
     def run(manager: Manager, rank: int) -> list[float]:
