@@ -1,4 +1,4 @@
-"""GRPO teaches a tiny Llama to say "a". Only the import of GRPOTrainer differs from a DDP script.
+"""GRPO teaches a tiny Llama to say "a". Only the import of GRPOTrainer and batch= differ from a DDP script.
 
 torchft-plus run configs/grpo.toml
 """
@@ -44,6 +44,8 @@ arguments = GRPOConfig(
     use_cpu=not torch.cuda.is_available(),
     bf16=False,
 )
-trainer = GRPOTrainer(model, share_of_a, arguments, train_dataset=prompts, processing_class=tokenizer)
+trainer = GRPOTrainer(
+    model, share_of_a, arguments, train_dataset=prompts, processing_class=tokenizer, batch="wait"
+)
 trainer.train(resume_from_checkpoint=True)  # starts from scratch if there is no checkpoint
 trainer.save_model()

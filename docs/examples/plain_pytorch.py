@@ -1,42 +1,40 @@
-"""A plain PyTorch training loop that survives: the same few lines as with torchft, and nothing else.
+"""A plain PyTorch training loop that saves the same model whatever fails.
 
 torchft-plus run configs/plain_pytorch.toml
 """
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
-from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+import torchft_plus as ft
 
 STEPS = 2500
 
 
-def batch(replica: int, step: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """This group's share of the data: a pure function of the step, so that a step can be taken again."""
-    generator = torch.Generator().manual_seed(1_000 * step + replica)
-    inputs = torch.randn(32, 16, generator=generator)
-    return inputs, inputs.sum(dim=1, keepdim=True)
-
-
 def main() -> None:
     torch.set_num_threads(1)
-    torch.manual_seed(0)  # every group starts with the same parameters
-    manager = Manager(ProcessGroupGloo(), min_replica_size=1, digest_every=1)
+    torch.manual_seed(0)  # Every group starts with the same parameters and data.
+    manager = ft.Manager(ft.ProcessGroupGloo(), min_replica_size=1, digest_every=1)
     model = nn.Sequential(nn.Linear(16, 256), nn.ReLU(), nn.Linear(256, 1))
-    manager.state.register_module("model", model)  # what a group that comes back must receive
-    replicated = DistributedDataParallel(manager, model)
-    optimizer = Optimizer(manager, torch.optim.AdamW(model.parameters(), lr=1e-3))
-    replica = int(manager.replica_id().rpartition("_")[2])
+    points = torch.randn(48_000, 16)
+    loader = DataLoader(TensorDataset(points, points.sum(dim=1, keepdim=True)), batch_size=32, shuffle=True)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    replicated, optimizer, loader = ft.prepare(manager, model, optimizer, loader, batch="constant")
 
-    while manager.current_step() < STEPS:
-        manager.start_quorum()  # a step begins: a group that came back may be some steps further now
-        inputs, targets = batch(replica, manager.current_step())
-        optimizer.zero_grad()
-        loss = (replicated(inputs) - targets).square().mean()
-        loss.backward()  # gradients are averaged with the other groups meanwhile
-        optimizer.step()  # only if the quorum commits the step
+    for step in loader.steps(STEPS):  # A restarted group continues at the run's step.
+        for inputs, targets in step:  # This includes the batches of a group that is down.
+            (replicated(inputs) - targets).square().mean().backward()
+        optimizer.step()
+
+    with manager.saving(last=True) as save:  # If the writer dies here, another group takes over.
+        if save.is_writer:
+            Path("outputs").mkdir(exist_ok=True)
+            torch.save(model.state_dict(), "outputs/plain_pytorch.pt")
     manager.shutdown()
 
 
