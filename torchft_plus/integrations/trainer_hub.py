@@ -13,6 +13,8 @@ from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.staging import HIDDEN_FILES
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.storage_errors import cause_of
+from torchft_plus.manager.settings import SettingsError
+from torchft_plus.process.verify_orders import is_verifying, remote_refusal
 
 _Base: Any = object
 
@@ -21,6 +23,11 @@ class HubUploads(_Base):
     """The part of ``FaultTolerantMixin`` that uploads."""
 
     _job: Job
+
+    def init_hf_repo(self, *args: Any, **kwargs: Any) -> Any:
+        if is_verifying():
+            raise SettingsError(remote_refusal("the Hub repository of push_to_hub"))
+        return super().init_hf_repo(*args, **kwargs)
 
     def push_to_hub(self, *args: Any, **kwargs: Any) -> Any:
         """Upload the model if this is the writer, and else return None. After training, another group takes over if it fails."""

@@ -31,6 +31,7 @@ from torchft_plus.state.model.registry import StateRegistry
 
 _POLL_S = 0.02
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.25, 30.0
+_STEPS_OF_A_SPARE = 3
 _CUT_NOTICE_STEPS = 2
 """All groups see a mark that was put this many steps earlier, because they commit steps together."""
 
@@ -56,6 +57,7 @@ class _Observer(StepObserver):
         self._name, self._is_leader = job.settings.replica_id, job.settings.group_rank == 0
         self._began: tuple[int, float] | None = None
         """The step and the time at which this process began to train."""
+        self._steps_in_sync = 0
         self._pauses: dict[int, float] = {}
         self._in_save: int | None = None
         """The kill that ends the running save."""
@@ -83,7 +85,9 @@ class _Observer(StepObserver):
         self._wait_for_victim(step)
 
     def step_finished(self, outcome: StepOutcome) -> None:
-        if not (outcome.refused or outcome.catching_up):
+        self._steps_in_sync = self._steps_in_sync + 1 if self._holds_state() else 0
+        # A group contributes only once its state is verified. A spare never does.
+        if outcome.contributed or self._steps_in_sync >= _STEPS_OF_A_SPARE:
             self._mark_own("returned")
 
     @torch.no_grad()

@@ -12,6 +12,16 @@ VARIABLE = "TORCHFT_PLUS_VERIFY"
 """Names the folder of the ``Marks``. Only ``verify`` sets it."""
 
 
+def remote_refusal(what: str) -> str:
+    """Return why ``verify`` does not run a job that writes ``what`` over the network."""
+    return f"verify cannot protect {what}, which its runs would overwrite: write to a local folder while you verify"
+
+
+def is_verifying() -> bool:
+    """Return whether this process runs under ``verify``."""
+    return bool(os.environ.get(VARIABLE))
+
+
 @dataclass(frozen=True, slots=True)
 class Kill:
     """One planned kill."""

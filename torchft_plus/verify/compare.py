@@ -30,6 +30,8 @@ class Contents:
     curves: dict[str, Curve] = field(default_factory=dict[str, Curve])
     is_log: bool = False
     """The file is appended to, so a process that is killed takes its buffered points along."""
+    is_partial: bool = False
+    """The file also has objects of which only the tensors could be read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +90,7 @@ def _compare_values(
                 )
                 yield Difference(file, key, "value" if one.numel() == 1 else "tensor", text)
         elif isinstance(one, float) and isinstance(other, float):
-            if size := distance([one], [other]):
+            if one != other and (size := distance([one], [other])):
                 yield Difference(
                     file, key, "value", f"is {other:.8g} instead of {one:.8g}", size, _CURVE_TOLERANCE
                 )

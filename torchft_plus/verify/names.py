@@ -24,7 +24,10 @@ _TIMING = re.compile(
     r"\b(times?|runtime|walltime|timestamp|date|datetime|created|elapsed|remaining|duration|eta|secs?|seconds?|ms|speed"
     r"|throughput|tps|wps|fps|mfu|tflops|mem|memory|pid|host|hostname|per s)\b"
 )
-_BOOKKEEPING = re.compile(r"\b(rng|random states?|quorum id|batches committed|reader states)\b")
+_BOOKKEEPING = re.compile(
+    r"\b(rng|random states?|quorum id|batches committed|reader states)\b"
+    r"|^loops \w+ loop\b"  # Lightning counts calls within the process there. Its step and epoch are stored beside them.
+)
 
 
 @dataclass(frozen=True, slots=True)

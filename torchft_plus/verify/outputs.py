@@ -5,7 +5,7 @@ from __future__ import annotations
 import filecmp
 import math
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
@@ -82,12 +82,15 @@ def _compare_files(
     try:
         expected = _read_all(ours.files[name], ours.mask, ignored)
     except Unreadable as error:
-        one, other = ours.files[name][-1], theirs.files[name][-1]
-        if other.is_file() and filecmp.cmp(one, other, shallow=False):
+        if _have_same_bytes(ours.files[name][-1], theirs.files[name][-1]):
             result.files += 1
         else:
             result.unreadable[name] = str(error)
         return
+    if expected[-1].is_partial and not _have_same_bytes(ours.files[name][-1], theirs.files[name][-1]):
+        result.unreadable[name] = (
+            "objects that weights_only=True cannot load; their tensors and the rest were compared"
+        )
     try:
         found = _read_all(theirs.files[name], theirs.mask, ignored)
     except Unreadable as error:
@@ -97,11 +100,13 @@ def _compare_files(
         text = f"matches {len(found)} files instead of {len(expected)}"
         result.differences.append(Difference(name, "", "missing", text))
     last_kill = max((one.step for one in theirs.record.landed), default=-math.inf)
+    is_late = _modified_s(theirs.files[name][-1]) > theirs.record.all_restarted_s
     for one, other in zip(reversed(expected), reversed(found), strict=False):
         result.differences += compare_contents(name, one, other, last_kill)
         tensors = sum(isinstance(value, torch.Tensor) for value in one.values.values())
         result.files += 1
         result.tensors += tensors
+        result.has_late_tensors |= is_late and tensors > 0
         result.curves += len(one.curves)
 
 
@@ -133,9 +138,13 @@ def _select(contents: Contents, mask: names.Mask, ignored: Collection[str]) -> C
     values = {
         mask.text(key): masked(value) for key, value in contents.values.items() if is_result(key, value)
     }
-    return Contents(
-        values, {key: one for key, one in contents.curves.items() if is_result(key)}, contents.is_log
+    return replace(
+        contents, values=values, curves={key: one for key, one in contents.curves.items() if is_result(key)}
     )
+
+
+def _have_same_bytes(one: Path, other: Path) -> bool:
+    return other.is_file() and filecmp.cmp(one, other, shallow=False)
 
 
 def _modified_s(path: Path) -> float:

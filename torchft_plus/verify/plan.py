@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from torchft_plus.process.verify_orders import Kill
 from torchft_plus.verify.record import Record
 
-LEAST_GAP, GAP = 5, 12
-"""Steps from one kill to the next. A group needs about four to return."""
+LEAST_GAP, GAP = 6, 12
+"""Steps from one kill to the next. A group needs about five to return."""
 _LONG_TAIL = 100
 """With more steps than this after the last periodic checkpoint, the groups are killed again before the end."""
 

@@ -86,10 +86,15 @@ def _reader_of(path: Path) -> Callable[[Path], Contents] | None:
 
 
 def _flatten(value: object, key: str = "") -> Iterator[tuple[str, object]]:
-    if isinstance(value, Mapping | list | tuple):
+    if isinstance(value, _Inert):
+        parts, value.parts = value.parts, []  # Objects may refer to each other.
+        found = _flatten(parts[0] if len(parts) == 1 else parts, key)
+        yield from ((name, one) for name, one in found if isinstance(one, torch.Tensor))
+    elif isinstance(value, Mapping | list | tuple):
         items = value.items() if isinstance(value, Mapping) else enumerate(cast("list[object]", value))
-        for name, one in cast("Iterable[tuple[object, object]]", items):
-            yield from _flatten(one, f"{key}.{name}" if key else str(name))
+        for place, (name, one) in enumerate(cast("Iterable[tuple[object, object]]", items)):
+            part = str(place if isinstance(name, _Inert) else name)
+            yield from _flatten(one, f"{key}.{part}" if key else part)
     elif isinstance(value, torch.Tensor):
         tensor = cast("torch.Tensor", getattr(value, "_local_tensor", value)).detach()
         yield key, tensor.dequantize() if tensor.is_quantized else tensor.to_dense()
@@ -127,9 +132,26 @@ def _safetensors(path: Path) -> Contents:
     return Contents(values)
 
 
+class _Inert:
+    """Stands in for every class and function that a checkpoint names and ``weights_only`` forbids. It only keeps its arguments."""
+
+    parts: list[object]
+
+    def __new__(cls, *arguments: object) -> _Inert:
+        inert = super().__new__(cls)
+        inert.parts = list(arguments)
+        return inert
+
+    def __setstate__(self, state: object) -> None:
+        self.parts.append(state)
+
+
 def _torch(path: Path) -> Contents:
-    loaded = torch.load(path, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(path))
-    return Contents(dict(_flatten(loaded)))
+    is_archive = zipfile.is_zipfile(path)
+    forbidden = torch.serialization.get_unsafe_globals_in_checkpoint(path) if is_archive else []
+    with torch.serialization.safe_globals([(_Inert, name) for name in forbidden]):
+        loaded = torch.load(path, map_location="cpu", weights_only=True, mmap=is_archive)
+    return Contents(dict(_flatten(loaded)), is_partial=bool(forbidden))
 
 
 def _distributed(path: Path) -> Contents:

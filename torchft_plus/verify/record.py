@@ -78,6 +78,12 @@ class Record:
         """The last committed step."""
         return max(self.commit_times_s, default=0)
 
+    @property
+    def all_restarted_s(self) -> float:
+        """The time from which every group that was killed at all had been killed, so that no writer was an original."""
+        first_s = {one.group: one.time_s for one in sorted(self.landed, key=lambda one: -one.time_s)}
+        return max(first_s.values(), default=0.0)
+
     def step_at(self, time_s: float) -> int:
         """Return the step after which a file with this modification time was written."""
         steps = sorted(self.commit_times_s)

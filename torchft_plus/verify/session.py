@@ -44,7 +44,9 @@ def verify(run: RunFile, options: Options) -> Outcome:
     trials = _make_trials(replace(run, warnings=()), named, options)
     _say(f"folder: {trials.folder}")
     if not trials.in_place:
-        _say("The runs change none of your files. The network is not isolated, so uploads still happen.")
+        _say(
+            "The runs change none of your files. The network is not isolated, so turn off the script's own uploads."
+        )
     verdict = _run_and_judge(trials, options)
     if verdict.outcome is Outcome.SAFE:
         for files in trials.folder.glob("*/files"):
@@ -60,7 +62,7 @@ def _run_and_judge(trials: Trials, options: Options) -> Verdict:
         _say(title)
         record, files = trials.start(name, orders)
         output = Output.of(record, files, options.ignored)
-        _say(f"  {record.last_step - record.first_step} steps, {len(output.files)} files")
+        _say(f"  steps: {record.last_step - record.first_step}, files: {len(output.files)}")
         return output
 
     groups = trials.run.replica_ids

@@ -26,14 +26,14 @@ from torchft_plus.verify import isolation
 from torchft_plus.verify.record import Landed, Record, record_of
 from torchft_plus.verify.watch import Watch
 
-_CACHES = (
-    "HF_HOME",
-    "HF_DATASETS_CACHE",
-    "HF_HUB_CACHE",
-    "TORCH_HOME",
-    "TORCHINDUCTOR_CACHE_DIR",
-    "TRITON_CACHE_DIR",
-)
+_CACHES = {
+    "HF_HOME": ("hub", "datasets", "modules", "metrics", "xet"),
+    "TORCH_HOME": ("hub",),
+    **dict.fromkeys(
+        ("HF_DATASETS_CACHE", "HF_HUB_CACHE", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"), (".",)
+    ),
+}
+"""The variables that move a cache, each with the folders in it that hold no output."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,10 +111,9 @@ class Trials:
     def _collect(self, place: Path) -> dict[str, Path]:
         """Move what the run has written to ``files/``, under its absolute path."""
         environment = {**os.environ, **self.run.launch.env}
-        caches = [
-            _temporary_folder(),
-            *(Path(environment[one]).resolve() for one in _CACHES if environment.get(one)),
-        ]
+        caches = [_temporary_folder()]
+        for variable in filter(environment.get, _CACHES):
+            caches += [Path(environment[variable], name).resolve() for name in _CACHES[variable]]
         found = self._move_outputs(place / "files") if self.in_place else isolation.written(place / "layers")
         files: dict[str, Path] = {}
         for path, stored in list(found):

@@ -45,6 +45,10 @@ _FIX_CURVE = (
     "A value that one group computes, such as its last loss, depends on who is the writer. Log the job's value (step.add"
     " and step.sums, or manager.average_scalars), or leave it out with --ignore."
 )
+_FIX_ROUNDING = (
+    "Set fault_tolerance.exact_sums = true, with which a safe run is equal bit for bit, or accept differences of this size"
+    " with --tolerance."
+)
 _FIX_ELASTIC = (
     'Use batch="constant" with loader.steps(), or batch="wait" with any loop over the prepared loader.'
 )
@@ -68,6 +72,8 @@ class Comparison:
     files: int = 0
     tensors: int = 0
     curves: int = 0
+    has_late_tensors: bool = False
+    """Some of the tensors were written after all groups had been killed."""
     unreadable: dict[str, str] = field(default_factory=dict[str, str])
     """Files whose bytes differ and that could not be read, with the reason."""
     lost: list[str] = field(default_factory=list[str])
@@ -144,7 +150,10 @@ def judge(evidence: Evidence) -> Verdict:
     if killed.failure:
         if not killed.landed:
             return Verdict(Outcome.INCONCLUSIVE, f"the second run failed before any kill: {killed.failure}")
-        advice = ["A restarted group runs the script from its start, and skips to the run's step and epoch."]
+        advice = [
+            "A restarted group runs the script from its start, beside the files written so far, and then skips to the run's"
+            " step and epoch. Its own counters and lists start again, so use the run's step, or register them."
+        ]
         return Verdict(Outcome.UNSAFE, f"the run fails after a kill: {killed.failure}", advice=advice)
     if evidence.control is not None and evidence.control.failure:
         headline = f"the runs differ, and a third one without kills failed: {evidence.control.failure}"
@@ -168,11 +177,7 @@ def judge(evidence: Evidence) -> Verdict:
     if killed.short_steps:
         return _elastic(evidence, notes)
     if unexplained:
-        advice = [
-            "Set fault_tolerance.exact_sums = true, with which a safe run is equal bit for bit, or accept differences"
-            " of this size with --tolerance.",
-            *_advice(unexplained, evidence),
-        ]
+        advice = [_FIX_ROUNDING, *_advice(unexplained, evidence)]
         headline = "the differences are small, but larger than rounding errors were in a third run"
         return Verdict(Outcome.INCONCLUSIVE, headline, unexplained, advice, notes)
     return _judge_coverage(evidence, notes, varying)
@@ -188,8 +193,16 @@ def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Differen
             f"the run ended after {steps} steps, before {_some(spared)} had been killed and had trained again"
         )
         return Verdict(Outcome.INCONCLUSIVE, headline, advice=[advice], not_covered=notes)
-    if not comparison.tensors:
-        return Verdict(Outcome.INCONCLUSIVE, "no saved tensors could be compared", not_covered=notes)
+    if not comparison.has_late_tensors:
+        headline = "no tensors that a restarted group has saved could be compared"
+        return Verdict(Outcome.INCONCLUSIVE, headline, advice=[_how_to_save(killed)], not_covered=notes)
+    if evidence.control and not evidence.tolerance:
+        trained = _weights_distance(evidence.undisturbed, killed) or 0.0
+        if trained > _NOISY_WEIGHTS:
+            headline = f"rounding errors may explain the differences, but they are {trained:.0%} of what training changed"
+            return Verdict(
+                Outcome.INCONCLUSIVE, headline, _beyond_tolerance(evidence), [_FIX_ROUNDING], notes
+            )
     sizes = [one.size for one in comparison.differences if one.kind == "tensor" and one not in varying]
     closeness = f"up to rounding (at most {max(sizes):.1e} of a tensor's norm)" if sizes else "bit for bit"
     if sizes and evidence.tolerance:
@@ -197,8 +210,9 @@ def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Differen
     headline = (
         f"after {_count(len(killed.landed), 'kill')} in {killed.last_step - killed.first_step} steps,"
         f" {_count(comparison.files, 'file')} with {_count(comparison.tensors, 'tensor')} and"
-        f" {_count(comparison.curves, 'curve')} match those of the undisturbed run. The tensors are equal {closeness}"
+        f" {_count(comparison.curves, 'curve')} were compared, and match the undisturbed run. The tensors are equal {closeness}"
     )
+    headline += ". See above for what was not covered" * bool(notes)
     return Verdict(Outcome.SAFE, headline, not_covered=notes)
 
 
@@ -267,18 +281,17 @@ def _not_from_short_steps(evidence: Evidence) -> list[Difference]:
 def _unexplained(suspects: list[Difference], evidence: Evidence) -> tuple[list[Difference], list[Difference]]:
     """Return the differences that the control does not explain, and those that it shows to vary by themselves."""
     noise: dict[tuple[str, str], float] = {}
-    peers: dict[tuple[str, str], list[float]] = {}
+    peers: dict[tuple[str, str, str], list[float]] = {}
     for one in evidence.control_comparison.differences:
         noise[_place(one)] = max(one.size, noise.get(_place(one), 0.0))
-        if one.kind == "tensor":
-            peers.setdefault((one.file, one.family), []).append(one.size)
+        if one.size <= (_NOISY_TENSOR if one.kind == "tensor" else _NOISY_NUMBER):
+            peers.setdefault((one.file, one.kind, one.family), []).append(one.size)
     unexplained: list[Difference] = []
     varying: list[Difference] = []
     for one in suspects:
-        level = noise.get(_place(one), 0.0)
-        if one.kind == "tensor":  # Whether a small tensor meets a rounding error is a matter of chance.
-            sizes = sorted(peers.get((one.file, one.family), [0.0]))
-            level = max(level, sizes[len(sizes) // 2])
+        # Whether a few numbers meet a rounding error is a matter of chance, so their peers count too.
+        sizes = sorted(peers.get((one.file, one.kind, one.family), [0.0]))
+        level = max(noise.get(_place(one), 0.0), sizes[len(sizes) // 2])
         if one.kind != "tensor" and level > _NOISY_NUMBER:
             varying.append(one)
         elif one.size > min(_MARGIN * level, max(_NOISY_TENSOR, 2 * level)):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from lighthouse.common.exit_status import NOT_REPRODUCIBLE
 from lighthouse.history.event import Event
 from torchft_plus.launch.chaos import Injection
 from torchft_plus.process.verify_orders import Marks
@@ -33,6 +34,8 @@ class Watch:
         """See ``Schedule``."""
         if event.kind == "commit":
             self._step = max(self._step, event.integer("step"))
+        if event.kind == "fatal" and event.integer("status") == NOT_REPRODUCIBLE and not self.finished:
+            self._fail(f"{event.replica_id} failed: {event.text('reason')}")
         if event.kind != "exit" or (group := event.subject) not in self._groups or self.finished:
             return
         self._look()
@@ -43,9 +46,7 @@ class Watch:
         is_awaited = any(not (self._marks.has(f"returned-{one}") or self._kills[one].last) for one in kills)
         if self._failures[group] > len(kills) and not self.finished:
             how = event.text("signal") or f"exit status {event.integer('status')}"
-            self.finished = f"{group} ended with {how}: {event.text('last_line')}".rstrip(": .")
-            self._marks.put("failure", self.finished)
-            self._marks.put("give-up")
+            self._fail(f"{group} ended with {how}: {event.text('last_line')}")
         elif is_awaited and self._exits[group] > len(kills):
             self._marks.put("give-up")
 
@@ -59,6 +60,11 @@ class Watch:
                 self._say(f"at step {self._step}" if self._step else "waiting for the first step")
             self._progress_at_s = now_s + _PROGRESS_EVERY_S
         return []
+
+    def _fail(self, reason: str) -> None:
+        self.finished = reason.rstrip(": .")
+        self._marks.put("failure", self.finished)
+        self._marks.put("give-up")
 
     def _look(self) -> None:
         for number, kill in enumerate(self._kills):

@@ -14,6 +14,7 @@ import torch
 
 from torchft_plus.config.urls import PACKAGES, local_path, protocol_problem, without_password
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.process.verify_orders import is_verifying, remote_refusal
 
 MARKER = ".committed"
 """Behind a URL, a file counts once an empty file of its name with this suffix exists."""
@@ -73,6 +74,8 @@ def open_storage(location: str | os.PathLike[str]) -> tuple[Storage, str]:
         return LocalStorage(), os.path.abspath(path)
     if problem := protocol_problem(text):
         raise SettingsError(f"folder {problem}")
+    if is_verifying():
+        raise SettingsError(remote_refusal(f"the checkpoints at {without_password(text)}"))
     from fsspec.core import url_to_fs  # torch depends on fsspec.
 
     with _as_os_error():

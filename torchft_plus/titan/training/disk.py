@@ -18,6 +18,7 @@ from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.job.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.job.storage_errors import cause_of
+from torchft_plus.process.verify_orders import is_verifying, remote_refusal
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
 from torchft_plus.titan.training.checkpoint_origin import other_version_advice
 from torchft_plus.titan.training.context import Context
@@ -104,6 +105,8 @@ class Disk:
         port = self._context.port.checkpoints
         if port is None or not port.is_due(step, last_step):
             return False
+        if is_verifying() and "://" in port.path_of(step):
+            raise ConfigError(f"{remote_refusal('checkpoints at a URL')}.")
         with job_of(self._context.manager).saving(
             step=step,
             last=last_step,
