@@ -54,7 +54,6 @@ def make_trainer(manager, folder, data=None, batch=None, **arguments):
         ("split_batches", {"accelerator_config": {"split_batches": True}}),
         ("optim=schedule_free_sgd", {"optim": "schedule_free_sgd"}),
         ("IterableDataset", {"data": Stream(), "batch": "elastic"}),
-        ("ReduceLROnPlateau", {"lr_scheduler_type": "reduce_lr_on_plateau", "eval_strategy": "epoch"}),
     ],
 )
 def test_trainer_refuses(manager, tmp_path, name, arguments):
@@ -97,7 +96,7 @@ def test_trainer_loads_the_best_model_that_an_earlier_writer_has_saved(manager, 
     ("name", "arguments"),
     [
         ("split_batches", {"dataloader_config": accelerate.DataLoaderConfiguration(split_batches=True)}),
-        ("deepspeed_plugin", {"deepspeed_plugin": object()}),
+        ("megatron_lm_plugin", {"megatron_lm_plugin": object()}),
     ],
 )
 def test_accelerator_refuses(manager, name, arguments):

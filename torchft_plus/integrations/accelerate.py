@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import RandomSampler
 
 from torchft_plus.config.batch import BatchMode, resolve_batch
-from torchft_plus.integrations import checkpoint_folder
+from torchft_plus.integrations import checkpoint_folder, deepspeed
 from torchft_plus.integrations.accelerate_loader import DeviceStep
 from torchft_plus.integrations.accelerate_loader import TrainingLoader as TrainingLoader
 from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
@@ -55,7 +55,7 @@ class Accelerator(_Accelerator):
         manager: this rank's Manager. Default: one that is configured by the environment.
         batch: what happens to the batches of a group that is down. "constant": the other groups compute them, and the loop
             must use ``loader.steps()``. "wait": the other groups wait. "elastic": they are skipped. Default:
-            ``fault_tolerance.batch`` of the run file, else "elastic".
+            ``fault_tolerance.batch`` of the run file, else "elastic", or "wait" with DeepSpeed.
         args, kwargs: passed to ``accelerate.Accelerator``.
 
     Raises:
@@ -66,10 +66,9 @@ class Accelerator(_Accelerator):
         self, *args: Any, manager: Manager | None = None, batch: BatchMode | None = None, **kwargs: Any
     ) -> None:
         check_hooks("accelerate", accelerate.Accelerator, Accelerator, ("is_fsdp2", "parallelism_config"))
-        plugins = ("deepspeed_plugin", "deepspeed_plugins", "megatron_lm_plugin")
-        refuse({name: kwargs.get(name) for name in (*plugins, "parallelism_config")})
-        variables = (f"ACCELERATE_USE_{name}" for name in ("DEEPSPEED", "MEGATRON_LM"))
-        refuse({name: os.environ.get(name, "").lower() == "true" for name in variables})
+        refuse({name: kwargs.get(name) for name in ("megatron_lm_plugin", "parallelism_config")})
+        variable = "ACCELERATE_USE_MEGATRON_LM"
+        refuse({variable: os.environ.get(variable, "").lower() == "true"})
         self._options = resolve_batch({"batch": batch}, os.environ, "elastic")
         self._early_size = 0
         """What ``num_processes`` has returned before the training loader existed, or 0."""
@@ -77,9 +76,11 @@ class Accelerator(_Accelerator):
         self._used_in_steps: set[str] = set()
         super().__init__(*args, **kwargs)
         kind = self.distributed_type
+        if kind == DistributedType.DEEPSPEED:
+            self._options = resolve_batch({"batch": batch}, os.environ, "wait")
         refuse(
             {
-                kind.value: kind not in (DistributedType.NO, DistributedType.FSDP)
+                kind.value: kind not in (DistributedType.NO, DistributedType.FSDP, DistributedType.DEEPSPEED)
                 and not kind.value.startswith("MULTI_"),
                 "FSDP1": kind == DistributedType.FSDP and not self.is_fsdp2,
                 "parallelism_config": self.parallelism_config,
@@ -184,6 +185,15 @@ class Accelerator(_Accelerator):
         with self._within_group():
             prepared = super()._prepare_fsdp2(*args)
         return [self._job.wrap_model(one, sharded=True) if _is_trained(one) else one for one in prepared]
+
+    def _prepare_deepspeed(self, *args: Any) -> Any:
+        with deepspeed.replicating(self._job, self):
+            prepared = super()._prepare_deepspeed(*args)
+        self._schedulers[:] = [one for one in self._schedulers if type(one) is not AcceleratedScheduler]
+        return tuple(
+            self.prepare_scheduler(one.scheduler) if type(one) is AcceleratedScheduler else one
+            for one in prepared
+        )
 
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
         """Wrap ``optimizer`` so that it applies only committed steps."""
@@ -419,7 +429,11 @@ class Accelerator(_Accelerator):
 
     def _save_model(self, model: Any, save_directory: Any, *args: Any, **kwargs: Any) -> None:
         write = functools.partial(super().save_model, model, save_directory, *args, **kwargs)
-        self._save_output(local_path(save_directory, "save_directory"), write, local=not self.is_fsdp2)
+        self._save_output(
+            local_path(save_directory, "save_directory"),
+            write,
+            local=not (self.is_fsdp2 or deepspeed.splits_weights(self)),
+        )
 
     def _save_output(self, path: Path, write: Callable[[], object], local: bool) -> None:
         def write_output(save: RunningSave) -> None:
@@ -431,7 +445,8 @@ class Accelerator(_Accelerator):
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Save the job with its step and data position. Only the writer group writes, and a failed write is reported.
 
-        With ``automatic_checkpoint_naming``, checkpoints are numbered by step. With FSDP2, call it on every rank.
+        With ``automatic_checkpoint_naming``, checkpoints are numbered by step. With FSDP2 or DeepSpeed, call it on
+        every rank.
 
         Returns:
             The folder if this group has written it, or else None.
@@ -442,14 +457,14 @@ class Accelerator(_Accelerator):
             project.iteration, limit = self._job.manager.current_step(), project.total_limit
             output_dir = Path(self.project_dir, "checkpoints", f"{_PREFIX}{project.iteration}")
         target = local_path(output_dir, "the folder of save_state()")
-        staging = storage.staging(target)
+        staging, is_sharded = storage.staging(target), self.is_fsdp2 or self.deepspeed_plugin is not None
 
         def write_files(folder: Path) -> None:
             with self._within_group(), plain_optimizers(self), self._plain_naming():
                 super(Accelerator, self).save_state(str(folder), *args, **kwargs)
 
         def write(save: RunningSave) -> None:
-            if self.is_fsdp2:
+            if is_sharded:
                 staging.path = Path(self._job.services.exchange(str(staging.path))[0])
                 with storage.together(), failing_together(storage, accelerate.accelerator):
                     write_files(staging.path)
@@ -465,7 +480,9 @@ class Accelerator(_Accelerator):
                     staging.delete(old)
 
         options = (
-            {"misuse": "With FSDP2, call save_state on every rank"} if self.is_fsdp2 else {"local": True}
+            {"misuse": "With FSDP2 or DeepSpeed, call save_state on every rank"}
+            if is_sharded
+            else {"local": True}
         )
         return target if storage.save(target, write, last=None, discard=staging.discard, **options) else None
 

@@ -13,7 +13,6 @@ from typing import Any, TypeVar, cast
 import torch
 from torch import nn
 from torch.distributed.tensor import DTensor
-from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
 from torchft_plus.config.batch import BatchMode, resolve_batch
@@ -22,6 +21,7 @@ from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.data.epoch_source import Split, split_of
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.step_loader import StepLoader
+from torchft_plus.integrations.plateau import Plateaus
 from torchft_plus.integrations.sharding import ShardedModel
 from torchft_plus.integrations.storage import Storage
 from torchft_plus.integrations.support import refuse
@@ -30,7 +30,6 @@ from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import RegistrationError
-from torchft_plus.script.schedulers import schedulers_of
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
@@ -76,7 +75,9 @@ class Job:
         self.finished = False
         self.save_on_stop: Callable[[], object] = lambda: None
         """Saves a checkpoint when an operator stops the run."""
-        self._optimizers: list[torch.optim.Optimizer] = []
+        self.after_vote: Callable[[], object] = lambda: None
+        """Applies the step where the framework does so within its backward."""
+        self.plateaus = Plateaus(self.manager)
         self._stop_requested = False
         self.up_to_date = False
         """True if this group held the state after its last step, so that its decisions since then are valid."""
@@ -112,7 +113,7 @@ class Job:
 
     def wrap_optimizer(self, optimizer: torch.optim.Optimizer) -> Optimizer:
         """Return ``optimizer`` in an ``Optimizer``."""
-        self._optimizers.append(optimizer)
+        self.plateaus.optimizers.append(optimizer)
         return Optimizer(self.manager, optimizer)
 
     def wrap_loader(
@@ -128,6 +129,7 @@ class Job:
         obstacle: str = "",
         doubt: str = "",
         sets_dataset_epoch: bool = True,
+        waits: bool = False,
     ) -> StepLoader:
         """Convert the training loader.
 
@@ -143,6 +145,7 @@ class Job:
             obstacle: what makes "constant" impossible in this script, if anything.
             doubt: like ``obstacle``, but it only changes the default.
             sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset of ``build`` to the script.
+            waits: where "constant" is impossible, the default is "wait" for any data.
 
         Raises:
             SettingsError: the data cannot be read in the chosen mode, or a checkpoint has other steps.
@@ -157,7 +160,7 @@ class Job:
 
         obstacle = obstacle or ("" if _is_chosen(batch) else doubt)
         mode = self._mode(
-            batch, default_batch, obstacle, streams=build is not None and not can_be_split(loader)
+            batch, default_batch, obstacle, waits=waits or (build is not None and not can_be_split(loader))
         )
         try:
             if mode == "elastic":
@@ -187,8 +190,8 @@ class Job:
         self._refuse_other_layout()
         return self.loader
 
-    def _mode(self, batch: BatchMode | None, default: BatchMode, obstacle: str, streams: bool) -> BatchMode:
-        """Return the mode in force. With ``streams``, the data cannot be read under "elastic"."""
+    def _mode(self, batch: BatchMode | None, default: BatchMode, obstacle: str, waits: bool) -> BatchMode:
+        """Return the mode in force. With ``waits``, it does not fall back to "elastic"."""
         mode = resolve_batch({"batch": batch}, os.environ, default).batch or default
         if self.manager._loop.core.batch.shards:  # pyright: ignore[reportPrivateUsage]
             obstacle = obstacle or "a Manager with FIXED_WITH_SPARES"
@@ -199,8 +202,8 @@ class Job:
                 f'batch="constant" is not possible with {obstacle}: change that, or use batch="wait", which also '
                 "trains on every batch"
             )
-        mode = "wait" if streams else "elastic"
-        effect = "the others wait for it" if streams else "its batches are skipped"
+        mode = "wait" if waits else "elastic"
+        effect = "the others wait for it" if waits else "its batches are skipped"
         text = (
             f'batch="constant" is not possible with {obstacle}, so this run uses batch="{mode}": while a group is down, '
             f"{effect}. Set fault_tolerance.batch to choose the mode yourself"
@@ -321,6 +324,7 @@ class Job:
                 "the last backward of a step did not finish it: compute the loss with the prepared model, and run "
                 "forwards that get no backward under torch.no_grad()"
             )
+        self.after_vote()
         was_up_to_date, self.up_to_date = self.up_to_date, not (outcome.refused or outcome.catching_up)
         if outcome.refused:
             self._held.hold(self.manager.state)
@@ -366,13 +370,6 @@ class Job:
     def _prepare_step(self) -> None:
         if not self.manager.started:
             self._refuse_second_training()
-            # A group that is catching up cannot compute the metric, and would use another learning rate.
-            by_metric = [
-                type(one).__name__
-                for one in schedulers_of(self._optimizers)
-                if isinstance(one, ReduceLROnPlateau) or type(one).__name__ == "GreedyLR"
-            ]
-            refuse(dict.fromkeys(by_metric, True))
         # Frameworks step their schedulers and scalers after a refused step too.
         self._held.restore(self.manager.state)
         self._held.release()

@@ -20,6 +20,11 @@ _MISCOUNTS, _FINISHED = "miscounts", "finished"
 _FIX = "end the loop on accelerator.completed_steps, or with set_trigger() and check_trigger()"
 
 
+def only_stops(manager: Manager) -> bool:
+    """Return whether the last step only told the groups that the run has finished, so that it must not be applied."""
+    return job_of(manager).notes.total(_FINISHED) > 0
+
+
 class StepCounterGuard:
     """Ends the loop of a group that has missed steps when the other groups end theirs, or else raises an error."""
 
@@ -40,7 +45,7 @@ class StepCounterGuard:
     def after_backward(self) -> None:
         """Count the step, and set ``finished``."""
         self.counted += 1
-        self.finished = self._notes.total(_FINISHED) > 0
+        self.finished = only_stops(self._manager)
         if self.finished:
             self._warn()
 

@@ -23,7 +23,7 @@ from transformers.trainer_callback import CallbackHandler, EarlyStoppingCallback
 from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.data.seeding import generators_kept
 from torchft_plus.data.step_loader import StepLoader
-from torchft_plus.integrations import checkpoint_folder
+from torchft_plus.integrations import checkpoint_folder, deepspeed
 from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.sharding import failing_together, plain_optimizers
@@ -101,7 +101,7 @@ class FaultTolerantMixin(HubUploads):
             {
                 "model_init": self.model_init,
                 "device_map with several devices": self.is_model_parallel,
-                "DeepSpeed": self.is_deepspeed_enabled,
+                f"DeepSpeed with {type(self).__name__}": self.is_deepspeed_enabled and self._own_split,
                 "FSDP1": self.is_fsdp_enabled and not self.accelerator.is_fsdp2,
                 "a model loaded with distributed_config": getattr(
                     self.model, "is_distributed_loading_by_transformers", False
@@ -133,7 +133,6 @@ class FaultTolerantMixin(HubUploads):
         args = self.args
         refuse(
             {
-                "deepspeed": args.deepspeed,
                 "FSDP1": args.fsdp and int(args.fsdp_config.get("version", 2)) != 2,
                 "FSDP on XLA": args.fsdp and args.fsdp_config.get("xla"),
                 "parallelism_config": args.parallelism_config,
@@ -196,6 +195,7 @@ class FaultTolerantMixin(HubUploads):
             batch=cast("BatchMode | None", self._given_batch),
             default_batch="elastic" if self._own_split else "constant",
             obstacle=self._own_split or obstacle_in(self),
+            waits=self.is_deepspeed_enabled,
         )
 
     def _shared_with_loaders(self) -> list[object]:
@@ -262,6 +262,9 @@ class FaultTolerantMixin(HubUploads):
             lambda rows: setattr(state, "log_history", rows),
             shared=False,
         )
+        if self.is_deepspeed_enabled:
+            with deepspeed.replicating(job, self.accelerator), deepspeed.loading_through(self._load_part):
+                return super()._prepare_for_training(*args, **kwargs)
         cap_mb = self.args.ddp_bucket_cap_mb or None
         if self.is_fsdp_enabled:
             model, loader = super()._prepare_for_training(*args, **kwargs)
@@ -289,7 +292,7 @@ class FaultTolerantMixin(HubUploads):
         return super().train(None, *args, **kwargs)
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
-        if self._resume_from and not self.is_fsdp_enabled:
+        if self._resume_from and not (self.is_fsdp_enabled or self.is_deepspeed_enabled):
             self._load_from_checkpoint(self._resume_from)
         if self._resume_from:  # Trainer derives its schedule from the loader before the progress is loaded.
             self._job.expect_progress(self._progress)
@@ -521,8 +524,9 @@ class FaultTolerantMixin(HubUploads):
         self._save_output(os.path.relpath(folder, self.args.output_dir), write)
 
     def _save_output(self, name: str, write: Callable[[RunningSave], object]) -> None:
-        misuse = "With FSDP2, call save_model and push_to_hub on every rank"
-        options = {"misuse": misuse} if self.is_fsdp_enabled else {"local": True}
+        misuse = "With FSDP2 or ZeRO stage 3, call save_model and push_to_hub on every rank"
+        is_sharded = self.is_fsdp_enabled or deepspeed.splits_weights(self.accelerator)
+        options = {"misuse": misuse} if is_sharded else {"local": True}
         self._job.storage.save(name, write, self._is_over, **options)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
@@ -590,9 +594,8 @@ class FaultTolerantMixin(HubUploads):
                 )
             self._progress = checkpoint_folder.read_progress(folder)
             # Without the optimizer's state, Trainer would resume and not say so.
-            needed = (
-                [_STATE_FILE] if self.args.save_only_model else [_STATE_FILE, "optimizer*", "scheduler.pt"]
-            )
+            parts = ["global_step*"] if self.is_deepspeed_enabled else ["optimizer*", "scheduler.pt"]
+            needed = [_STATE_FILE] if self.args.save_only_model else [_STATE_FILE, *parts]
             if missing := [one for one in needed if not any(folder.glob(one))]:
                 raise StateError(f"{missing[0]} is missing")
             if not any(folder.rglob("*model*")):

@@ -15,6 +15,7 @@ from torch import nn
 
 from lighthouse.common.messages import Head
 from torchft_plus.integrations.support import check_version
+from torchft_plus.integrations.zero_partitions import ZeroPartitions
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.torchft_api.manager import Manager
@@ -70,24 +71,14 @@ class ReplicatedEngine:
         """Holds the phase that the next training forward ends."""
         self.generates = False
         """True if the batches are generated from the weights, so that they are stale after a recovery."""
-        masters = {str(index): one for index, one in enumerate(zero.single_partition_of_fp32_groups)}
-        manager.set_rank_local([engine.module])  # DeepSpeed keeps the ranks of a group equal.
-        parameters, saved = dict(engine.module.named_parameters()), set(engine.module.state_dict())
-        manager.state.register_tensors("model", lambda: parameters)
+        self._partitions, saved = ZeroPartitions(engine), set(engine.module.state_dict())
+        self._partitions.register(manager)
         manager.state.register_tensors(
             "buffers",
             lambda: {name: one for name, one in engine.module.named_buffers() if name in saved},
             shared=False,  # DeepSpeed does not keep them equal.
             changes_in_forward=True,
         )
-        manager.state.register_tensors("masters", lambda: masters)
-        manager.state.register_optimizer("optimizer", zero.optimizer)
-        counters = ("global_steps", "global_samples", "skipped_steps")
-        manager.state.register_values(
-            "engine", lambda: {name: getattr(engine, name) for name in counters}, vars(engine).update
-        )
-        if (scheduler := engine.lr_scheduler) is not None:
-            manager.state.register_values("scheduler", scheduler.state_dict, scheduler.load_state_dict)
         engine.register_forward_pre_hook(self._forward_begins)
 
     def begin(self) -> None:
@@ -105,7 +96,7 @@ class ReplicatedEngine:
         if not engine.is_gradient_accumulation_boundary():
             engine.step()  # Only counts the micro-batch.
             return
-        gradients = [one.detach() for group in zero.averaged_gradients.values() for one in group or ()]
+        gradients = [one for pieces in self._partitions.gradients() for one in pieces]
         if not gradients:
             raise UnsupportedLoopError("optimizer_step was called without a backward of the prepared model")
         if not torch.stack([one.isfinite().all() for one in gradients]).all():
@@ -116,9 +107,8 @@ class ReplicatedEngine:
         if manager.should_commit():
             manager.record_or_step([zero.optimizer], engine.step)
         if engine.micro_steps == micro_steps:  # Not committed, or this group lacks the state.
-            zero.averaged_gradients.update(dict.fromkeys(zero.averaged_gradients))
-            zero.zero_grad()
-            zero.micro_step_id, engine.micro_steps = -1, micro_steps + 1
+            self._partitions.drop_gradients()
+            engine.micro_steps += 1
 
     def _forward_begins(self, *_: object) -> None:
         if torch.is_grad_enabled():

@@ -9,6 +9,8 @@ from typing import Any, cast
 import torch
 import xxhash
 
+from torchft_plus.state.model.sources import OptimizerSource, Source
+
 _FIXED = frozenset({float, int, bool, str, type(None), torch.Tensor})
 """Option types that cannot change in place. For a tensor, only its type is compared here."""
 
@@ -28,6 +30,15 @@ def option_text(value: object) -> str:
     if isinstance(value, torch.Tensor):
         return "a tensor"  # The tensor's value is covered by the state digest.
     return type(value).__qualname__
+
+
+def compared_optimizers(sources: Mapping[str, Source]) -> list[tuple[str, torch.optim.Optimizer]]:
+    """Return the names and optimizers whose options are compared between the groups."""
+    return [
+        (name, one.optimizer)
+        for name, one in sources.items()
+        if isinstance(one, OptimizerSource) and one.compares_values
+    ]
 
 
 def option_values(optimizers: Iterable[tuple[str, torch.optim.Optimizer]]) -> dict[str, str]:

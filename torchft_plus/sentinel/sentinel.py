@@ -21,14 +21,13 @@ from lighthouse.common.messages import Head
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.cadence import Cadence
 from torchft_plus.sentinel.hasher import Hasher
-from torchft_plus.sentinel.options import OptionsDigest, option_values, options_digest
+from torchft_plus.sentinel.options import OptionsDigest, compared_optimizers, option_values, options_digest
 from torchft_plus.sentinel.pending import Pending, part_digest
 from torchft_plus.sentinel.shared import Bytes, SharedState
 from torchft_plus.sentinel.slices import Layout, Part, slice_of, units_of
 from torchft_plus.sentinel.verdict import LAYOUT, label_of
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.registry import StateRegistry
-from torchft_plus.state.model.sources import OptimizerSource
 
 logger = logging.getLogger(__name__)
 
@@ -179,8 +178,7 @@ class Sentinel:
     # --- internals-----------------------------------------------------------------------------------------------
 
     def _optimizers(self) -> list[tuple[str, Optimizer]]:
-        sources = self._registry.sources.items()
-        return [(name, source.optimizer) for name, source in sources if isinstance(source, OptimizerSource)]
+        return compared_optimizers(self._registry.sources)
 
     def _begin(self, head: Head, slices: int) -> None:
         self._last = head

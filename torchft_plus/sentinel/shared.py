@@ -143,7 +143,7 @@ def _plain_values(name: str, source: Source, captured: Captured) -> torch.Tensor
     """Digest schedules, counters and other non-tensor values. Optimizer options are compared separately."""
     if not source.shared or name == OWN_VALUES:
         return None
-    values = captured.values if isinstance(source, ValuesSource) else captured.tree
+    values = captured.values if isinstance(source, ValuesSource) and source.compares_values else captured.tree
     if values is None:
         return None
     return torch.frombuffer(bytearray(xxhash.xxh3_128_digest(canonical(values).encode())), dtype=torch.uint8)

@@ -9,13 +9,12 @@ import torch
 import xxhash
 
 from lighthouse.common.messages import Head
-from torchft_plus.sentinel.options import option_values
+from torchft_plus.sentinel.options import compared_optimizers, option_values
 from torchft_plus.sentinel.shared import SharedState
 from torchft_plus.sentinel.slices import Part
 from torchft_plus.sentinel.verdict import LAYOUT
 from torchft_plus.state.model.digest import combine, device_digest, host_digest, unsigned
 from torchft_plus.state.model.registry import StateRegistry
-from torchft_plus.state.model.sources import OptimizerSource
 
 logger = logging.getLogger(__name__)
 
@@ -88,8 +87,7 @@ class WholeDigest:
                 self._later.append(unit)
             else:
                 self._digest(unit)
-        sources = self._registry.sources.items()
-        optimizers = [(name, one.optimizer) for name, one in sources if isinstance(one, OptimizerSource)]
+        optimizers = compared_optimizers(self._registry.sources)
         for name, text in sorted(option_values(optimizers).items()):
             self._digests.setdefault(name, []).append(_of_text(text))
         self._digests[LAYOUT] = [layout.digest]

@@ -89,6 +89,8 @@ class Source(ABC):
 
     callables: tuple[Callable[..., object], ...] = ()
     """The user's functions that save and load it."""
+    compares_values = True
+    """False if the groups agree on its plain values or options within each step, so that they may differ before that."""
     has_tree = False
     """If True, the donor's tree determines which tensors exist. Otherwise the bytes go into the joiner's own tensors."""
 

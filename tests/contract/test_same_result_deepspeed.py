@@ -1,0 +1,60 @@
+"""With DeepSpeed's ZeRO, the saved model equals that of stock DeepSpeed under torchrun, whatever fails."""
+
+import pytest
+import torch
+from contract_rig import ENVIRONMENT
+from test_same_result_frameworks import assert_equals, launch, stock  # noqa: F401
+
+__test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
+long = pytest.mark.long
+
+KILL = [("kill", 0, 12, 2)]
+"""The writer dies after its first checkpoint, which it loads when it restarts."""
+OVERLAP = {"overlap_comm": True, "round_robin_gradients": True, "contiguous_gradients": False}
+
+
+def case(front, stage, ranks, name="", marks=long, **options):
+    name = f"{front}-stage{stage}-ranks{ranks}{name and '-'}{name}"
+    return pytest.param(ranks, {"front": front, "stage": stage} | options, id=name, marks=marks)
+
+
+@pytest.mark.feature("DeepSpeed ZeRO 1, 2 and 3", "trainer", "accelerate")
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [
+        case("trainer", 2, 1, marks=()),
+        case("trainer", 2, 2),
+        case("trainer", 1, 2, "configured", configured=1),
+        case("trainer", 3, 2),
+        case("trainer", 3, 1, "lora", lora=1),
+        case("trainer", 2, 2, "wait", batch="wait", zero=OVERLAP),
+        case("accelerate", 1, 2),
+        case("accelerate", 2, 1, "configured", configured=1),
+        case("accelerate", 2, 2, "constant", batch="constant"),
+        case("accelerate", 3, 2, "constant", batch="constant"),
+    ],
+)
+def test_a_kill_and_a_resume_change_nothing(tmp_path, stock, ranks, options):  # noqa: F811
+    keys = f'fault_tolerance.batch = "{options["batch"]}"' if "batch" in options else ""
+    run = launch(tmp_path / "killed", "deepspeed", groups=2, ranks=ranks, keys=keys, faults=KILL, **options)
+    assert_equals(run, stock)
+    default = "constant" if options["front"] == "trainer" else "wait"
+    run.assert_recovered(top_up=options.get("batch", default) == "constant")
+    assert not run.events("divergence"), run
+
+    checkpoints = str(run.folder / "checkpoints")
+    resumed = launch(
+        tmp_path / "resumed", "deepspeed", groups=2, ranks=ranks, keys=keys, resume=checkpoints, **options
+    )
+    assert_equals(resumed, stock)
+    assert resumed.steps[0]["step"] == 21
+
+
+@long
+@pytest.mark.parametrize("stage", [2, 3])
+def test_bfloat16_differs_only_by_rounding(tmp_path, stock, stage):  # noqa: F811
+    run = launch(tmp_path, "deepspeed", groups=2, ranks=2, faults=KILL, front="trainer", stage=stage, bf16=1)
+    assert run.status == 0 and run.results and not run.events("divergence"), run
+    torch.testing.assert_close(run.results[0], stock(4, run.options), rtol=2e-2, atol=5e-3)
+    run.assert_recovered()

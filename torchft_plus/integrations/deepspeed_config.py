@@ -1,0 +1,105 @@
+"""Checks a DeepSpeed configuration. A key that is not listed here is refused, unless it is turned off."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from torchft_plus.integrations.support import refuse
+from torchft_plus.manager.settings import SettingsError
+
+_SECTIONS = {
+    "bf16": {"enabled", "check_grad_overflow"},
+    "zero_optimization": {
+        "allgather_bucket_size",
+        "allgather_partitions",
+        "contiguous_gradients",
+        "ignore_unused_parameters",
+        "overlap_comm",
+        "reduce_bucket_size",
+        "reduce_scatter",
+        "round_robin_gradients",
+        "stage",
+        "stage3_gather_16bit_weights_on_model_save",
+        "stage3_max_live_parameters",
+        "stage3_max_reuse_distance",
+        "stage3_param_persistence_threshold",
+        "stage3_prefetch_bucket_size",
+        "sub_group_size",
+    },
+}
+_KEYS = {
+    "activation_checkpointing",
+    "communication_data_type",
+    "dump_state",
+    "gradient_accumulation_steps",
+    "gradient_clipping",
+    "memory_breakdown",
+    "optimizer",
+    "scheduler",
+    "steps_per_print",
+    "train_batch_size",
+    "train_micro_batch_size_per_gpu",
+    "wall_clock_breakdown",
+    "zero_allow_untested_optimizer",
+    "zero_force_ds_cpu_optimizer",
+}
+_NO_OFFLOAD = 'Set its device to "none". To save memory, use ZeRO stage 3 or more ranks in a group'
+_INSTEAD = {
+    "fp16": "Use bf16",
+    "zero_optimization.offload_optimizer": _NO_OFFLOAD,
+    "zero_optimization.offload_param": _NO_OFFLOAD,
+} | dict.fromkeys(("comet", "csv_monitor", "tensorboard", "wandb"), "Log through Trainer or Accelerate")
+
+
+def for_one_group(config: Mapping[str, Any], ranks: int) -> dict[str, Any]:
+    """Return the configuration for the engine of one group.
+
+    Args:
+        config: the configuration, without "auto" values.
+        ranks: the number of ranks that its ``train_batch_size`` must cover.
+
+    Raises:
+        SettingsError: a key is not supported, or the batch sizes do not agree.
+    """
+    for key in _unknown_keys(config):
+        refuse({f"DeepSpeed's {key}": True}, _INSTEAD.get(key, "Remove it from the DeepSpeed configuration"))
+    refuse(
+        {"DeepSpeed's zero_optimization.stage 0": not config.get("zero_optimization", {}).get("stage")},
+        "Use stage 1, or train without DeepSpeed",
+    )
+    refuse(
+        {
+            "DeepSpeed's managed_gradient_accumulation=false": not config.get(
+                "managed_gradient_accumulation", 1
+            )
+        },
+        "Remove it from the DeepSpeed configuration",
+    )
+    own = dict(config)
+    size = ranks * own["train_micro_batch_size_per_gpu"] * own["gradient_accumulation_steps"]
+    if (given := own.pop("train_batch_size", size)) != size:
+        raise SettingsError(
+            f"DeepSpeed's train_batch_size is {given}, but train_micro_batch_size_per_gpu, "
+            f'gradient_accumulation_steps and {ranks} ranks give {size}: set it to "auto"'
+        )
+    return own
+
+
+def _unknown_keys(config: Mapping[str, Any]) -> Iterator[str]:
+    for key, value in config.items():
+        if key in _SECTIONS:
+            others = {name: one for name, one in value.items() if name not in _SECTIONS[key]}
+            yield from (f"{key}.{name}" for name, one in others.items() if _is_on(name, one))
+        elif key not in _KEYS and _is_on(key, value):
+            yield key
+
+
+def _is_on(key: str, value: Any) -> bool:
+    if not isinstance(value, Mapping):
+        return value > 1 if key.endswith("_size") and isinstance(value, int) else bool(value)
+    if "enabled" in value:
+        return bool(value["enabled"])
+    if key.startswith("offload_"):
+        return value.get("device") not in (None, "none")
+    return any(_is_on(name, one) for name, one in value.items())

@@ -1,0 +1,90 @@
+"""Keeps schedulers that follow a metric, such as ``ReduceLROnPlateau``, equal in all groups.
+
+Each group evaluates on its own and steps its own scheduler, so the results may differ. The writer's learning rates and
+scheduler states therefore travel with every step, and all groups adopt them before the update. A restarted group
+receives the whole state at one boundary, after the others have evaluated, because it could not evaluate while it replays.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.manager.job.services import job_of
+from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.process.heap import instances_of
+from torchft_plus.script.schedulers import schedulers_of
+from torchft_plus.state.model.ownership import refers_to
+from torchft_plus.state.model.sources import OptimizerSource
+from torchft_plus.state.model.values import Json, decode, encode
+from torchft_plus.torchft_api.manager import Manager
+
+_KEY = "plateau schedulers"
+
+
+class Plateaus(StepObserver):
+    """Finds such schedulers at the first step. It does nothing in a job without any."""
+
+    def __init__(self, manager: Manager) -> None:
+        self._manager, self._notes = manager, job_of(manager).notes
+        self.optimizers: list[torch.optim.Optimizer] = []
+        """The job's optimizers."""
+        self.schedulers: list[Any] = []
+        """Before the first step, a framework may add schedulers of other classes that follow a metric."""
+        manager._observe(self)  # pyright: ignore[reportPrivateUsage]
+
+    def first_start(self) -> None:
+        found = [one for one in schedulers_of(self.optimizers) if isinstance(one, ReduceLROnPlateau)]
+        self.schedulers = list(dict.fromkeys([*self.schedulers, *found, *self._greedy_schedulers()]))
+        if not self.schedulers:
+            return
+        state, unused_name = self._manager.state, self._manager.script_state.unused_name
+        for one in self.schedulers:
+            if not state.holds(one):
+                state.register_values(unused_name("scheduler"), one.state_dict, one.load_state_dict)
+        # This makes a restarted group fetch the state before it takes part.
+        state.register_state_dict(unused_name(type(self.schedulers[0]).__name__), dict, lambda _: None)
+        owners = [*self.schedulers, *self.optimizers]
+        for source in state.sources.values():
+            holds_rates = any(refers_to(call, one) for call in source.callables for one in owners)
+            if holds_rates or isinstance(source, OptimizerSource):
+                source.compares_values = False
+
+    def notes(self) -> Mapping[str, float]:
+        if self.schedulers and self._manager.ranks.rank == 0:
+            self._notes.offer(_KEY, self._values(), priority=int(self._manager.is_writer()))
+        return {}
+
+    def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
+        if not self.schedulers or (agreed := self._notes.chosen(_KEY)) in (None, self._values()):
+            return
+        for scheduler, (state, rates) in zip(self.schedulers, decode(agreed, _KEY), strict=True):
+            scheduler.load_state_dict(state)
+            for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
+                if isinstance(group["lr"], torch.Tensor):
+                    group["lr"].fill_(rate)
+                else:
+                    group["lr"] = rate
+
+    def _values(self) -> Json:
+        values = [
+            [one.state_dict(), [float(group["lr"]) for group in one.optimizer.param_groups]]
+            for one in self.schedulers
+        ]
+        return encode(values, _KEY)
+
+    def _greedy_schedulers(self) -> list[Any]:
+        """Return the job's instances of transformers' ``GreedyLR``, which is no ``LRScheduler``."""
+        kind = getattr(sys.modules.get("transformers.optimization"), "GreedyLR", None)
+        found: list[Any] = [] if kind is None else instances_of(kind)
+        return [
+            one
+            for optimizer in self.optimizers
+            for one in found
+            if one.optimizer.param_groups[0] is optimizer.param_groups[0]
+        ]
