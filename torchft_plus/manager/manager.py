@@ -27,7 +27,7 @@ from torchft_plus.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.manager.job import single_use
 from torchft_plus.manager.job.checkpoints import Save
 from torchft_plus.manager.job.observers import StepObserver
-from torchft_plus.manager.job.place import group_in_run
+from torchft_plus.manager.job.place import group_in_run, refuse_split_if_alone
 from torchft_plus.manager.job.ranks import GroupRanks
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.steps import iterate_steps
@@ -970,6 +970,7 @@ class Manager:
                 "this data loader gives one batch per committed step, but a DiLoCo or LocalSGD window needs many: use "
                 "DistributedSampler, and pass finish_step(positions=...) to keep the data position"
             )
+        refuse_split_if_alone(scaling.widest_untracked_split(), self._runtime.settings.replica_id)
         self._refuse_unregistered()
         self._runtime.readers.seek_now()
         self._healing.start(windowed=self.windowed)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import itertools
 import logging
+import multiprocessing
 import os
 import socket
+import sys
 import time
 import uuid
 from collections.abc import Mapping
@@ -18,6 +20,7 @@ from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.bind import numeric
 from torchft_plus.compat.keys import warn_of_keywords
 from torchft_plus.config.options import Options, resolve_options
+from torchft_plus.manager.other_groups import ONLY_GROUP, sign_of_other_groups
 
 logger = logging.getLogger(__name__)
 
@@ -72,23 +75,37 @@ class Settings(Options):
         bind_host: str | None = None,
         security: Security | None = None,
         environment: Mapping[str, str] | None = None,
+        may_run_alone: bool = False,
         **options: Any,
     ) -> Settings:
         """Build the settings, taking missing arguments from the environment. ``options`` are fields of ``Options``.
+
+        With ``may_run_alone``, a job of one group needs no Lighthouse address. ``manager.alone`` then completes the settings.
 
         Raises:
             SettingsError: If a setting is missing or invalid, or conflicts with another.
             ConnectionError: If the Lighthouse's host name does not resolve within ``timeout_ms``.
         """
         env = os.environ if environment is None else environment
+        of_a_run = {
+            "lighthouse_addr": lighthouse_address,
+            "replica_id": replica_id,
+            "job_id": options.get("job_id"),
+            "min_replica_size": min_replica_size if min_replica_size > 1 else None,
+        }
         lighthouse_address = lighthouse_address or env.get("TORCHFT_LIGHTHOUSE", "")
-        if not lighthouse_address:
-            raise SettingsError(
-                "no Lighthouse address: set TORCHFT_LIGHTHOUSE=host:port, or pass lighthouse_addr "
-                "(start one with `torchft-plus lighthouse --bind 127.0.0.1:29510`)"
-            )
+        if not lighthouse_address and "RANK" not in env and (world := _torch_world()):
+            # Lightning and torch.multiprocessing start ranks without this variable.
+            env = {**env, "RANK": str(world[0]), "WORLD_SIZE": str(world[1])}
         rank = _integer(env, "RANK", 0) if group_rank is None else group_rank
         world_size = _integer(env, "WORLD_SIZE", 1) if group_world_size is None else group_world_size
+        if not lighthouse_address:
+            if (sign := _why_not_alone(env, world_size, of_a_run)) or not may_run_alone:
+                raise SettingsError(
+                    f"no Lighthouse address{sign and ', and the script cannot run alone because '}{sign}: start it with"
+                    " `torchft-plus run`, or start a `torchft-plus lighthouse` and set TORCHFT_LIGHTHOUSE=host:port"
+                )
+            replica_id = ONLY_GROUP
         if not 0 <= rank < world_size:
             raise SettingsError(
                 f"rank {rank} is out of range for WORLD_SIZE {world_size}: set RANK to a value from 0 to {world_size - 1}"
@@ -134,6 +151,30 @@ class Settings(Options):
         )
 
 
+def _torch_world() -> tuple[int, int] | None:
+    """Return this process's rank and the size of the default process group, if there is one."""
+    dist = sys.modules.get("torch.distributed")
+    is_made = dist is not None and dist.is_available() and dist.is_initialized()
+    return (dist.get_rank(), dist.get_world_size()) if dist and is_made else None
+
+
+def _why_not_alone(env: Mapping[str, str], world_size: int, arguments: Mapping[str, object]) -> str:
+    """Return the first sign that the job has further groups. ``arguments`` are None unless they are one."""
+    for name, value in arguments.items():
+        if value is not None:
+            return f"its Manager has {name}={value!r}"
+    for ranks in (_integer(env, "WORLD_SIZE", 0), (_torch_world() or (0, 0))[1]):
+        if ranks > world_size:
+            return f"its Manager covers {world_size} of the job's {ranks} ranks"
+    if (
+        world_size == 1
+        and multiprocessing.parent_process()
+        and not env.keys() & {"RANK", "NUM_REPLICA_GROUPS"}
+    ):
+        return "it may be one of several spawned workers (if not, set NUM_REPLICA_GROUPS=1)"
+    return sign_of_other_groups(env, world_size)
+
+
 def _integer(env: Mapping[str, str], name: str, default: int) -> int:
     text = env.get(name)
     if not text:
@@ -146,7 +187,7 @@ def _integer(env: Mapping[str, str], name: str, default: int) -> int:
 
 def _bind_host(wanted: str | None, lighthouse_address: str, timeout_ms: int) -> str:
     if not wanted:
-        return _own_host(lighthouse_address, timeout_ms)
+        return lighthouse_address and _own_host(lighthouse_address, timeout_ms)
     try:
         return numeric(wanted)
     except ValueError as error:

@@ -26,10 +26,17 @@ def declare_own_share(events: EventLog, loader: str, groups: int) -> None:
 
 
 _untracked: set[tuple[str, int]] = set()
+_splits = {1}
+
+
+def widest_untracked_split() -> int:
+    """Return the most groups for which a sampler without a Manager has split its data."""
+    return max(_splits)
 
 
 def note_untracked_split(sampler: str, groups: int) -> None:
     """Record that ``sampler``, which has no Manager, splits the data for ``groups`` groups."""
+    _splits.add(groups)
     if os.environ.get("TORCHFT_PLUS_LAUNCHED"):
         _untracked.add((sampler, groups))
 

@@ -16,6 +16,7 @@ from torch.distributed import ReduceOp
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
+from torchft_plus.manager.alone import with_own_lighthouse
 from torchft_plus.manager.job.script_checkpoints import ScriptCheckpoints
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -85,7 +86,8 @@ class Manager(NativeManager):
         rank, world_size: rank within the group, and size of the group. Default: ``RANK`` and ``WORLD_SIZE``.
         world_size_mode: see ``WorldSizeMode``.
         store_addr, store_port: address of the group's store. Default: ``MASTER_ADDR`` and ``MASTER_PORT``.
-        lighthouse_addr: "host:port" of the Lighthouse. Default: ``TORCHFT_LIGHTHOUSE``.
+        lighthouse_addr: "host:port" of the Lighthouse. Default: ``TORCHFT_LIGHTHOUSE``. Without either, a job of one
+            group runs alone.
         replica_id: name of this group, stable across restarts. Default: ``REPLICA_ID``, or else a random name.
         port: ignored (torchft compatibility). The Manager picks free ports.
         hostname: address to bind and advertise. Default: the interface that routes to the Lighthouse.
@@ -156,8 +158,11 @@ class Manager(NativeManager):
             store_port=store_port,
             bind_host=hostname,
             security=security,
+            may_run_alone=True,
             **options,
         )
+        if not settings.lighthouse_address:
+            settings = with_own_lighthouse(settings)
         chosen = ChosenGroup(
             pg, lambda: self.script_state.parameters(), lambda: self._runtime.communicators.current()
         )

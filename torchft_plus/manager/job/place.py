@@ -5,8 +5,20 @@ from __future__ import annotations
 import os
 import re
 
+from torchft_plus.manager.other_groups import ONLY_GROUP
+from torchft_plus.manager.settings import SettingsError
+
 GROUPS_ENV = "NUM_REPLICA_GROUPS"
 """Set by ``torchft-plus run``, and read by torchft's scripts."""
+
+
+def refuse_split_if_alone(groups: int, replica_id: str) -> None:
+    """Raise SettingsError if a script that runs alone splits its data for several ``groups``."""
+    if replica_id == ONLY_GROUP and groups > 1:
+        raise SettingsError(
+            f"the script splits its data for {groups} groups, but runs alone because it has no Lighthouse address: start"
+            f" it with `torchft-plus run --replicas {groups}`, or split the data for one group"
+        )
 
 
 def group_in_run(group: int | None, groups: int | None, replica_id: str) -> tuple[int, int]:
@@ -20,6 +32,8 @@ def group_in_run(group: int | None, groups: int | None, replica_id: str) -> tupl
     Raises:
         ValueError: either number cannot be determined, or the index is out of range.
     """
+    if replica_id == ONLY_GROUP:
+        refuse_split_if_alone(groups := groups or 1, replica_id)
     if groups is None:
         text = os.environ.get(GROUPS_ENV, "")
         if not text.isdecimal() or int(text) < 1:
