@@ -206,13 +206,19 @@ def train(name, strategy, checkpoint=None, **options):
         accelerator="cpu",
         devices=int(os.environ["WORLD_SIZE"]),
         strategy=strategy,
-        gradient_clip_val=1.0,
         logger=Rows(),
         log_every_n_steps=1,
         num_sanity_val_steps=0,
         enable_progress_bar=False,
         enable_model_summary=False,
-        **{"max_epochs": 3, "accumulate_grad_batches": 2, "enable_checkpointing": False} | own | options,
+        **{
+            "max_epochs": 3,
+            "gradient_clip_val": 1.0,
+            "accumulate_grad_batches": 2,
+            "enable_checkpointing": False,
+        }
+        | own
+        | options,
     )
     place = int(os.environ["WORLD_SIZE"]), int(os.environ["RANK"])
     given = None if make_loader else DataLoader(POINTS, 4, sampler=DistributedSampler(POINTS, *place, seed=9))

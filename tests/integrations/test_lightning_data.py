@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, SettingsError
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
+from torchft_plus.manager.training.outcome import UnsupportedLoopError
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("lightning_data")]
 IN_CI = ["weighted", "stream", "teacher"]
@@ -122,7 +123,59 @@ class Weighing(recipes.Module):
         return super().training_step(batch, batch_idx)
 
 
-def test_a_script_that_sets_its_groups_weight_keeps_the_elastic_batch(train, monkeypatch, caplog):
+def test_a_script_that_sets_its_groups_weight_is_told_to_wait(train, monkeypatch):
     monkeypatch.setitem(recipes.RECIPES, "weighing", (Weighing, recipes.shuffled, {}))
-    assert train("weighing").global_step == 9
-    assert 'training_step that uses set_weight, so this run uses batch="elastic"' in caplog.text
+    with pytest.raises(UnsupportedLoopError, match=r'set_weight.*pass batch="wait" to the strategy'):
+        train("weighing")
+    assert train("weighing", groups=1, batch="wait", max_steps=2).global_step == 2
+
+
+class Clearing(recipes.Module):
+    def training_step(self, batch, batch_idx):
+        self.zero_grad(set_to_none=bool(batch_idx % 2))
+        return super().training_step(batch, batch_idx)
+
+
+def test_zero_grad_in_training_step_drops_no_gradients_of_other_virtual_ranks(train, monkeypatch):
+    monkeypatch.setitem(recipes.RECIPES, "clearing", (Clearing, recipes.shuffled, {}))
+    options = {"accumulate_grad_batches": 1, "max_steps": 2}
+    expected = recipes.result_of(train("shuffled", **options))
+    assert_same_weights(train("clearing", **options), expected)
+
+
+class Drawing(recipes.Module):
+    def training_step(self, dataloader_iter):
+        batch, index, _ = next(dataloader_iter)
+        return (self.net(batch[0].repeat(2, 1)) - batch[1].repeat(2, 1)).square().mean() * (1 + index)
+
+    def on_train_batch_end(self, *_):
+        pass
+
+
+@pytest.mark.long
+def test_a_training_step_that_draws_its_batches_can_wait(train, monkeypatch):
+    monkeypatch.setitem(recipes.RECIPES, "drawing", (Drawing, recipes.shuffled, {}))
+    assert train("drawing", groups=1, batch="wait").global_step == 21
+
+
+class Manual(recipes.Module):
+    def __init__(self, make_loader):
+        super().__init__(make_loader)
+        self.automatic_optimization = False
+
+    def training_step(self, batch):
+        self.net(batch[0]).sum().backward()
+
+
+@pytest.mark.parametrize(
+    ("batch", "message"),
+    [
+        ("constant", "automatic_optimization=False"),
+        ("elastic", 'Use batch="wait"'),
+        (None, "manual_backward"),
+    ],
+)
+def test_manual_optimization_refuses(train, monkeypatch, batch, message):
+    monkeypatch.setitem(recipes.RECIPES, "manual", (Manual, recipes.shuffled, {}))
+    with pytest.raises(SettingsError, match=message):
+        train("manual", groups=1, batch=batch, gradient_clip_val=None, accumulate_grad_batches=1)

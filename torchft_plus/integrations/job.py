@@ -130,6 +130,7 @@ class Job:
         doubt: str = "",
         sets_dataset_epoch: bool = True,
         waits: bool = False,
+        kind: type[FrameworkLoader] = FrameworkLoader,
     ) -> StepLoader:
         """Convert the training loader.
 
@@ -146,6 +147,7 @@ class Job:
             doubt: like ``obstacle``, but it only changes the default.
             sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset of ``build`` to the script.
             waits: where "constant" is impossible, the default is "wait" for any data.
+            kind: the class of the loader, unless the mode is "elastic".
 
         Raises:
             SettingsError: the data cannot be read in the chosen mode, or a checkpoint has other steps.
@@ -170,7 +172,7 @@ class Job:
                     manager, cast("DataLoader[Any]", loader), accumulate=accumulate, batch=mode, **options
                 )
             else:
-                self.loader = FrameworkLoader(
+                self.loader = kind(
                     manager,
                     build or split(),
                     LoaderHooks(split, lambda: self._expected, self.before_backward, self.after_backward),

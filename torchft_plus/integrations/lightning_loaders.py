@@ -10,15 +10,10 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch.distributed as dist
-from lightning.fabric.utilities.data import _auto_add_worker_init_fn  # pyright: ignore[reportPrivateUsage]
-from lightning.pytorch.trainer.connectors.data_connector import (
-    _request_dataloader,  # pyright: ignore[reportPrivateUsage]
-)
-from lightning.pytorch.trainer.states import RunningStage
-from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from torchft_plus.data.seeding import generator_states, restore_generators
+from torchft_plus.integrations.lightning_package import package_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 
@@ -57,7 +52,7 @@ class VirtualLoaders:
     """
 
     def __init__(self, trainer: Any, within_group: Callable[[], AbstractContextManager[None]]) -> None:
-        self._trainer, self._within_group = trainer, within_group
+        self._trainer, self._within_group, self._package = trainer, within_group, package_of(trainer)
         self.place: Place | None = None
         """What the strategy must report while a loader is built. Otherwise None."""
         self._given: Any = None
@@ -79,12 +74,14 @@ class VirtualLoaders:
         with self._within_group(), self._at(rank, world_size) as place:
             if self._depends_on_place:
                 restore_generators(self._generators)
-                loader = _only(_request_dataloader(trainer.fit_loop._data_source))
+                request = self._package.pytorch("trainer.connectors.data_connector._request_dataloader")
+                loader = self._only(request(trainer.fit_loop._data_source))
             is_split = place.rank_is_read or world_size == 1
             if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
                 own = self._copy(loader)
                 is_split |= _move_sampler(own, rank, world_size)
-                loader = trainer._data_connector._prepare_dataloader(own, True, RunningStage.TRAINING)
+                stage = self._package.pytorch("trainer.states.RunningStage").TRAINING
+                loader = trainer._data_connector._prepare_dataloader(own, True, stage)
                 is_split |= loader is not own and not hasattr(own.sampler, "num_replicas")
         if not is_split:
             raise SettingsError(
@@ -92,14 +89,14 @@ class VirtualLoaders:
                 "rank: build its loader in train_dataloader(), and split it there by trainer.global_rank and "
                 "trainer.world_size"
             )
-        _auto_add_worker_init_fn(loader, rank)
+        self._package.fabric("utilities.data._auto_add_worker_init_fn")(loader, rank)
         return loader
 
     def _first(self, request: Callable[[], Any]) -> Any:
         strategy, self._generators = self._trainer.strategy, generator_states()
         with self._at(strategy.global_rank, strategy.world_size) as place:
             given = request()
-        self._given, self._depends_on_place = _only(given), place.is_read
+        self._given, self._depends_on_place = self._only(given), place.is_read
         return given
 
     @contextmanager
@@ -128,10 +125,10 @@ class VirtualLoaders:
         shared += [loader.collate_fn, loader.worker_init_fn, loader.multiprocessing_context]
         return copy.deepcopy(loader, {id(one): one for one in shared} | {id(loader._iterator): None})
 
-
-def _only(given: Any) -> Any:
-    """Return the loader in what ``train_dataloader()`` has returned, which may be a collection."""
-    return next(iter((given if isinstance(given, CombinedLoader) else CombinedLoader(given)).flattened), None)
+    def _only(self, given: Any) -> Any:
+        """Return the loader in what ``train_dataloader()`` has returned, which may be a collection."""
+        combined = self._package.pytorch("utilities.combined_loader.CombinedLoader")
+        return next(iter((given if isinstance(given, combined) else combined(given)).flattened), None)
 
 
 def _move_sampler(loader: Any, rank: int, world_size: int) -> bool:

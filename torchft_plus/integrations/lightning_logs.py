@@ -6,15 +6,17 @@ vote, and reach Lightning's results when the step has ended.
 
 from __future__ import annotations
 
+import csv
 import math
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import torch
-from lightning.pytorch.utilities.data import extract_batch_size
 
+from torchft_plus.integrations.lightning_package import package_of
 from torchft_plus.integrations.turns import FrameworkStep
 
 _NEUTRAL = {"mean": 0.0, "sum": 0.0, "max": -math.inf, "min": math.inf}
@@ -72,6 +74,7 @@ class JobLogs:
     def __init__(self, results: Any, device: torch.device) -> None:
         self._results, self._device = results, device
         self._logged: dict[str, _Logged] = {}
+        self._size_of = package_of(results).pytorch("utilities.data.extract_batch_size")
 
     @contextmanager
     def recording(self, step: FrameworkStep, batch: Any) -> Generator[None]:
@@ -87,7 +90,7 @@ class JobLogs:
             if logged.reduction not in _NEUTRAL or options != logged.options:
                 type(results).log(results, fx, name, value, **options)  # Lightning explains the mistake.
             if size is None:
-                size = extract_batch_size(batch) if options["on_epoch"] and logged.reduction == "mean" else 1
+                size = self._size_of(batch) if options["on_epoch"] and logged.reduction == "mean" else 1
             value = value.detach().to(torch.promote_types(value.dtype, torch.float32))
             logged.calls.append((value, size))
             if step.is_first_turn and options["on_step"]:  # Hooks may read it before the step has ended.
@@ -131,6 +134,19 @@ class JobLogs:
         type(results).log(results, logged.fx, logged.name, added, **options)
         if options["on_step"]:
             results[f"{logged.fx}.{logged.name}"]._forward_cache = last
+
+
+def continue_csv(logger: Any, keep: bool) -> None:
+    """Open the logger's file. With ``keep``, continue the previous writer's rows, which ``CSVLogger`` would delete."""
+    logger._flush_logs_every_n_steps = 1  # Buffered rows would be lost with the process.
+    file = Path(logger.log_dir, "metrics.csv")
+    if not (keep and file.exists()):
+        return
+    aside = file.replace(file.with_suffix(".tmp"))
+    writer = logger.experiment
+    aside.replace(file)
+    with file.open(newline="") as rows:
+        writer.metrics_keys = next(csv.reader(rows), [])
 
 
 def _unchanged(value: Any, **_: Any) -> Any:

@@ -4,28 +4,24 @@ from __future__ import annotations
 
 import inspect
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
-from lightning.pytorch import LightningModule
-from lightning.pytorch.trainer import call
-from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch.utils._pytree import tree_leaves  # pyright: ignore[reportPrivateImportUsage]
 
 from torchft_plus.integrations.frozen_weights import FrozenWeights
 from torchft_plus.integrations.lightning_logs import JobLogs
+from torchft_plus.integrations.lightning_package import package_of
 from torchft_plus.integrations.turns import FrameworkStep
+from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.state.joiner.fsdp import reshard_all
 
-_call: Any = call
-_ONE_TURN_ONLY = {
-    "training_step": ("set_weight", "allreduce", "zero_grad"),
-    "backward": ("set_weight", "allreduce", "zero_grad", "grad", "clip_grad_norm_", "clip_grad_value_"),
-    "on_train_batch_start": ("set_weight", "allreduce"),
-    "on_before_backward": ("set_weight", "allreduce", "zero_grad"),
-}
-"""By hook, names whose use suggests that it takes its batch for the group's only one, or its gradients for averages."""
+_ONE_TURN_FIX = (
+    "Under Lightning that loop is training_step and the backward, which a group runs for other groups' batches too. Move "
+    'code that uses gradients to on_before_optimizer_step, or pass batch="wait" to the strategy'
+)
 
 
 class Turns:
@@ -44,7 +40,7 @@ class Turns:
         self._hooked = [
             one
             for one in (*trainer.callbacks, trainer.lightning_module)
-            if not one.on_train_batch_start.__module__.startswith("lightning.")
+            if not one.on_train_batch_start.__module__.startswith(f"{package_of(trainer).trainer_root}.")
         ]
         """The owners of the script's own ``on_train_batch_start`` hooks."""
         self._frozen: FrozenWeights | None = None
@@ -73,7 +69,7 @@ class Turns:
         if self.step.index == 0:
             self._turn_begins()
         self.step.seed("forward")  # Only the first turn has run all hooks, which may draw random numbers.
-        with self._logs.recording(self.step, batch):
+        with self._logs.recording(self.step, batch), self._earlier_turns_hidden():
             return run()
 
     def backward(self, loss: torch.Tensor, run: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
@@ -82,18 +78,35 @@ class Turns:
         if step.index == 0:
             step.gradients_were_cleared()
         loss = run(loss)
-        if step.advance(lambda batch: run(self._loss_of(batch))):
+        try:
+            has_ended = step.advance(lambda batch: run(self._loss_of(batch)))
+        except UnsupportedLoopError as error:
+            raise UnsupportedLoopError(f"{error}. {_ONE_TURN_FIX}") from error
+        if has_ended:
             self._logs.step_ended(step)
             assert self._frozen is not None
             self._frozen.look()
         return loss
 
+    @contextmanager
+    def _earlier_turns_hidden(self) -> Generator[None]:
+        """Begin a further turn without gradients, as its rank would, so that a ``zero_grad`` there drops none."""
+        is_further = self.step.index == 0 and not self.step.is_first_turn
+        hidden = [(one, one.grad) for one in self._optimized()] if is_further else []
+        for parameter, _ in hidden:
+            parameter.grad = None
+        yield
+        for parameter, gradient in hidden:
+            parameter.grad = gradient
+
+    def _optimized(self) -> list[torch.Tensor]:
+        return [one for group in self._trainer.optimizers[0].param_groups for one in group["params"]]
+
     def _turn_begins(self) -> None:
         trainer = self._trainer
         if self._frozen is None:
-            optimized = [one for group in trainer.optimizers[0].param_groups for one in group["params"]]
             reshard_all()  # After a validation, FSDP2 holds gathered parameters in place of the shards.
-            self._frozen = FrozenWeights(trainer.lightning_module.parameters(), optimized)
+            self._frozen = FrozenWeights(trainer.lightning_module.parameters(), self._optimized())
         if self.step.is_first_turn:
             self._frozen.step_begins(trainer.strategy.manager.is_participating())
         else:
@@ -101,13 +114,13 @@ class Turns:
 
     def _loss_of(self, batch: Any) -> torch.Tensor:
         trainer, index = self._trainer, self.step.first_batch + self.step.index
-        loop = trainer.fit_loop.epoch_loop
+        loop, call = trainer.fit_loop.epoch_loop, package_of(trainer).calls
         batch = trainer.precision_plugin.convert_input(batch)
         batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
-        batch = _call._call_strategy_hook(trainer, "batch_to_device", batch, dataloader_idx=0)
+        batch = call._call_strategy_hook(trainer, "batch_to_device", batch, dataloader_idx=0)
         for owner in self._hooked if self._hooks_change_batch else ():
-            if isinstance(owner, LightningModule):
-                _call._call_lightning_module_hook(trainer, "on_train_batch_start", batch, index)
+            if owner is trainer.lightning_module:
+                call._call_lightning_module_hook(trainer, "on_train_batch_start", batch, index)
             else:
                 owner.on_train_batch_start(trainer, trainer.lightning_module, batch, index)
         arguments = loop._build_kwargs(OrderedDict(), batch, index)
@@ -116,17 +129,14 @@ class Turns:
 
 def obstacle_in(module: Any) -> str:
     """Return what keeps ``module`` from computing the batches of several virtual ranks, or an empty string."""
-    takes_iterator = "dataloader_iter" in inspect.signature(module.training_step).parameters
-    return "a training_step that takes dataloader_iter" if takes_iterator else ""
+    if not module.automatic_optimization:
+        return "automatic_optimization=False"
+    return "a training_step that takes dataloader_iter" if takes_iterator(module) else ""
 
 
-def doubt_about(module: Any) -> str:
-    """Like ``obstacle_in``, for code that a step would probably refuse once it runs."""
-    for hook, names in _ONE_TURN_ONLY.items():
-        code = getattr(inspect.unwrap(getattr(module, hook)), "__code__", None)
-        if code and is_overridden(hook, module) and (used := [one for one in names if one in code.co_names]):
-            return f"a {hook} that uses {used[0]}"
-    return ""
+def takes_iterator(module: Any) -> bool:
+    """Return whether ``training_step`` draws its own batches."""
+    return "dataloader_iter" in inspect.signature(module.training_step).parameters
 
 
 def _contents(batch: Any) -> list[tuple[Any, int]]:

@@ -18,6 +18,7 @@ TESTED = {
     "transformers": (5, 27),
     "accelerate": (1, 16),
     "lightning": (2, 6),
+    "pytorch_lightning": (2, 6),
     "trl": (1, 20),
     "torchrl": (0, 15),
     "deepspeed": (0, 19),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ import torch
 from torch import nn
 
 from torchft_plus.compat import prefixed_checkpoints, stock_trainer
+from torchft_plus.manager.settings import SettingsError
 from torchft_plus.reduce.backward import current_task, untraced
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.fingerprints import version
@@ -24,18 +26,27 @@ from torchft_plus.reduce.outputs import graph_tensors
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.torchft_api.manager import Manager
 
-_TORCH_OPTIONS = {
+_WITHOUT_EFFECT = {
+    "batched_grad_copy",
     "broadcast_buffers",
+    "bucket_cap_mb_list",
     "check_reduction",
+    "delay_all_reduce_named_params",
     "device_ids",
     "dim",
     "find_unused_parameters",
     "forward_sync_buffers",
     "gradient_as_bucket_view",
     "init_sync",
+    "lazy_bucket_allocation",
     "output_device",
+    "param_to_hook_all_reduce",
+    "skip_all_reduce_unused_params",
     "static_graph",
 }
+"""The options of torch's class that may have any value. Its other options must have their defaults."""
+_OWN_RANKS = "Wrap the model in torch's DistributedDataParallel with that option first, and then in this one"
+_INSTEAD = {"process_group": _OWN_RANKS, "device_mesh": _OWN_RANKS, "mixed_precision": "Use torch.autocast"}
 
 
 class _Forward:
@@ -105,8 +116,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             of one pass over them. "sample" checks a few thousand values per bucket, and none in a process with a
             ``GradScaler``, which must see its overflows. False averages non-finite values, as torch does.
         codec, error_feedback: compress the gradients. See ``GradientReducer``. Default: the Manager's ``gradient_codec``.
-        ignored: options of torch's class that have no effect here (``find_unused_parameters``, ``static_graph``, ...),
-            accepted for torchft compatibility.
+        ignored: options of torch's class. ``find_unused_parameters``, ``static_graph`` and the like have no effect here.
+            ``process_group``, ``device_mesh`` and ``mixed_precision`` must have their defaults.
 
     Raises:
         ValueError: an argument is invalid, or a tensor cannot be reduced.
@@ -127,9 +138,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         **ignored: Any,
     ) -> None:
         nn.Module.__init__(self)  # torch's constructor would need a job-wide process group.
-        unknown = sorted(ignored.keys() - _TORCH_OPTIONS)
-        if unknown:
-            raise TypeError(f"DistributedDataParallel has no argument {unknown[0]!r}")
+        _check_torch_options(ignored)
         if buffers not in ("reduce", "local"):
             raise ValueError(f'buffers is {buffers!r}: it must be "reduce" or "local"')
         self.module = module
@@ -409,6 +418,20 @@ class DetachedCopy(nn.Module):
     def forward(self, *inputs: Any, **named: Any) -> Any:
         """Run the inner module's forward."""
         return self.module(*inputs, **named)
+
+
+def _check_torch_options(options: Mapping[str, object]) -> None:
+    """Raise TypeError for a name that torch does not know either, and SettingsError for a value that cannot be honoured."""
+    known = inspect.signature(nn.parallel.DistributedDataParallel).parameters
+    for name, value in sorted(options.items()):
+        if name in _WITHOUT_EFFECT or (name == "process_group" and value is torch.distributed.group.WORLD):
+            continue
+        if name not in known:
+            raise TypeError(f"DistributedDataParallel has no argument {name!r}")
+        if value != (default := known[name].default):
+            raise SettingsError(
+                f"DistributedDataParallel supports only {name}={default!r}. {_INSTEAD.get(name, 'Leave it out')}"
+            )
 
 
 def _refuse_gradient(parameter: torch.Tensor) -> NoReturn:

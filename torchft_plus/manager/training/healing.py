@@ -106,7 +106,7 @@ class Healing:
         if not moves:
             return
         self._find_obstacles()
-        for message in describe_moves(moves):
+        for message in () if self._loop.core.batch.wait else describe_moves(moves):
             logger.warning(
                 "all groups will wait while a restarted group downloads the state, because %s", message
             )

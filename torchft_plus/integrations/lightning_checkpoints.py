@@ -1,0 +1,186 @@
+"""The part of the Lightning strategies that saves checkpoints and resumes from them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from fsspec.core import url_to_fs
+from fsspec.implementations.local import LocalFileSystem
+
+from torchft_plus.integrations.storage import unchanged
+from torchft_plus.manager.job.checkpoints import RunningSave
+from torchft_plus.manager.settings import SettingsError
+
+PROGRESS_KEY = "torchft_plus"
+_Base: Any = object
+"""A placeholder for the strategy class that follows the mixin in the MRO."""
+
+
+class Checkpointing(_Base):
+    """A base of ``FaultTolerant``, whose job, loader and trainer it uses."""
+
+    _wants_last = False
+    """``fit`` was called with ``ckpt_path="last"``."""
+    _resumed: dict[str, Any] | None = None
+    """The progress of the loaded checkpoint, until training starts."""
+    _last_written = False
+    """Whether this group has written the last checkpoint that was due. Otherwise no older one is removed."""
+    _upload: Future[Any] | None = None
+    """The last write of an ``AsyncCheckpointIO``."""
+
+    # --- saving ---
+
+    @property
+    def _savers(self) -> list[Any]:
+        return self._callbacks("ModelCheckpoint")
+
+    @property
+    def _is_over(self) -> bool:
+        job, loader = self._job, self._loader
+        return (
+            job.finished or job.stopping or (loader is not None and job.manager.started and loader.is_over())
+        )
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Save if this is the writer group. After the last step the others wait, and one takes over if it fails."""
+        self._save_to(checkpoint, *args, **kwargs)
+
+    def _save_to(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        storage, write_files = self._job.storage, super().save_checkpoint
+        in_background = self._package.pytorch("plugins.io.AsyncCheckpointIO")
+        refuse_mangled_url(filepath)
+        path = self._path_to_stage(filepath)
+        staging = path and storage.staging(path)
+
+        def write(save: RunningSave) -> None:
+            save.resumable = "optimizer_states" in checkpoint
+            manual = self._manual if save.resumable else None
+            content = checkpoint | {
+                PROGRESS_KEY: manual.for_checkpoint(save.progress) if manual else save.progress
+            }
+            if staging is None:
+                write_files(content, filepath, storage_options)
+                if save.is_writer and isinstance(io := self.checkpoint_io, in_background):
+                    save.background = self._upload = _after_uploads(io, partial(_raise_error_of, io))
+                return
+            hidden = Path(self._job.services.exchange(str(staging.path))[0])
+            with storage.together():
+                write_files(content, str(hidden), storage_options)
+            if save.is_writer:
+                staging.commit(hidden)
+
+        name, last = str(filepath), self._is_over
+        for index, saver in enumerate(self._savers):
+            # A file's name, and whether it is among the best, may depend on a group's own training metrics.
+            if filepath == saver.last_model_path:
+                name = f"last checkpoint {index}"
+            elif filepath == saver.best_model_path or filepath in saver.best_k_models:
+                name, last = f"checkpoint {index}", None if last and saver.monitor else last
+        self._last_written = storage.save(name, write, last, discard=staging and staging.discard)
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        """Remove a checkpoint that a newer one has replaced, unless that could not be written."""
+        if not (self._last_written and self.is_global_zero):
+            return
+        remove, upload = partial(super().remove_checkpoint, filepath), self._upload
+        if upload is not None:
+            _after_uploads(self.checkpoint_io, lambda: upload.exception() or remove())
+        elif (path := self._path_to_stage(filepath)) is not None and path.is_dir():
+            self._job.storage.staging(path).delete(path)
+        else:
+            try:
+                remove()
+            except OSError as error:
+                self._job.storage.warn(f"the old checkpoint {filepath} could not be removed ({error})")
+
+    def _path_to_stage(self, filepath: Any) -> Path | None:
+        """Return the local path to write beside, or None for object storage and for a plugin's own files."""
+        filesystem, path = url_to_fs(str(filepath))
+        plain_io = self._package.pytorch("plugins.io.TorchCheckpointIO")
+        is_plain = isinstance(filesystem, LocalFileSystem) and type(self.checkpoint_io) is plain_io
+        return Path(path) if is_plain else None
+
+    def _save_last(self) -> None:
+        if (callback := self._trainer.checkpoint_callback) is not None:
+            self._trainer.save_checkpoint(callback.format_checkpoint_name({}, callback.CHECKPOINT_NAME_LAST))
+
+    # --- loading ---
+
+    def _select(self, select: Any, connector: Any, stage: Any, path: Any, *args: Any, **kwargs: Any) -> Any:
+        self._wants_last = stage == "fit" and path == "last"
+        return None if self._wants_last else select(connector, stage, path, *args, **kwargs)
+
+    def _resume(self, start: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Load the named checkpoint or the newest intact one, or else rely on the other groups."""
+        connector, storage = self._trainer._checkpoint_connector, self._job.storage
+        if not self._fitting or not (path or self._wants_last):
+            with storage.within_group():
+                start(path, *args, **kwargs)
+            return
+
+        def load(candidate: str) -> None:
+            with unchanged(Path(candidate), "meta.pt"):  # A sharded checkpoint is a folder.
+                start(candidate, *args, **kwargs)
+            if PROGRESS_KEY not in connector._loaded_checkpoint:
+                raise SettingsError(
+                    f"the checkpoint {candidate} was not written by torchft_plus, so it has no data position: load its "
+                    "weights with load_from_checkpoint, and call fit() without ckpt_path"
+                )
+
+        savers = self._savers
+        folder = Path(savers[0].dirpath or "") if savers and not path else None
+        chosen = storage.resume(lambda: [path] if path else _last_checkpoints(savers), load, folder)
+        if chosen is None:
+            connector._ckpt_path, connector._loaded_checkpoint = None, {}
+            if not (storage.from_peers or any(one.save_last for one in savers)):
+                storage.warn(
+                    'ckpt_path is "last", but no ModelCheckpoint has save_last, so training starts from step 0'
+                )
+        else:
+            self._resumed = connector._loaded_checkpoint[PROGRESS_KEY]
+            self._job.load_progress(self._resumed)
+
+
+def refuse_mangled_url(path: Any) -> None:
+    """``Path`` turns a URL into a local path, and so does ``ModelCheckpoint`` with ``file://``."""
+    if found := re.search(r"(?:^|/)([a-z][a-z0-9]+:)/(?!/)", str(path)):
+        raise SettingsError(
+            f"the checkpoint path {str(path)!r} is a URL that has become a local folder named {found[1]!r}: pass a URL as "
+            "a string, and a local folder without file://"
+        )
+
+
+def _last_checkpoints(savers: list[Any]) -> list[str]:
+    """Return the candidates for ``ckpt_path="last"``: the files that Lightning would consider, then the others beside them."""
+    found: dict[str, tuple[bool, Any]] = {}
+    for saver in savers:
+        filesystem, folder = url_to_fs(str(saver.dirpath))
+        for path in filesystem.ls(folder, detail=False) if filesystem.exists(folder) else ():
+            name = os.path.basename(path)
+            is_last = name.startswith(saver.CHECKPOINT_NAME_LAST)
+            is_wanted = is_last or (saver.save_last and not saver.save_weights_only)
+            if is_wanted and name.endswith(saver.FILE_EXTENSION):
+                url = path if isinstance(filesystem, LocalFileSystem) else filesystem.unstrip_protocol(path)
+                with suppress(FileNotFoundError):  # The writer has removed it.
+                    found[url] = is_last, filesystem.modified(path)
+    return sorted(found, key=found.__getitem__, reverse=True)
+
+
+def _after_uploads(io: Any, function: Callable[[], object]) -> Future[Any]:
+    """Run ``function`` on the one thread of an ``AsyncCheckpointIO``, after its writes so far."""
+    io._ensure_setup()
+    return io._executor.submit(function)
+
+
+def _raise_error_of(io: Any) -> None:
+    """Raise the plugin's error once. The plugin would raise it in every later save."""
+    error, io._error = io._error, None
+    if error is not None:
+        raise error

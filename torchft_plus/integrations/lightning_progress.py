@@ -1,0 +1,127 @@
+"""Feeds Lightning's training loop, and keeps its counters at the run's position."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+from torchft_plus.data.step_loader import StepLoader
+from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.lightning_package import package_of
+from torchft_plus.integrations.lightning_turns import Turns, takes_iterator
+from torchft_plus.integrations.support import refuse
+
+
+class TrainingLoader:
+    """Yields the batches of a ``StepLoader``, and keeps Lightning's counters at the run's position.
+
+    It does not end when the position jumps to a later epoch, so Lightning runs no hooks for the epochs in between.
+    """
+
+    def __init__(self, trainer: Any, job: Job, loader: StepLoader, turns: Turns | None) -> None:
+        self._trainer, self._job, self._loader, self._turns = trainer, job, loader, turns
+        self._draws_late = takes_iterator(trainer.lightning_module)
+        """``training_step`` draws the batch, when Lightning has already counted it."""
+        self._calls = package_of(trainer).calls
+        self.dataset, self.batch_size, self.sampler = loader.dataset, loader.batch_size, loader
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __iter__(self) -> Iterator[Any]:
+        if fetcher := self._trainer.fit_loop._data_fetcher:
+            fetcher.prefetch_batches = 0  # Reading ahead in a stream would begin the next step.
+        return self._batches()
+
+    def _batches(self) -> Iterator[Any]:
+        trainer, job = self._trainer, self._job
+        epoch = trainer.current_epoch
+        while self.locate():
+            if epoch != (epoch := trainer.current_epoch):  # The hooks may set what depends on the epoch.
+                self._calls._call_callback_hooks(trainer, "on_train_epoch_start")
+                self._calls._call_lightning_module_hook(trainer, "on_train_epoch_start")
+            for batch, index in self._own_batches():
+                self._count(index)
+                if self._draws_late:
+                    trainer.fit_loop.epoch_loop.batch_progress.increment_ready()
+                    trainer.fit_loop.epoch_loop.batch_progress.increment_started()
+                yield batch
+                if job.refused and not job.manager.in_step:
+                    break
+
+    def _own_batches(self) -> Iterator[tuple[Any, int]]:
+        """Yield the batches that Lightning's loop gets in the rest of the epoch, each with its index."""
+        if self._turns is None:
+            yield from ((batch, self._loader.batches_done - 1) for batch in self._job.batches())
+            return
+        for step in self._job.steps():
+            self._turns.step = step
+            next(step)
+            for index, batch in enumerate(step.turn):  # Each backward advances the step.
+                refuse({"a batch that is None": batch is None}, "Filter such samples in the dataset")
+                step.seed()
+                yield batch, step.first_batch + index
+
+    def locate(self) -> bool:
+        """Move Lightning's counters to the run's position, and return whether steps are left."""
+        loader = self._loader
+        if not self.is_over():
+            self._locate()
+        loader.set_epoch(self._epoch())
+        self._count(loader.batches_done)
+        return not self.is_over()
+
+    def batch_begins(self) -> None:
+        """Make Lightning step after a turn that is short. It does not know where a stream ends."""
+        loop = self._trainer.fit_loop.epoch_loop
+        ends_turn = self._loader.ends_step if self._turns is None else self._turns.step.ends_turn
+        loop.batch_progress.is_last_batch |= ends_turn and not self._draws_late and loop._should_accumulate()
+
+    def step_ended(self) -> None:
+        """Tell Lightning if any virtual rank has ended the epoch, or undo the count of a refused step, which it is about to add."""
+        fit_loop, refused = self._trainer.fit_loop, self._job.refused
+        loop = fit_loop.epoch_loop
+        if refused:
+            self._count(self._loader.batches_done)
+            loop.automatic_optimization.optim_progress.optimizer.step.total.completed -= 1
+        if refused or self._loader.epoch > self._trainer.current_epoch:
+            loop.batch_progress.is_last_batch = fit_loop._data_fetcher.done = not refused
+
+    def _locate(self) -> None:
+        self._job.locate()
+
+    def _steps(self) -> int:
+        """Return the run's value of ``global_step``."""
+        return self._job.manager.current_step()
+
+    def _epoch(self) -> int:
+        """Return the epoch of the next batch. With ``limit_train_batches``, an epoch ends before the data does."""
+        return self._loader.epoch + (self._loader.batches_done >= self._trainer.num_training_batches)
+
+    def is_over(self) -> bool:
+        """Return whether the run has taken all its steps."""
+        trainer = self._trainer
+        return 0 <= trainer.max_steps <= self._steps() or 0 <= trainer.max_epochs <= self._epoch()
+
+    def _count(self, batches: int) -> None:
+        """Set the counters to ``batches`` finished batches of the loader's epoch."""
+        fit_loop, epoch, steps = self._trainer.fit_loop, self._loader.epoch, self._steps()
+        loop = fit_loop.epoch_loop
+        for tracker in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
+            jump = epoch - tracker.processed
+            tracker.ready, tracker.started = tracker.ready + jump, tracker.started + jump
+            tracker.processed = tracker.completed = epoch
+        length, accumulate = self._trainer.num_training_batches, self._loader.accumulate
+        total = steps * accumulate + batches % accumulate if length == math.inf else epoch * length + batches
+        for tracker, count in (
+            (loop.batch_progress.current, batches),
+            (loop.batch_progress.total, total),
+            (loop.automatic_optimization.optim_progress.optimizer.step.total, steps),
+        ):
+            vars(tracker).update(dict.fromkeys(vars(tracker), count))
+        loop._batches_that_stepped = steps
+        fit_loop._data_fetcher.fetched = batches

@@ -1,0 +1,452 @@
+"""What the strategies for Lightning's ``Trainer`` have in common: the set-up, the step and the writer's role."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+
+import torch
+
+from torchft_plus.config.batch import BatchMode
+from torchft_plus.data.function_source import LoaderFunction
+from torchft_plus.data.seeding import generators_kept
+from torchft_plus.integrations.job import Job, can_be_split
+from torchft_plus.integrations.lightning_checkpoints import Checkpointing, refuse_mangled_url
+from torchft_plus.integrations.lightning_loaders import VirtualLoaders
+from torchft_plus.integrations.lightning_logs import continue_csv
+from torchft_plus.integrations.lightning_manual import BatchLoader, ManualLoop
+from torchft_plus.integrations.lightning_package import Launcher, Package
+from torchft_plus.integrations.lightning_progress import TrainingLoader
+from torchft_plus.integrations.lightning_turns import Turns, obstacle_in, takes_iterator
+from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.integrations.turns import FrameworkLoader
+from torchft_plus.torchft_api.manager import Manager
+
+_LOG_VERSION = "torchft_plus"
+_AVERAGE = "Keep the average in a callback of your own that has a state_dict"
+_UNSUPPORTED_CALLBACKS = {
+    "BaseFinetuning": "Train each stage as a run of its own",
+    "BatchSizeFinder": "Find the batch size in a run without this strategy",
+    "GradientAccumulationScheduler": "Set accumulate_grad_batches",
+    "LearningRateFinder": "Find the learning rate in a run without this strategy",
+    "ModelPruning": "Prune before or after training",
+    "OnExceptionCheckpoint": "Remove it: a failed group gets the state from the others",
+    "StochasticWeightAveraging": _AVERAGE,
+    "WeightAveraging": _AVERAGE,
+}
+"""These callbacks change weights or steps outside the optimizer, or save in the middle of a step."""
+_INSTEAD = {
+    "a second call of fit()": "Start each training as a run of its own",
+    "manual optimization with dataloader_iter": "Let training_step take a batch",
+    "sync_batchnorm": "Turn it off, or use GroupNorm",
+    "overfit_batches": "Train on a Subset of the data",
+    "reload_dataloaders_every_n_epochs": "Change the dataset in on_train_epoch_start",
+    "a time as val_check_interval": "Pass a number of batches",
+    "limit_train_batches=0": "Call validate() in place of fit()",
+    "a model without an optimizer": "Return one from configure_optimizers",
+    "several training DataLoaders": "Return one loader whose dataset combines them",
+    "a training_step that returns None": "Return the loss times 0 to skip a batch",
+}
+
+
+class FaultTolerant(Checkpointing):
+    """Comes before one of Lightning's strategies in the MRO. A subclass wraps the model."""
+
+    _package: Package
+
+    def __init__(self, manager: Manager | None, batch: BatchMode | None, **kwargs: Any) -> None:
+        check_version(self._package.name)
+        self._batch: BatchMode | None = batch
+        self._virtual: VirtualLoaders | None = None
+        self._turns: Turns | None = None
+        """None unless the batch is constant."""
+        self._manual: ManualLoop | None = None
+        super().__init__(**kwargs)
+        # Under SLURM, Lightning would count the ranks of all groups.
+        of_group = self._package.fabric("plugins.environments.TorchElasticEnvironment")
+        self.cluster_environment = kwargs.get("cluster_environment") or of_group()
+        self._given_manager = manager
+        self._job: Any = None
+        self._loader: TrainingLoader | None = None
+        self._writing = self._has_logged = False
+        self._trusts_stop = False
+        """This group held the state before the running step, so its ``should_stop`` follows from the run's weights."""
+
+    @property
+    def manager(self) -> Manager:
+        """This rank's Manager. It exists once ``fit`` has started."""
+        return self._job.manager
+
+    @property
+    def is_global_zero(self) -> bool:
+        """Whether this process is the job's writer. The role moves when its group dies."""
+        return super().is_global_zero if self._job is None else self.manager.is_writer()
+
+    @property
+    def global_rank(self) -> int:
+        """The rank within this group. In ``train_dataloader()`` it is the virtual rank whose loader is built."""
+        place = self._virtual and self._virtual.place
+        return place.rank() if place else super().global_rank
+
+    @property
+    def world_size(self) -> int:
+        """The size of this group. In ``train_dataloader()`` it is the number of virtual ranks."""
+        place = self._virtual and self._virtual.place
+        return place.world_size() if place else super().world_size
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        """The arguments of the sampler that Lightning adds."""
+        if self._virtual and self._virtual.place:
+            return {"num_replicas": self.world_size, "rank": self.global_rank}
+        return super().distributed_sampler_kwargs
+
+    @property
+    def _trainer(self) -> Any:
+        return self.lightning_module.trainer
+
+    @property
+    def _fitting(self) -> bool:
+        return self._trainer.state.fn == "fit"
+
+    def _callbacks(self, *names: str) -> list[Any]:
+        kinds = tuple(self._package.pytorch(f"callbacks.{name}") for name in names)
+        return [one for one in self._trainer.callbacks if isinstance(one, kinds)]
+
+    def _loggers(self, name: str) -> list[Any]:
+        return [
+            one for one in self._trainer.loggers if isinstance(one, self._package.pytorch(f"loggers.{name}"))
+        ]
+
+    # --- set-up ---
+
+    def _configure_launcher(self) -> None:
+        super()._configure_launcher()
+        self._launcher = Launcher(self._launcher, self._launch)
+
+    def _launch(self, run: Callable[[], Any], function: Any, trainer: Any) -> Any:
+        """Take over the choice of the checkpoint and the requests for data, which strategies have no hooks for."""
+        self._virtual = VirtualLoaders(trainer, lambda: self._job.storage.within_group())
+        checkpoints, data = trainer._checkpoint_connector, trainer._data_connector
+        checkpoints._select_ckpt_path = partial(
+            self._select, type(checkpoints)._select_ckpt_path, checkpoints
+        )
+        checkpoints.resume_start = partial(self._resume, partial(type(checkpoints).resume_start, checkpoints))
+        data.prepare_data = partial(self._prepare_data, partial(type(data).prepare_data, data))
+        return run()
+
+    def _prepare_data(self, prepare: Callable[[], None]) -> None:
+        """Let the writer group go first. The others repeat its work only if that is meant for each node."""
+        sources = (self._trainer.datamodule, self.lightning_module)
+        sources = [
+            one for one in sources if one is not None and self._package.is_overridden("prepare_data", one)
+        ]
+        if not sources:
+            return
+        first = self.manager.is_writer_group()
+        if first:
+            prepare()
+        self._job.barrier()
+        if not first and any(one.prepare_data_per_node for one in sources):
+            prepare()
+
+    def setup_environment(self) -> None:
+        trainer = self._trainer
+        if self._fitting:
+            self._check_settings()
+            for saver in self._savers:
+                refuse_mangled_url(saver.dirpath or "")
+        super().setup_environment()
+        if self._job is None:
+            self._job = Job(self._given_manager)
+            self._on_sigterm = signal.getsignal(signal.SIGTERM)
+            # Names that depend on which files exist would differ between the groups.
+            for logger in self._loggers("CSVLogger") + self._loggers("TensorBoardLogger"):
+                if vars(logger)["_version"] is None:
+                    vars(logger)["_version"] = _LOG_VERSION
+            for callback in trainer.checkpoint_callbacks:
+                callback._enable_version_counter = False
+        # Before the first step, a restarted group cannot know whether another one is writing.
+        self._set_writing(not self._fitting and self.is_global_zero)
+
+    def _check_settings(self) -> None:
+        trainer, module, limit = self._trainer, self.lightning_module, self._trainer.limit_train_batches
+        kinds = {kind.__name__ for one in trainer.callbacks for kind in type(one).__mro__}
+        refuse(
+            {
+                "a second call of fit()": self._job and self._job.models,
+                "manual optimization with dataloader_iter": not module.automatic_optimization
+                and takes_iterator(module),
+                "sync_batchnorm": self._layer_sync,
+                "overfit_batches": trainer.overfit_batches,
+                "reload_dataloaders_every_n_epochs": trainer.reload_dataloaders_every_n_epochs,
+                "a time as val_check_interval": trainer._val_check_time_interval,
+                "limit_train_batches=0": not limit,
+            }
+            | dict.fromkeys(sorted(kinds & _UNSUPPORTED_CALLBACKS.keys()), True),
+            _INSTEAD | _UNSUPPORTED_CALLBACKS,
+        )
+
+    def setup_optimizers(self, trainer: Any) -> None:
+        super().setup_optimizers(trainer)
+        refuse(
+            {"a model without an optimizer": type(self.optimizers[0]).__name__ == "_MockOptimizer"}, _INSTEAD
+        )
+        self._wrappers = [self._job.wrap_optimizer(one) for one in self.optimizers]
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        trainer = self._trainer
+        if not trainer.training:
+            return dataloader
+        refuse({"several training DataLoaders": self._loader is not None}, _INSTEAD)
+        is_automatic = self.lightning_module.automatic_optimization
+        loader = self._job.wrap_loader(
+            dataloader,
+            self._loader_function(dataloader),
+            accumulate=trainer.accumulate_grad_batches,
+            random_seed=int(os.environ.get("PL_GLOBAL_SEED", "0")),
+            batch=self._batch,
+            default_batch="constant" if is_automatic else "wait",
+            obstacle=obstacle_in(self.lightning_module),
+            sets_dataset_epoch=False,
+            kind=FrameworkLoader if is_automatic else BatchLoader,
+        )
+        refuse(
+            {'manual optimization with batch="elastic"': not is_automatic and loader.batch == "elastic"},
+            'Use batch="wait"',
+        )
+        if isinstance(loader, BatchLoader):
+            self._loader = self._manual = ManualLoop(trainer, self._job, loader)
+            return self._loader
+        if loader.batch == "constant":
+            self._turns = Turns(trainer, self._job.storage.warn)
+        self._loader = TrainingLoader(trainer, self._job, loader, self._turns)
+        return self._loader
+
+    def _loader_function(self, dataloader: Any) -> LoaderFunction | None:
+        """Return None for a map-style loader that cannot be built for each rank. Its whole dataset is split instead."""
+        assert self._virtual is not None
+        try:
+            with generators_kept():
+                self._virtual.build(0, self.manager.data_world_size())
+        except Exception as error:
+            if not can_be_split(dataloader):
+                raise
+            self._job.storage.warn(
+                f"the training data is split as by DistributedSampler, which may differ from Lightning's DDP: {error}"
+            )
+            return None
+        return self._virtual.build
+
+    def on_train_start(self) -> None:
+        trainer, job, loader = self._trainer, self._job, self._loader
+        assert loader is not None
+        batches, accumulate = trainer.num_training_batches, trainer.accumulate_grad_batches
+        length = self._package.fabric("utilities.data.sized_len")(loader)
+        is_cut = batches < (length or math.inf) and batches % accumulate
+        refuse(
+            {"a limit_train_batches that is no multiple of accumulate_grad_batches": is_cut},
+            "Round it to one",
+        )
+        if self._on_sigterm is not None:
+            signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would not leave gracefully.
+        job.share_decisions(self._get_decisions, self._set_decisions)
+        job.save_on_stop = self._save_last
+        self._send_checkpointed_state()
+        self._min_steps = trainer.min_steps or 0
+        # The loader knows the position, so Lightning need not work it out from a checkpoint's counters.
+        fit_loop = trainer.fit_loop
+        fit_loop.on_iteration_done()
+        fit_loop.epoch_loop.on_iteration_done()
+        fit_loop.epoch_loop.val_loop.on_iteration_done()
+        for epochs in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
+            epochs.ready = epochs.started = epochs.processed
+        if self._manual is not None:
+            self._manual.start(self._resumed)
+        self._resumed = None
+        loader.locate()
+        self._set_writing(self.is_global_zero)
+        self._defer_stop()
+
+    def _send_checkpointed_state(self) -> None:
+        """Send the state of callbacks and the data module to a restarted group, as a checkpoint would restore it."""
+        trainer, apart = self._trainer, self._deciders() + self._callbacks("Timer")
+        owners = [one for one in trainer.callbacks if one not in apart]
+        for owner in (*owners, trainer.datamodule):
+            if owner is not None and self._package.is_overridden("state_dict", owner):
+                self._job.send_state(
+                    owner, lambda one: one.state_dict(), lambda one, state: one.load_state_dict(state)
+                )
+        hooked = [
+            one
+            for one in (*owners, self.lightning_module)
+            if self._package.is_overridden("on_load_checkpoint", one)
+        ]
+        if hooked and self.manager.data_rank() == 0:
+            self._job.storage.warn(
+                f"what on_load_checkpoint of {', '.join(type(one).__name__ for one in hooked)} restores does not reach a "
+                "restarted group: if it changes in training, keep it in a callback's state_dict, or register it"
+            )
+
+    # --- the step ---
+
+    def batch_to_device(self, *args: Any, **kwargs: Any) -> Any:
+        batch = super().batch_to_device(*args, **kwargs)
+        if self._turns is not None and self._trainer.training:
+            self._turns.batch_moved(batch)
+        return batch
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        assert self._loader is not None
+        self._loader.batch_begins()
+        if self._turns is not None:
+            self._turns.batch_begins(batch)
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        if self._manual is not None:
+            step = self.lightning_module.training_step
+            self._pass_on_stop()
+            with self.precision_plugin.train_step_context():
+                output = self._manual.training_step(lambda batch: step(batch, *args[1:], **kwargs), args[0])
+            self._step_ended()
+            return output
+        run = partial(self._training_step, *args, **kwargs)
+        return run() if self._turns is None else self._turns.training_step(run, args[0])
+
+    def _training_step(self, *args: Any, **kwargs: Any) -> Any:
+        with self.precision_plugin.train_step_context():
+            output = self._forward_redirection(
+                self._job.models[0], self.lightning_module, "training_step", *args, **kwargs
+            )
+        # Lightning's DDP refuses this too, but not in a group of one rank.
+        refuse({"a training_step that returns None": output is None}, _INSTEAD)
+        return output
+
+    def block_backward_sync(self) -> AbstractContextManager[None]:
+        return self._job.models[0].no_sync()
+
+    def pre_backward(self, closure_loss: torch.Tensor) -> None:
+        if self._manual is None and self._job.models[0].require_backward_grad_sync:
+            self._pass_on_stop()
+            if self._turns is None:
+                self._job.before_backward()
+
+    def _pass_on_stop(self) -> None:
+        trainer = self._trainer
+        enough = trainer.global_step >= self._min_steps and trainer.current_epoch >= (trainer.min_epochs or 0)
+        if trainer.should_stop and enough:
+            self._job.request_stop()
+        self._trusts_stop = self._job.up_to_date
+
+    def backward(self, closure_loss: torch.Tensor, optimizer: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
+        if self._manual is not None:
+            loss = self._manual.backward(partial(super().backward, closure_loss, optimizer, *args, **kwargs))
+            self._set_writing(self.is_global_zero)
+            return loss
+        if self._turns is None:
+            return super().backward(closure_loss, optimizer, *args, **kwargs)
+        precision, module = self.precision_plugin, self.lightning_module
+
+        def run(loss: torch.Tensor) -> torch.Tensor:
+            loss = precision.pre_backward(loss, module)
+            precision.backward(loss, module, optimizer, *args, **kwargs)
+            return loss
+
+        self.pre_backward(closure_loss)
+        closure_loss = precision.post_backward(self._turns.backward(closure_loss, run), module)
+        self.post_backward(closure_loss)
+        return closure_loss
+
+    def post_backward(self, closure_loss: torch.Tensor) -> None:
+        if self._manual is None and self._job.models[0].require_backward_grad_sync:
+            if self._turns is None:
+                self._job.after_backward()
+            self._step_ended()
+
+    def _step_ended(self) -> None:
+        trainer, job = self._trainer, self._job
+        trainer.should_stop = job.stopping or (trainer.should_stop and self._trusts_stop)
+        self._set_writing(self.is_global_zero)
+        self._defer_stop()
+        assert self._loader is not None
+        self._loader.step_ended()
+
+    def optimizer_step(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        return super().optimizer_step(optimizer if self._manual else self._wrappers[0], *args, **kwargs)
+
+    def _defer_stop(self) -> None:
+        """Keep Lightning from acting on ``should_stop`` until the groups have agreed, by raising ``min_steps``."""
+        ahead = sys.maxsize if self._manual else self.manager.current_step() + 2
+        self._trainer.fit_loop.epoch_loop.min_steps = (
+            None if self._job.stopping else max(self._min_steps, ahead)
+        )
+
+    def on_validation_start(self) -> None:
+        if self._fitting and self.manager.started:
+            self._validating = self.manager.busy("validating")
+            self._validating.__enter__()
+
+    def on_validation_end(self) -> None:
+        if self._fitting and self.manager.started:
+            self._validating.__exit__(None, None, None)
+
+    def on_train_end(self) -> None:
+        self._job.finish()
+
+    def teardown(self) -> None:
+        self.model = self.lightning_module
+        super().teardown()
+
+    def _deciders(self) -> list[Any]:
+        return self._callbacks("EarlyStopping", "ModelCheckpoint")
+
+    def _get_decisions(self) -> list[Any]:
+        return [_encode(one.state_dict()) for one in self._deciders()]
+
+    def _set_decisions(self, decisions: list[Any]) -> None:
+        for callback, state in zip(self._deciders(), decisions, strict=True):
+            callback.load_state_dict(_decode(state, self.root_device))
+
+    # --- one writer ---
+
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        """Wait for the ranks of this group and, before the first step and after the last, for the whole job."""
+        if self._job is not None:
+            self._job.barrier()
+        super().barrier(*args, **kwargs)
+
+    # --- loggers ---
+
+    def _set_writing(self, writing: bool) -> None:
+        """Turn this process's loggers on or off. Lightning gates them by ``rank_zero_only.rank``."""
+        trainer, began, self._writing = self._trainer, writing and not self._writing, writing
+        gate = self._package.fabric("utilities.rank_zero.rank_zero_only")
+        gate.rank = 0 if writing else self.global_rank or 1
+        if not began:
+            return
+        has_stepped = self._manual is None and self.manager.last_outcome is not None
+        for logger in self._loggers("CSVLogger"):
+            continue_csv(logger, keep=has_stepped or trainer.global_step > 0)
+        if trainer.enable_autolog_hparams and not self._has_logged:
+            self._package.pytorch("loggers.utilities._log_hyperparams")(trainer)
+        self._has_logged = True
+
+
+def _encode(value: Any) -> Any:
+    if isinstance(value, torch.Tensor):
+        return {"tensor": value.item(), "dtype": str(value.dtype).removeprefix("torch.")}
+    return {key: _encode(one) for key, one in value.items()} if isinstance(value, dict) else value
+
+
+def _decode(value: Any, device: torch.device) -> Any:
+    if not isinstance(value, dict):
+        return value
+    if "tensor" in value:
+        return torch.tensor(value["tensor"], dtype=getattr(torch, value["dtype"]), device=device)
+    return {key: _decode(one, device) for key, one in value.items()}

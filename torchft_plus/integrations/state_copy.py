@@ -1,0 +1,39 @@
+"""A copy of the registered state, which a group can return to, and which is sent to a restarted group."""
+
+from __future__ import annotations
+
+import functools
+import json
+from collections.abc import Container
+from typing import Any
+
+import torch
+
+from torchft_plus.state.model.registry import StateRegistry
+
+
+@torch.no_grad()
+def copy_state(state: StateRegistry, omitted: Container[str]) -> dict[str, Any]:
+    """Return a copy of all sources but the ``omitted`` ones, as a tree that can itself be registered."""
+    captured = {name: one.capture() for name, one in state.sources.items() if name not in omitted}
+    tensors = {name: entry.tensor for one in captured.values() for name, entry in one.entries.items()}
+    return {
+        "plain": json.dumps({name: [one.values, one.tree] for name, one in captured.items()}),
+        "names": list(tensors),
+        "tensors": [one.detach().clone() for one in tensors.values()],
+    }
+
+
+@torch.no_grad()
+def restore_state(state: StateRegistry, copy: dict[str, Any]) -> None:
+    """Return to the result of ``copy_state``, which stays valid."""
+    tensors = dict(zip(copy["names"], copy["tensors"], strict=True))
+    own = functools.cache(lambda name: tensors[name].clone())
+    parts = [(state.sources[name], *plain) for name, plain in json.loads(copy["plain"]).items()]
+    for source, values, _ in parts:
+        source.apply_values(values)
+        for name, entry in () if source.has_tree else source.capture().entries.items():
+            entry.tensor.copy_(tensors[name])
+    for source, _, tree in parts:  # The code that loads a tree may read parameters and buffers.
+        source.apply_tree(tree, own)
+    state.watchlist.refresh()
