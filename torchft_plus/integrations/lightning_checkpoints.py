@@ -17,6 +17,7 @@ from fsspec.implementations.local import LocalFileSystem
 from torchft_plus.integrations.storage import unchanged
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.process.verify_orders import is_verifying, remote_refusal
 
 PROGRESS_KEY = "torchft_plus"
 _Base: Any = object
@@ -55,7 +56,7 @@ class Checkpointing(_Base):
     def _save_to(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         storage, write_files = self._job.storage, super().save_checkpoint
         in_background = self._package.pytorch("plugins.io.AsyncCheckpointIO")
-        refuse_mangled_url(filepath)
+        refuse_unsafe_path(filepath)
         path = self._path_to_stage(filepath)
         staging = path and storage.staging(path)
 
@@ -148,8 +149,10 @@ class Checkpointing(_Base):
             self._job.load_progress(self._resumed)
 
 
-def refuse_mangled_url(path: Any) -> None:
-    """``Path`` turns a URL into a local path, and so does ``ModelCheckpoint`` with ``file://``."""
+def refuse_unsafe_path(path: Any) -> None:
+    """``Path`` turns a URL into a local path, and so does ``ModelCheckpoint`` with ``file://``. ``verify`` needs a local one."""
+    if is_verifying() and not isinstance(url_to_fs(str(path))[0], LocalFileSystem):
+        raise SettingsError(remote_refusal("checkpoints at a URL"))
     if found := re.search(r"(?:^|/)([a-z][a-z0-9]+:)/(?!/)", str(path)):
         raise SettingsError(
             f"the checkpoint path {str(path)!r} is a URL that has become a local folder named {found[1]!r}: pass a URL as "

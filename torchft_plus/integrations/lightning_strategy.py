@@ -17,7 +17,7 @@ from torchft_plus.config.batch import BatchMode
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.seeding import generators_kept
 from torchft_plus.integrations.job import Job, can_be_split
-from torchft_plus.integrations.lightning_checkpoints import Checkpointing, refuse_mangled_url
+from torchft_plus.integrations.lightning_checkpoints import Checkpointing, refuse_unsafe_path
 from torchft_plus.integrations.lightning_loaders import VirtualLoaders
 from torchft_plus.integrations.lightning_logs import continue_csv
 from torchft_plus.integrations.lightning_manual import BatchLoader, ManualLoop
@@ -161,7 +161,7 @@ class FaultTolerant(Checkpointing):
         if self._fitting:
             self._check_settings()
             for saver in self._savers:
-                refuse_mangled_url(saver.dirpath or "")
+                refuse_unsafe_path(saver.dirpath or "")
         super().setup_environment()
         if self._job is None:
             self._job = Job(self._given_manager)
