@@ -111,6 +111,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "saving": _SAVE,
     "saved": _SAVE,
     "not_saved": {**_SAVE, "text": str},
+    "own_counter": {"text": str},
     "took_over": {"step": int, "previous": str, "complete": bool},
     "stacks": _STACKS,
     "warning": {"text": str},

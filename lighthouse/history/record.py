@@ -26,6 +26,7 @@ _INCIDENTS = {
     "not_saved": "{text}",
     "samples_lost": "{group}: {text}",
     "warning": "{text}",
+    "own_counter": "{text}",
     "replay_rejected": "{group} did not replay the recorded steps exactly, and fetched the state again",
 }
 

@@ -45,6 +45,7 @@ _RESERVATIONS = {
     "not_compared": "not all of the state was compared",
     "samples_lost": "samples may have been lost or repeated",
     "unfinished": "scripts were killed before their end",
+    "own_counter": "a writer had missed steps, so any step counter of the script's own was wrong in its output",
     "crashed": "ranks crashed while leaving",
 }
 

@@ -262,6 +262,28 @@ def test_a_join_revokes_at_the_step_boundary_and_becomes_urgent_after_the_first_
     assert driver.quorum.base == Head(1, first)
 
 
+@pytest.mark.parametrize("lighthouse_restarts", [False, True])
+def test_a_restarted_group_stays_behind_the_others_so_that_it_is_not_the_writer(
+    lighthouse_restarts: bool,
+) -> None:
+    driver = trio()
+    driver.exit_seen("a")
+    driver.ask_fenced("b c", head=Head(3, driver.quorum.id))
+    driver.connect("a2")
+    driver.ask("a2")
+    driver.ask_fenced("b c", head=Head(5, driver.quorum.id))
+    last = driver.quorum
+    head = Head(9, last.id)
+    if lighthouse_restarts:
+        driver = Driver(min_replicas=1)
+        for name in ("a2", "b", "c"):
+            driver.connect(name, last, Position(0, head, in_sync=True))
+        driver.wait(20_000, beats="a2 b c")
+    driver.exit_seen("b")
+    driver.ask_fenced("a2 c", head=head)
+    assert driver.members == "c a2"
+
+
 def test_two_joiners_join_the_same_quorum() -> None:
     driver = trio()
     for name in "de":

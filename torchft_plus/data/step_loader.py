@@ -13,6 +13,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from torchft_plus.config.batch import MAX_SHARDS, BatchMode, resolve_batch
+from torchft_plus.data.across_epochs import AcrossEpochs
 from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Split, SplitSource, split_of
 from torchft_plus.data.epochs import DataLoopError, Draw, EpochLoop
 from torchft_plus.data.function_source import FunctionSource, LoaderFunction
@@ -77,6 +78,7 @@ class StepLoader(EpochLoop):
 
     _sets_dataset_epoch = True
     """See ``FunctionSource``."""
+    _is_across_epochs = False
 
     def __init__(
         self,
@@ -275,7 +277,17 @@ class StepLoader(EpochLoop):
     def _layout(self) -> Layout:
         return Layout(self._source.ranks, self.accumulate, self._source.batches or 0)
 
+    def _accumulate_across_epochs(self) -> None:
+        """Call before the first step. See ``AcrossEpochs``."""
+        self._is_across_epochs = True
+        self._chosen = self._make_source(self._data)
+        self._cursors = Cursors(self._chosen)
+
     def _make_source(self, data: LoaderFunction | Split) -> EpochSource:
+        source = self._source_of(data)
+        return AcrossEpochs(source, self.accumulate) if self._is_across_epochs else source
+
+    def _source_of(self, data: LoaderFunction | Split) -> EpochSource:
         ranks = self._groups * self._ranks
         if isinstance(data, Split):
             return SplitSource(data, ranks, self._name, None if self.batch == "elastic" else self._seed)
@@ -435,6 +447,13 @@ class StepLoader(EpochLoop):
         if not self._filler:
             raise self._no_batch(0, 0)
         return [copy.deepcopy(self._filler[0].batch)]
+
+    def _stand_in(self) -> Iterator[Any]:
+        """Yield any batch for the epoch that has just been empty. A loop that leaves it is still in that epoch."""
+        batch = self._fill()[0]
+        self._loop_epoch -= 1
+        yield batch
+        self._loop_epoch += 1
 
     def _no_batch(self, shard: int, position: int) -> DataLoopError:
         return DataLoopError(

@@ -6,7 +6,7 @@ import functools
 import logging
 import os
 from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ import accelerate
 import torch
 import xxhash
 from accelerate.scheduler import AcceleratedScheduler
-from accelerate.utils import DistributedType, set_seed
+from accelerate.utils import DistributedType, send_to_device, set_seed
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import RandomSampler
 
@@ -22,9 +22,12 @@ from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.integrations import checkpoint_folder, deepspeed
 from torchft_plus.integrations.accelerate_loader import DeviceStep
 from torchft_plus.integrations.accelerate_loader import TrainingLoader as TrainingLoader
+from torchft_plus.integrations.accelerate_trackers import SilentTracker, TrackerArguments
 from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.late_writer import LateWriter
 from torchft_plus.integrations.sharding import failing_together, plain_optimizers
+from torchft_plus.integrations.snapshot import snapshot
 from torchft_plus.integrations.staging import Staging, files_in, local_path, move_files, remove
 from torchft_plus.integrations.step_counter import StepCounterGuard
 from torchft_plus.integrations.storage import unchanged
@@ -34,6 +37,8 @@ from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.manager.training.warm_up import without_trace
+from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.manager import Manager
 
@@ -86,30 +91,39 @@ class Accelerator(_Accelerator):
                 "parallelism_config": self.parallelism_config,
                 "split_batches": self.split_batches,
                 "mixed_precision='fp8'": self.mixed_precision == "fp8",
-                "sync_with_dataloader=False": not self.gradient_state.sync_with_dataloader,
                 "comm_hook": self.ddp_handler and self.ddp_handler.comm_hook != "no",
-            }
+            },
+            {
+                kind.value: "Use DDP, FSDP2 or DeepSpeed",
+                "mixed_precision='fp8'": "Use bf16",
+                "comm_hook": "To compress gradients, set fault_tolerance.gradient_codec",
+            },
         )
         if self.project_dir is not None:
             local_path(self.project_dir, "project_dir")
         self._job = Job(manager)
         self._shuffle_seed = ShuffleSeed(self._job)
         self._guard = StepCounterGuard(self._job.manager)
-        self._guard.knows_step = manager is not None
+        self._writer = LateWriter(self._job, self._guard)
+        self._shares_manager = self._guard.reads_step = self._writer.has_registered = manager is not None
+        """The script has the Manager, so it may have registered state that this class does not know."""
+        self._tracker_arguments = TrackerArguments(self._job.manager)
+        self._has_started_trackers = self._has_warned_of_trackers = False
+        self._is_standing_in = self._has_loaded = False
         self._job_wide = True
         self._loader: TrainingLoader | None = None
-        self._start_trackers: Callable[[], object] | None = None
 
     @property
     def manager(self) -> Manager:
         """This rank's Manager."""
-        self._guard.knows_step = True
+        self._shares_manager = self._guard.reads_step = self._writer.has_registered = True
         return self._job.manager
 
     @property
     def completed_steps(self) -> int:
         """The run's number of optimizer steps. Use it in place of a counter, which would restart with its group."""
-        return self.manager.current_step()
+        self._guard.reads_step = True
+        return self._job.manager.current_step()
 
     @property
     def num_processes(self) -> int:
@@ -234,10 +248,17 @@ class Accelerator(_Accelerator):
             random_seed=config.data_seed or 0,
             batch=self._options.batch,
         )
+        if not self.gradient_state.sync_with_dataloader and loader.accumulate > 1:
+            loader._accumulate_across_epochs()  # pyright: ignore[reportPrivateUsage]
         places = self.device_placement if device_placement is None else device_placement
-        device = self.device if places else None
-        self._loader = TrainingLoader(self._job, self._guard, loader, device, self.non_blocking)
+
+        def place(batch: Any) -> Any:
+            return send_to_device(batch, self.device, self.non_blocking) if places else batch
+
+        self._loader = TrainingLoader(self._job, self._guard, loader, place)
         self._loader.set_applies = self.gradient_state._set_sync_gradients
+        self._loader.before_draw, self._loader.too_many = self._before_draw, self._too_many
+        self._loader.without_effect = self._without_effect
         if self._early_size and self._early_size != loader.world_size:
             raise SettingsError(
                 f"the script has used num_processes={self._early_size}, but the checkpoint was saved with "
@@ -259,7 +280,9 @@ class Accelerator(_Accelerator):
                 f"{name} state", one.state_dict, one.load_state_dict, shared=False
             )
             manager.state.register_state_dict(name, dict, lambda _: None)
-            self._guard.knows_step = True  # The object may hold the script's counter.
+            self._job.services.held_values.snapshots.append(functools.partial(snapshot, one))
+            # The object may hold the script's counter.
+            self._guard.knows_step = self._writer.has_registered = True
 
     # --- the step ---
 
@@ -268,10 +291,46 @@ class Accelerator(_Accelerator):
         """The latest step, if the loop is over ``loader.steps()``."""
         return None if self._loader is None else self._loader.step
 
+    def _before_draw(self) -> None:
+        self._writer.check()
+        self._tracker_arguments.check()
+
+    def _too_many(self) -> str:
+        if self._has_loaded and self._job.manager.last_outcome is None:
+            return (
+                "load_state() has already skipped the batches that the checkpoint was trained on: remove the code that "
+                "skips them with `continue`"
+            )
+        return (
+            "Call accelerator.backward() for every batch. For gradient accumulation, pass gradient_accumulation_steps to "
+            "Accelerator and use `with accelerator.accumulate(model)`. Prefetch only in the loader's workers"
+        )
+
+    def _without_effect(self) -> AbstractContextManager[None] | None:
+        """See ``TrainingLoader.without_effect``. DeepSpeed keeps gradients of its own, which could not be dropped."""
+        is_safe = not self._shares_manager and self.distributed_type != DistributedType.DEEPSPEED
+        return self._standing_in() if is_safe else None
+
+    @contextmanager
+    def _standing_in(self) -> Generator[None]:
+        """Skip the updates, and drop the gradients. The loader restores the registered objects before the next step."""
+        before, self.sync_gradients, self._is_standing_in = self.sync_gradients, False, True
+        with ExitStack() as stack:
+            reshard_all()
+            stack.enter_context(without_trace(self._job.models))
+            stack.callback(reshard_all)
+            for model in self._job.models:
+                stack.callback(model.reducer.inputs_changed)
+                stack.enter_context(model.no_sync())
+            try:
+                yield
+            finally:
+                self.sync_gradients, self._is_standing_in = before, False
+
     @contextmanager
     def accumulate(self, *models: Any) -> Generator[None]:
         """Accumulate gradients until the training loader's batch is the last of its step."""
-        if self._step is not None:
+        if self._step is not None or self._is_standing_in:
             yield
             return
         self.sync_gradients = self._loader is None or self._loader.ends_step
@@ -288,7 +347,8 @@ class Accelerator(_Accelerator):
         with ExitStack() as stack:
             if isinstance(model, DistributedDataParallel):
                 stack.enter_context(model.no_sync())
-            if self.is_fsdp2 and self._step is None:  # Any batch may be the last of its step.
+            # With steps(), any batch may be the last of its step.
+            if self.is_fsdp2 and self._step is None and not self._is_standing_in:
                 stack.enter_context(super().no_sync(model))
             yield
 
@@ -319,6 +379,11 @@ class Accelerator(_Accelerator):
             if self._guard.finished:
                 self.sync_gradients = False  # Optimizers and schedulers now skip their step.
 
+    def unscale_gradients(self, *args: Any, **kwargs: Any) -> None:
+        """Unscale the gradients, unless no update follows that would reset the scaler."""
+        if not self._is_standing_in:
+            super().unscale_gradients(*args, **kwargs)
+
     @property
     def optimizer_step_was_skipped(self) -> bool:
         """Whether the last step changed no weights, because of an overflow or because it was not committed."""
@@ -347,7 +412,9 @@ class Accelerator(_Accelerator):
         # After an epoch's last batch, the other groups usually run out of epochs by themselves.
         if ended_by_script and loader is not None and loader.batches_done and self._job.holds_state:
             self._guard.stop_others(None if self._step is None else self._job.steps())
+        self._writer.check()
         self._job.finish()
+        self._writer.check()  # This group may have taken over.
         super().end_training()
         if ended_by_script:
             self._guard.refuse_wrong_count()
@@ -358,6 +425,8 @@ class Accelerator(_Accelerator):
         """Wait for the ranks of this group and, outside the loop over the training batches, for the main process."""
         if self._job_wide:
             self._job.barrier(between_steps=self._loader is None or not self._loader.iterating)
+            if self._job.finished:
+                self._writer.check()
         super().wait_for_everyone()
 
     @contextmanager
@@ -384,31 +453,44 @@ class Accelerator(_Accelerator):
 
         return on_writer
 
-    def init_trackers(self, *args: Any, **kwargs: Any) -> None:
-        """Start the trackers when this process first uses them as the writer. Call it on every process."""
-        self._start_trackers = functools.partial(super().init_trackers, *args, **kwargs)
+    def init_trackers(self, project_name: str, config: Any = None, init_kwargs: Any = None) -> None:
+        """Start the trackers when a process first uses them as the writer. A call on the main process serves all groups."""
+        arguments = {"project_name": project_name, "config": config, "init_kwargs": init_kwargs or {}}
+        self._tracker_arguments.set(arguments, self.is_main_process)
+
+    @property
+    def trackers(self) -> list[Any]:
+        """The trackers. The list is empty in a process that has not been the writer."""
+        is_due = self._job_wide and self.is_main_process and not self._has_started_trackers
+        if is_due and (arguments := self._tracker_arguments.get()):
+            self._has_started_trackers = True
+            super().init_trackers(**arguments)
+        return self._trackers
+
+    @trackers.setter
+    def trackers(self, trackers: list[Any]) -> None:
+        self._trackers = trackers
 
     def get_tracker(self, *args: Any, **kwargs: Any) -> Any:
         """Return a tracker, or a blank one in a process that has not been the writer."""
-        self._ensure_trackers()
-        return super().get_tracker(*args, **kwargs)
+        return SilentTracker() if self._cannot_log() else super().get_tracker(*args, **kwargs)
 
-    def log(self, *args: Any, **kwargs: Any) -> None:
+    def log(self, values: Any, step: Any = None, *args: Any, **kwargs: Any) -> None:
         """Log to the trackers if this process is the writer."""
-        self._ensure_trackers()
-        if self.is_main_process:
-            super().log(*args, **kwargs)
+        if self.is_main_process and not self._cannot_log():
+            self._writer.logged(step)
+            super().log(values, step, *args, **kwargs)
 
-    def _ensure_trackers(self) -> None:
-        if not self.is_main_process or self.trackers or not self.log_with:
-            return
-        if self._start_trackers is None:
-            logger.warning(
-                "this group is now the writer, but cannot log: call init_trackers() on every process"
+    def _cannot_log(self) -> bool:
+        """Return whether this process is the writer, but has no arguments for the trackers. If so, warn once."""
+        cannot = bool(self.is_main_process and self.log_with and not self.trackers)
+        if cannot and not self._has_warned_of_trackers:
+            self._has_warned_of_trackers = True
+            self._job.storage.warn(
+                f"{self._job.manager.replica_id()} is the writer but cannot log: init_trackers() was not called, or only "
+                "in a group that died before its first step. Call it on every process"
             )
-            self.log_with = []
-        else:
-            self._start_trackers()
+        return cannot
 
     # --- saving and loading ---
 
@@ -438,6 +520,8 @@ class Accelerator(_Accelerator):
     def _save_output(self, path: Path, write: Callable[[], object], local: bool) -> None:
         def write_output(save: RunningSave) -> None:
             save.resumable = False
+            if self._job.finished:
+                self._writer.check()
             write()
 
         self._job.storage.save(path, write_output, last=None, local=local)
@@ -446,7 +530,7 @@ class Accelerator(_Accelerator):
         """Save the job with its step and data position. Only the writer group writes, and a failed write is reported.
 
         With ``automatic_checkpoint_naming``, checkpoints are numbered by step. With FSDP2 or DeepSpeed, call it on
-        every rank.
+        every rank. If the name of ``output_dir`` comes from a counter that has missed steps, the folder gets the run's step.
 
         Returns:
             The folder if this group has written it, or else None.
@@ -456,7 +540,8 @@ class Accelerator(_Accelerator):
         if project.automatic_checkpoint_naming:
             project.iteration, limit = self._job.manager.current_step(), project.total_limit
             output_dir = Path(self.project_dir, "checkpoints", f"{_PREFIX}{project.iteration}")
-        target = local_path(output_dir, "the folder of save_state()")
+        asked = local_path(output_dir, "the folder of save_state()")
+        target = asked if project.automatic_checkpoint_naming else self._writer.folder_for(asked)
         staging, is_sharded = storage.staging(target), self.is_fsdp2 or self.deepspeed_plugin is not None
 
         def write_files(folder: Path) -> None:
@@ -476,6 +561,7 @@ class Accelerator(_Accelerator):
                 checkpoint_folder.write_progress(staging.path, save.progress | self._shuffle_seed.saved())
                 staging.commit(staging.path)
                 save.committed()
+                self._writer.saved(asked, target)
                 for old in checkpoint_folder.surplus(target, _PREFIX, limit):
                     staging.delete(old)
 
@@ -553,6 +639,7 @@ class Accelerator(_Accelerator):
             self._shuffle_seed.load(loaded["progress"])
             self._job.load_progress(loaded["progress"])
             self._guard.counted = manager.current_step()
+        self._has_loaded = folder is not None or self._job.storage.from_peers
         has_own_random_state = (
             folder and Path(folder, f"random_states_{self.state.process_index}.pkl").exists()
         )

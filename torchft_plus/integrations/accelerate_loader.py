@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, closing
 from typing import Any
 
 import torch
-from accelerate.utils import send_to_device
 
+from torchft_plus.data.epochs import DataLoopError
 from torchft_plus.data.step import Step
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.job import Job
@@ -26,7 +27,7 @@ class DeviceStep:
     @property
     def number(self) -> int:
         """The number of steps that the run has committed before this one."""
-        self._guard.knows_step = True
+        self._guard.reads_step = True
         return self._step.number
 
     def weigh(self, tokens: float | torch.Tensor) -> None:
@@ -45,13 +46,13 @@ class DeviceStep:
 
 
 class TrainingLoader:
-    """A ``StepLoader`` that moves its batches to the device. It forwards ``epochs``, ``set_epoch`` and the rest."""
+    """A ``StepLoader`` whose batches ``place`` moves to the device. It forwards ``epochs``, ``set_epoch`` and the rest."""
 
     def __init__(
-        self, job: Job, guard: StepCounterGuard, loader: StepLoader, device: Any, non_blocking: bool
+        self, job: Job, guard: StepCounterGuard, loader: StepLoader, place: Callable[[Any], Any]
     ) -> None:
-        self._job, self._guard, self._loader = job, guard, loader
-        self._device, self._non_blocking = device, non_blocking
+        self._job, self._guard, self._loader, self._placed = job, guard, loader, place
+        self._has_passed_epochs = False
         self.in_use = False
         """Whether the script has drawn a batch, and has not reached the end of that epoch."""
         self.iterating = False
@@ -60,6 +61,12 @@ class TrainingLoader:
         """The step that ``steps`` has yielded last."""
         self.set_applies: Callable[[bool], object] = lambda _: None
         """Tells the optimizers and schedulers whether to step."""
+        self.before_draw: Callable[[], object] = lambda: None
+        """Runs before the script gets a batch of a flat loop, or a step."""
+        self.without_effect: Callable[[], AbstractContextManager[None] | None] = lambda: None
+        """Returns a block in which a batch changes nothing, or None if that cannot be ensured."""
+        self.too_many: Callable[[], str] | None = None
+        """Returns the framework's advice for a flat loop that draws a batch before the last step has ended."""
 
     @property
     def total_batch_size(self) -> int | None:
@@ -78,7 +85,7 @@ class TrainingLoader:
         return True
 
     def __iter__(self) -> Iterator[Any]:
-        return self._looping(lambda: map(self._placed, self._job.batches()))
+        return self._looping(self._batches)
 
     def steps(self, stop: int | None = None) -> Iterator[DeviceStep]:
         """See ``StepLoader.steps``.
@@ -89,23 +96,56 @@ class TrainingLoader:
         if self._loader.batch == "elastic":
             raise SettingsError('loader.steps() needs Accelerator(batch="constant")')
         self._guard.knows_step |= stop is not None
-        return self._looping(lambda: map(self._begin, self._job.steps(stop)))
+        return self._looping(lambda: self._steps(stop))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
 
-    def _looping(self, begin: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+    def _looping(self, begin: Callable[[], Generator[Any]]) -> Iterator[Any]:
         self._guard.refuse_to_continue()
         self._job.services.pass_barriers()
         try:
-            for drawn in begin():
-                self.in_use = self.iterating = True
-                yield drawn
-                if self._guard.finished:
-                    break
+            with closing(begin()) as source:
+                for drawn in source:
+                    self.before_draw()
+                    self.in_use = self.iterating = True
+                    yield drawn
+                    if self._guard.finished:
+                        break
         finally:
             self.iterating = False
         self.in_use = False
+
+    def _batches(self) -> Generator[Any]:
+        manager, is_empty = self._job.manager, True
+        for batch in self._job.batches():
+            is_empty, outcome = False, manager.last_outcome
+            yield self._placed(batch)
+            if self.too_many and manager.last_outcome is outcome and self._loader.ends_step:
+                raise DataLoopError(f"a batch was drawn before the previous step ended. {self.too_many()}")
+        if is_empty and manager.in_step:
+            # The code after the loop usually needs what the loop assigns, such as the last loss.
+            block = self.without_effect()
+            self._warn_of_past_epochs("no batches" if block is None else "one batch, which is not trained on")
+            if block is not None:
+                with block:
+                    yield from map(self._placed, self._loader._stand_in())  # pyright: ignore[reportPrivateUsage]
+
+    def _steps(self, stop: int | None) -> Generator[DeviceStep]:
+        is_empty = True
+        for step in self._job.steps(stop):
+            is_empty = False
+            yield self._begin(step)
+        if is_empty and stop is None and self._job.manager.in_step:
+            self._warn_of_past_epochs("no batches")
+
+    def _warn_of_past_epochs(self, batches: str) -> None:
+        if not self._has_passed_epochs:
+            self._has_passed_epochs = True
+            self._job.storage.warn(
+                f"{self._job.manager.replica_id()} runs the script's code for each epoch that the run has finished, with "
+                f"{batches}. If that code fails or is slow, write the loop as `for epoch in loader.epochs(n)`"
+            )
 
     def _begin(self, step: Step) -> DeviceStep:
         self.set_applies(True)  # An update within the inner loop must be refused, and not skipped.
@@ -117,6 +157,3 @@ class TrainingLoader:
         yield from map(self._placed, step)
         self._guard.after_backward()
         self.set_applies(not self._guard.finished)
-
-    def _placed(self, batch: Any) -> Any:
-        return batch if self._device is None else send_to_device(batch, self._device, self._non_blocking)

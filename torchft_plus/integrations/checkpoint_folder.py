@@ -51,6 +51,14 @@ def holds_progress(folder: Path, progress: dict[str, Any]) -> bool:
     return False
 
 
+def step_in(folder: Path) -> int | None:
+    """Return the step of the checkpoint in ``folder``, or None if there is none."""
+    try:
+        return json.loads((folder / PROGRESS_FILE).read_text()).get("step")
+    except (OSError, ValueError):
+        return None
+
+
 def numbered(parent: Path, prefix: str) -> dict[int, Path]:
     """Return the folders that are named ``prefix`` and a step, newest first."""
     names = (

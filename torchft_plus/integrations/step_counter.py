@@ -26,16 +26,28 @@ def only_stops(manager: Manager) -> bool:
 
 
 class StepCounterGuard:
-    """Ends the loop of a group that has missed steps when the other groups end theirs, or else raises an error."""
+    """Ends the loop of a group that has missed steps when the other groups end theirs, or else raises an error.
 
-    def __init__(self, manager: Manager) -> None:
-        self._manager, self._notes = manager, job_of(manager).notes
+    Args:
+        manager: this rank's Manager.
+        fix: how a script of this framework should end its loop.
+    """
+
+    def __init__(self, manager: Manager, fix: str = _FIX) -> None:
+        self._manager, self._notes, self._fix = manager, job_of(manager).notes, fix
+        self.reads_step = False
+        """The script has had access to the run's step."""
         self.knows_step = False
-        """The script has had access to the run's step, so its loop is trusted."""
+        """The script has another way to end its loop at the right step, so that is trusted too."""
         self.counted = 0
         """The value of a counter that the script increments in each step."""
         self.finished = False
         """The other groups have finished, and the last step must not be applied."""
+
+    @property
+    def has_missed_steps(self) -> bool:
+        """Whether a counter of the script would differ from the run's step."""
+        return self.counted != self._manager.current_step()
 
     def before_backward(self) -> None:
         """Tell the other groups if the script's counter is wrong."""
@@ -66,7 +78,7 @@ class StepCounterGuard:
                 self._notes.add(_FINISHED)
                 for _ in batches:
                     pass
-            self.finished = True
+            self.counted, self.finished = manager.current_step(), True
             self._warn()
 
     def refuse_to_continue(self) -> None:
@@ -74,7 +86,7 @@ class StepCounterGuard:
         if self.finished:
             raise UnsupportedLoopError(
                 f"the other groups finished after step {self._manager.current_step() - 1}, but this group's loop "
-                f"continues, because its step counter restarted with the group: {_FIX}"
+                f"continues, because its step counter restarted with the group: {self._fix}"
             )
 
     def refuse_wrong_count(self) -> None:
@@ -82,17 +94,17 @@ class StepCounterGuard:
         if self._miscounts() and not self.finished:
             raise UnsupportedLoopError(
                 f"the script left its training loop after step {self._manager.current_step()} of the run, but this "
-                f"process has counted {self.counted} steps, so the run did not take the intended number: {_FIX}"
+                f"process has counted {self.counted} steps, so the run did not take the intended number: {self._fix}"
             )
 
     def _miscounts(self) -> bool:
-        return not self.knows_step and self.counted != self._manager.current_step()
+        return not (self.reads_step or self.knows_step) and self.has_missed_steps
 
     def _warn(self) -> None:
         step = self._manager.current_step()
         text = (
             f"training ended after step {step - 1}. Step {step} changed no weights: it only stopped a restarted group "
-            f"whose own step counter was behind. To avoid it, {_FIX}"
+            f"whose own step counter was behind. To avoid it, {self._fix}"
         )
         logger.warning("%s", text)
         self._manager.events.emit("warning", text=text)

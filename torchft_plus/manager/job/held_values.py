@@ -6,6 +6,8 @@ run has left, or the start of one that the run has begun, where a ``scheduler.st
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.sources import OptimizerSource, ValuesSource
 from torchft_plus.state.model.values import Json
@@ -24,21 +26,26 @@ class HeldValues:
         """
         self.repeats_epoch_end = False
         """The script is running the closing code of a checkpoint's epoch, which the run may have left long ago."""
+        self.snapshots: list[Callable[[], Callable[[], None]]] = []
+        """For further objects to hold, a function that copies the object and returns one that restores it."""
         self._values: dict[str, Json] = {}
+        self._restores: list[Callable[[], None]] = []
 
     def hold(self, state: StateRegistry) -> None:
         """Remember the current values."""
-        self._values = _values(state)
+        self._values, self._restores = _values(state), [snapshot() for snapshot in self.snapshots]
 
     def restore(self, state: StateRegistry) -> None:
         """Restore the remembered values, if any."""
         now = _values(state) if self._values else {}
         if changed := {name: value for name, value in self._values.items() if now[name] != value}:
             state.apply_values(changed)
+        for restore in self._restores:
+            restore()
 
     def release(self) -> None:
         """Forget the remembered values."""
-        self._values = {}
+        self._values, self._restores = {}, []
 
     def register(self, state: StateRegistry) -> HeldValues:
         """Add ``begun`` to the registered state, unless it is there, and return this object."""

@@ -1,0 +1,199 @@
+"""Accelerate loops that were written without torchft_plus in mind, in one process."""
+
+import json
+import os
+
+import accelerate
+import pytest
+import torch
+from accelerate.utils import GradientAccumulationPlugin
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import Head, SettingsError
+from torchft_plus.data.epochs import DataLoopError
+from torchft_plus.integrations.accelerate import Accelerator
+
+POINTS = torch.randn(22, 4, generator=torch.Generator().manual_seed(0))
+
+
+def forget_accelerate_state():
+    accelerate.state.AcceleratorState._reset_state(True)
+    accelerate.state.GradientState._reset_state()
+
+
+@pytest.fixture
+def start(monkeypatch, tmp_path):
+    """Returns a function that ends the last job, and returns the ``Accelerator`` of a new one."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    monkeypatch.setenv("REPLICA_ID", "replica_0")
+    monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
+    ends = []
+
+    def end():
+        while ends:
+            ends.pop()()
+        forget_accelerate_state()
+
+    def start(**options):
+        end()
+        lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1)
+        ends.append(lighthouse.shutdown)
+        monkeypatch.setenv("TORCHFT_LIGHTHOUSE", lighthouse.address())
+        accelerator = Accelerator(cpu=True, **options)
+        ends.append(accelerator._job.manager.shutdown)
+        return accelerator
+
+    yield start
+    end()
+
+
+def prepare(accelerator, data=None, norm=False):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 3), *[nn.BatchNorm1d(3)] * norm, nn.Linear(3, 1))
+    loader = DataLoader(TensorDataset(POINTS) if data is None else data, batch_size=2)
+    return accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.05, momentum=0.9), loader)
+
+
+def train_on(accelerator, model, optimizer, batch):
+    with accelerator.accumulate(model):
+        accelerator.backward(loss := model(batch[0]).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+    return loss.detach()
+
+
+def weights(accelerator, model):
+    return {name: one.clone() for name, one in accelerator.unwrap_model(model).state_dict().items()}
+
+
+def events(kind):
+    with open("replica_0.0.jsonl") as file:
+        return [event for event in map(json.loads, file) if event["kind"] == kind]
+
+
+def across_epochs(steps):
+    return {"gradient_accumulation_plugin": GradientAccumulationPlugin(steps, sync_with_dataloader=False)}
+
+
+@pytest.mark.feature("Accumulation across epochs", "accelerate")
+@pytest.mark.parametrize("batch", ["elastic", "wait", "constant"])
+def test_accumulation_across_epochs_gives_the_stock_weights_after_each_epoch(start, batch):
+    def train(accelerator, first=0, is_flat=True):
+        model, optimizer, loader = prepare(accelerator)
+        if first:
+            accelerator.load_state(f"epoch-{first - 1}")
+        for epoch in range(first, 5):
+            for one in loader if is_flat else ():
+                train_on(accelerator, model, optimizer, one)
+            for step in () if is_flat else loader.steps():
+                for one in step:
+                    accelerator.backward(model(one[0]).square().mean())
+                optimizer.step()
+            accelerator.save_state(f"epoch-{epoch}")
+            yield weights(accelerator, model)
+
+    expected = list(train(accelerate.Accelerator(cpu=True, **across_epochs(4))))
+    for first in (0, 2):
+        accelerator = start(batch=batch, **across_epochs(4))
+        found = list(train(accelerator, first, is_flat=batch != "constant"))
+        torch.testing.assert_close(found, expected[first:], rtol=0, atol=1e-6)
+        assert accelerator.completed_steps == 5 * 11 // 4
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return zip(POINTS)
+
+
+@pytest.mark.parametrize(("steps", "data", "cause"), [(2, Stream(), "a stream"), (12, None, "there are 11")])
+def test_accumulation_across_epochs_refuses(start, steps, data, cause):
+    with pytest.raises(DataLoopError, match=f"sync_with_dataloader=False.*{cause}"):
+        prepare(start(batch="wait", **across_epochs(steps)), data)
+
+
+def test_skipping_batches_after_load_state_is_explained(start):
+    accelerator = start()
+    model, optimizer, loader = prepare(accelerator)
+    train_on(accelerator, model, optimizer, next(iter(loader)))
+    accelerator.save_state("saved")
+    with pytest.raises(DataLoopError, match="gradient_accumulation_steps"):
+        list(loader)
+    accelerator = start()
+    *_, loader = prepare(accelerator)
+    accelerator.load_state("saved")
+    with pytest.raises(DataLoopError, match=r"load_state\(\) has already skipped"):
+        list(loader)
+
+
+def test_a_past_epoch_has_one_batch_that_changes_nothing(start):
+    def train(accelerator, stops):
+        (model, optimizer, loader), ema = prepare(accelerator, norm=True), nn.Linear(4, 3)
+        accelerator.register_for_checkpointing(ema)
+        if not stops:
+            # This gives the state of a restarted group that has just fetched step 25, and begins at epoch 0.
+            accelerator.load_state("saved")
+            loader._loader._loop_epoch = 0
+            loader._loader._begin_step()
+        batches = []
+        for _ in range(3):
+            batches.append(0)
+            for batch in loader:
+                train_on(accelerator, model, optimizer, batch)
+                ema.weight.data.lerp_(model.module[0].weight.data, 0.1)
+                batches[-1] += 1
+                if accelerator.completed_steps == stops:
+                    accelerator.save_state("saved")
+        return batches, weights(accelerator, model) | {"ema": ema.weight}
+
+    (whole, expected), (resumed, found) = train(start(), 25), train(start(), None)
+    assert (whole, resumed) == ([11, 11, 11], [1, 1, 8])
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert ["loader.epochs(n)" in event["text"] for event in events("warning")] == [True]
+
+
+@pytest.mark.parametrize(
+    ("asked", "folder"),
+    [
+        ("checkpoint-1", "checkpoint-41"),
+        ("step_0001", "step_0041"),
+        ("batch-4", "batch-4-step-41"),
+        ("epoch_1", "epoch_1-step-41"),
+        ("latest", "latest"),
+    ],
+)
+def test_a_writer_that_has_missed_steps_overwrites_no_other_step(start, asked, folder):
+    for missed in (0, 40):
+        accelerator = start()
+        model, optimizer, loader = prepare(accelerator)
+        accelerator.register_for_checkpointing(nn.Linear(1, 1))
+        accelerator._job.manager.restore_commit(Head(missed))
+        train_on(accelerator, model, optimizer, next(iter(loader)))
+        written = accelerator.save_state(asked)
+    steps = {}
+    for name in filter(os.path.isdir, os.listdir()):
+        with open(f"{name}/torchft_plus.json") as file:
+            steps[name] = json.load(file)["step"]
+    assert written.name == folder and steps == {asked: 1} | {folder: 41}
+    assert len(events("own_counter")) == (asked != folder)
+
+
+def test_tracker_arguments_that_cannot_be_sent_are_refused_in_a_group_that_lacks_them(start):
+    accelerator = start(log_with="tensorboard", project_dir=".")
+    model, optimizer, loader = prepare(accelerator)
+    accelerator.init_trackers("run", init_kwargs={"wandb": {"settings": object()}})
+    batches = iter(loader)
+    train_on(accelerator, model, optimizer, next(batches))
+    accelerator._tracker_arguments._own = None  # As in a group that is not the first writer.
+    with pytest.raises(SettingsError, match="call it on every process"):
+        next(batches)
+
+
+def test_a_writer_without_trackers_warns_and_continues(start):
+    accelerator = start(log_with="tensorboard", project_dir=".")
+    accelerator.get_tracker("tensorboard", unwrap=True).add_images("samples", POINTS)
+    accelerator.log({"loss": 1.0})
+    accelerator.end_training()
+    assert ["init_trackers" in event["text"] for event in events("warning")] == [True]
