@@ -18,6 +18,7 @@ def use_deepspeed_on_cpus():
     state = accelerate.PartialState
     state._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_CPU)
     state.set_device = lambda self: setattr(self, "device", torch.device("cpu"))
+    transformers.training_args.is_torch_bf16_gpu_available = lambda: True
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled.
 
 

@@ -11,7 +11,7 @@ long = pytest.mark.long
 
 KILL = [("kill", 0, 12, 2)]
 """The writer dies after its first checkpoint, which it loads when it restarts."""
-OVERLAP = {"overlap_comm": True, "round_robin_gradients": True, "contiguous_gradients": False}
+OVERLAP = {"overlap_comm": True, "round_robin_gradients": True}
 
 
 def case(front, stage, ranks, name="", marks=long, **options):
@@ -23,7 +23,8 @@ def case(front, stage, ranks, name="", marks=long, **options):
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [
-        case("trainer", 2, 1, marks=()),
+        case("trainer", 2, 1, "wait", marks=(), batch="wait"),
+        case("trainer", 2, 1),
         case("trainer", 2, 2),
         case("trainer", 1, 2, "configured", configured=1),
         case("trainer", 3, 2),

@@ -1,6 +1,7 @@
 """A scheduler that follows an evaluation gives the stock job's learning rates and weights, whatever fails."""
 
 import pytest
+import torch
 from contract_rig import ENVIRONMENT
 from test_same_result_frameworks import assert_equals, launch, stock  # noqa: F401
 
@@ -52,3 +53,6 @@ def test_lightning_takes_the_scheduler_step_that_followed_its_checkpoint(tmp_pat
     resumed = launch(tmp_path / "resumed", "plateau", groups=2, front="lightning", resume=checkpoint)
     assert_equals(resumed, stock)
     assert resumed.steps[0]["step"] == 21
+    for run in (first, resumed):
+        [scheduler] = torch.load(run.folder / "checkpoints" / "step=32.ckpt")["lr_schedulers"]
+        assert scheduler["last_epoch"] == 7

@@ -64,18 +64,17 @@ def for_one_group(config: Mapping[str, Any], ranks: int) -> dict[str, Any]:
     """
     for key in _unknown_keys(config):
         refuse({f"DeepSpeed's {key}": True}, _INSTEAD.get(key, "Remove it from the DeepSpeed configuration"))
+    zero = config.get("zero_optimization", {})
     refuse(
-        {"DeepSpeed's zero_optimization.stage 0": not config.get("zero_optimization", {}).get("stage")},
+        {"DeepSpeed's zero_optimization.stage 0": not zero.get("stage")},
         "Use stage 1, or train without DeepSpeed",
     )
-    refuse(
-        {
-            "DeepSpeed's managed_gradient_accumulation=false": not config.get(
-                "managed_gradient_accumulation", 1
-            )
-        },
-        "Remove it from the DeepSpeed configuration",
-    )
+    on_by_default = {
+        "managed_gradient_accumulation": config.get("managed_gradient_accumulation"),
+        # Without it, DeepSpeed's own gradients have been seen to depend on the number of ranks.
+        "zero_optimization.contiguous_gradients": zero.get("contiguous_gradients"),
+    }
+    refuse({f"DeepSpeed's {key}=false": one is False for key, one in on_by_default.items()}, "Set it to true")
     own = dict(config)
     size = ranks * own["train_micro_batch_size_per_gpu"] * own["gradient_accumulation_steps"]
     if (given := own.pop("train_batch_size", size)) != size:

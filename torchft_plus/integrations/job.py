@@ -22,7 +22,7 @@ from torchft_plus.data.epoch_source import Split, split_of
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.plateau import Plateaus
-from torchft_plus.integrations.sharding import ShardedModel
+from torchft_plus.integrations.sharding import ShardedModel, refuse_offloaded_with_buffers
 from torchft_plus.integrations.storage import Storage
 from torchft_plus.integrations.support import refuse
 from torchft_plus.integrations.turns import FrameworkLoader, FrameworkStep, LoaderHooks
@@ -102,10 +102,10 @@ class Job:
         refuse(
             {
                 "a model that was sharded without the framework's FSDP2 setting": shards and not sharded,
-                "FSDP2's CPU offload": any(one.device.type != one.device_mesh.device_type for one in shards),
                 "SyncBatchNorm": any(isinstance(one, nn.SyncBatchNorm) for one in model.modules()),
             }
         )
+        refuse_offloaded_with_buffers(model, shards)
         self.manager.set_rank_local([])
         kind = ShardedModel if sharded else DistributedDataParallel
         self.models.append(kind(self.manager, model, **options))

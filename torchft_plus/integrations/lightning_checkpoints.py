@@ -14,6 +14,7 @@ from typing import Any
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
+from torchft_plus.integrations.lightning_plateau import Monitors
 from torchft_plus.integrations.storage import unchanged
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.settings import SettingsError
@@ -29,6 +30,7 @@ class Checkpointing(_Base):
 
     _wants_last = False
     """``fit`` was called with ``ckpt_path="last"``."""
+    _monitors: Monitors | None = None
     _resumed: dict[str, Any] | None = None
     """The progress of the loaded checkpoint, until training starts."""
     _last_written = False
@@ -63,9 +65,8 @@ class Checkpointing(_Base):
         def write(save: RunningSave) -> None:
             save.resumable = "optimizer_states" in checkpoint
             manual = self._manual if save.resumable else None
-            content = checkpoint | {
-                PROGRESS_KEY: manual.for_checkpoint(save.progress) if manual else save.progress
-            }
+            progress = save.progress | (self._monitors.for_checkpoint() if self._monitors else {})
+            content = checkpoint | {PROGRESS_KEY: manual.for_checkpoint(progress) if manual else progress}
             if staging is None:
                 write_files(content, filepath, storage_options)
                 if save.is_writer and isinstance(io := self.checkpoint_io, in_background):

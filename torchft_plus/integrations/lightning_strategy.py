@@ -22,6 +22,7 @@ from torchft_plus.integrations.lightning_loaders import VirtualLoaders
 from torchft_plus.integrations.lightning_logs import continue_csv
 from torchft_plus.integrations.lightning_manual import BatchLoader, ManualLoop
 from torchft_plus.integrations.lightning_package import Launcher, Package
+from torchft_plus.integrations.lightning_plateau import Monitors
 from torchft_plus.integrations.lightning_progress import TrainingLoader
 from torchft_plus.integrations.lightning_turns import Turns, obstacle_in, takes_iterator
 from torchft_plus.integrations.support import check_version, refuse
@@ -269,6 +270,9 @@ class FaultTolerant(Checkpointing):
             epochs.ready = epochs.started = epochs.processed
         if self._manual is not None:
             self._manual.start(self._resumed)
+        else:
+            self._monitors = Monitors(trainer, job)
+            self._monitors.resume(self._resumed)
         self._resumed = None
         loader.locate()
         self._set_writing(self.is_global_zero)

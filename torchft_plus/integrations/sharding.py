@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
 
+from torch import nn
+from torch.distributed.tensor import DTensor
+
 from torchft_plus.integrations.storage import Storage
+from torchft_plus.integrations.support import refuse
 from torchft_plus.process.patching import replaced
+from torchft_plus.reduce.model_buffers import persistent_buffers
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.optim import Optimizer
 
@@ -23,6 +28,18 @@ class ShardedModel(DistributedDataParallel):
             if name.startswith("_") or name == "module":
                 raise
             return getattr(self.module, name)
+
+
+def refuse_offloaded_with_buffers(model: nn.Module, shards: Sequence[DTensor]) -> None:
+    """The groups average offloaded gradients on the CPU, with gloo. Buffers stay on the GPU, and would need NCCL."""
+    if any(one.device.type != one.device_mesh.device_type for one in shards):
+        refuse(
+            {
+                f"FSDP2's CPU offload with the buffer {one.name}": True
+                for one in persistent_buffers(model)[:1]
+            },
+            "Turn the offload off, or register a constant buffer with persistent=False",
+        )
 
 
 @contextmanager
