@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, MakeCluster, finish, started
 
+from lighthouse.common import exit_status
+
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 SCRIPT = Path(__file__).parent / "habits_trainer.py"
 GROUPS = ["replica_0", "replica_1", "replica_2"]
@@ -77,3 +79,16 @@ def test_an_exception_on_any_rank_ends_its_group(make_cluster: MakeCluster, rank
         assert one.returncode == 1, cluster.logs()
         assert other.wait(30) == 75, "the rest of the group ends, to be started again"
     finish(cluster, GROUPS[:2], GROUPS[:2], ranks=2)
+
+
+@pytest.mark.parametrize("first", [0, 1])
+@pytest.mark.parametrize("steps", [pytest.param(0, marks=pytest.mark.long), 2])
+def test_all_ranks_report_a_refusal_whichever_exits_first(
+    make_cluster: MakeCluster, first: int, steps: int
+) -> None:
+    cluster = make_cluster(expected=1, script=Path(__file__).parent / "refusing_trainer.py")
+    cluster.start("replica_0", 2, steps=steps, first=first, go=cluster.folder / "go")
+    ranks = cluster.processes["replica_0"]
+    assert ranks[first].wait(100) == exit_status.REFUSED, cluster.logs()
+    (cluster.folder / "go").touch()
+    assert ranks[1 - first].wait(100) == exit_status.REFUSED, cluster.logs()

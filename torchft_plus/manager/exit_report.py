@@ -24,9 +24,7 @@ from lighthouse.common import exit_status, wire
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from torchft_plus.manager import process_end
-from torchft_plus.manager.settings import Settings, SettingsError
-from torchft_plus.manager.training.outcome import RegistrationError
-from torchft_plus.state.errors import UnsupportedStateError
+from torchft_plus.manager.settings import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -89,8 +87,7 @@ def watch(settings: Settings) -> None:
 def _status_after(error: BaseException) -> int:
     if isinstance(error, KeyboardInterrupt):
         return 128 + signal.SIGINT
-    is_refusal = isinstance(error, SettingsError | RegistrationError | UnsupportedStateError)
-    return exit_status.REFUSED if is_refusal else process_end.EXIT_EXCEPTION
+    return exit_status.REFUSED if process_end.is_refusal(error) else process_end.EXIT_EXCEPTION
 
 
 class _Exit(SystemExit):

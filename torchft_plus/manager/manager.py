@@ -50,7 +50,6 @@ from torchft_plus.reduce.codec import codec as codec_named
 from torchft_plus.reduce.layout import MEBIBYTE
 from torchft_plus.reduce.reducer import GradientReducer, WireOptions
 from torchft_plus.reduce.reduction import AttachedReduction
-from torchft_plus.state.errors import UnsupportedStateError
 from torchft_plus.state.formats import VERSION_KEY, check_version, versioned
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.model.registry import StateRegistry
@@ -886,7 +885,7 @@ class Manager:
             self._job.checkpoints.await_background()
         self._shut = True
         self._log_end(reason, at_exit=True)
-        if isinstance(process_end.unhandled_exception(), RegistrationError | UnsupportedStateError):
+        if process_end.is_refusal(process_end.unhandled_exception()):
             # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
             self._loop.core.end()
             reason = None

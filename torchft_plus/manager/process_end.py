@@ -90,6 +90,11 @@ def unhandled_exception() -> BaseException | None:
     return error if isinstance(error, BaseException) else None
 
 
+def is_refusal(error: BaseException | None) -> bool:
+    """Return whether ``error`` rejects the script or its settings. All ranks raise it, and a restart would not help."""
+    return isinstance(error, SettingsError | RegistrationError | UnsupportedStateError)
+
+
 def end_managers(reason: str | None) -> None:
     """Shut down everything registered with ``end_with_process``. ``reason`` is as for ``Ending.end``."""
     for ending in list(_living):
@@ -143,11 +148,7 @@ def _exit(error: BaseException) -> NoReturn:
     if isinstance(error, KeyboardInterrupt):  # as Python does, so that a shell sees the signal
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGINT)
-    os._exit(
-        exit_status.REFUSED
-        if isinstance(error, SettingsError | RegistrationError | UnsupportedStateError)
-        else EXIT_EXCEPTION
-    )
+    os._exit(exit_status.REFUSED if is_refusal(error) else EXIT_EXCEPTION)
 
 
 def _forked() -> None:
