@@ -81,7 +81,7 @@ class Disturbance:
             marker = self._recipe.folder / f"fault-{number}"
             is_due = group == self.group and step >= at_step and self._batches >= at_batch
             if is_due and self._manager.is_participating() and self._is_leader and not marker.exists():
-                marker.touch()
+                marker.write_text(str(step + 1))
                 self._act(*action.split())
 
     def after_step(self, loss=None):

@@ -1,0 +1,127 @@
+"""Runs a job twice: as the stock script under torchrun, and as its port under the launcher."""
+
+import functools
+import json
+import os
+from pathlib import Path
+
+import pytest
+import torch
+from contract_rig import ENVIRONMENT
+from contract_rig import PRELOAD as WITH_FRAMEWORKS
+from forks import Forked
+from ports import free_port
+
+HERE = Path(__file__).parent
+PRELOAD = (
+    (
+        "torchft_plus.preload",
+        "torchft_plus.launch.run",
+        "torch.distributed.fsdp",
+        "torch.distributed.run",
+    )
+    if ENVIRONMENT == "own"
+    else WITH_FRAMEWORKS
+)
+TWO_KILLS = [("kill", 0, 4, 2), ("kill", 2, 20, 1)]
+"""First the group that starts with shard 0."""
+
+
+def run_python(arguments, folder, deadline_s=300):
+    """Run ``python ARGUMENT...`` to its end, and return its status."""
+    paths = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(HERE), str(HERE.parents[1])]))
+    variables = {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    process = Forked(list(map(str, arguments)), os.environ | variables, folder / "console.txt", PRELOAD)
+    try:
+        return process.wait(deadline_s + 100)
+    finally:
+        process.kill()
+        process.wait()
+
+
+def run_stock(script, world_size, options, folder, deadline_s=300):
+    """Run ``script`` under torchrun, and return its result."""
+    torchrun = ["-m", "torch.distributed.run", f"--nproc-per-node={world_size}", "--start-method=fork"]
+    torchrun += ["--master-addr=127.0.0.1", f"--master-port={free_port()}", "--run-path"]
+    arguments = [*torchrun, HERE / script, json.dumps(options | {"folder": str(folder)})]
+    assert run_python(arguments, folder, deadline_s) == 0, (folder / "console.txt").read_text()
+    return torch.load(folder / "result.pt")
+
+
+def stock_results(tmp_path_factory, script, takes):
+    """Return a function ``(world_size, options) -> result`` that runs each stock job once. ``takes`` selects its options."""
+
+    @functools.cache
+    def result(world_size, text):
+        return run_stock(script, world_size, json.loads(text), tmp_path_factory.mktemp("stock"))
+
+    return lambda world_size, options: result(
+        world_size, json.dumps({name: options[name] for name in sorted(filter(takes, options))})
+    )
+
+
+class Run:
+    """A launch of the ported script that has ended."""
+
+    def __init__(
+        self, folder, groups=3, ranks=1, keys="", script="same_result_port.py", deadline_s=300, **options
+    ):
+        folder.mkdir(exist_ok=True)
+        self.folder, self.options, self.world_size = folder, options, groups * ranks
+        command = [
+            "python",
+            str(HERE / script),
+            json.dumps(options | {"folder": str(folder), "groups": groups}),
+        ]
+        (folder / "run.toml").write_text(
+            f"{keys}\nlaunch.replicas = {groups}\nlaunch.ranks_per_replica = {ranks}\nlaunch.deadline_s = {deadline_s}\n"
+            f'launch.command = {json.dumps(command)}\nlaunch.folder = "{folder}/run"\n'
+        )
+        self.status = run_python(
+            [HERE / "contract_launcher.py", "run", folder / "run.toml"], folder, deadline_s
+        )
+        lines = (folder / "console.txt").read_text().splitlines()
+        self.console = "\n".join(
+            line for line in lines if not line.startswith(("nanobind", " - ", "See https"))
+        )
+        self.logs = "".join(file.read_text() for file in sorted(folder.glob("run/logs/replica_*.log")))
+        self.steps = read_lines(folder / "steps.jsonl")
+        self.results = [torch.load(file) for file in folder.glob("result-*.pt")]
+
+    def __repr__(self):
+        return f"status {self.status} in {self.folder}\n{self.console[-2000:]}\n{self.logs[-3000:]}"
+
+    def events(self, kind):
+        rows = (row for file in self.folder.glob("run/events/*.jsonl") for row in read_lines(file))
+        return [row for row in rows if row["kind"] == kind]
+
+    def difference(self, expected):
+        """Return the largest difference between any group's result and ``expected``."""
+        assert self.status == 0 and self.results, self
+        assert len(list(self.folder.glob("fault-*"))) == len(self.options.get("faults", [])), self
+        assert all(own.keys() == expected.keys() for own in self.results)
+        gaps = [
+            (own[name] - one).abs().max().double() for own in self.results for name, one in expected.items()
+        ]
+        return float(torch.stack(gaps).max())
+
+    def assert_equals(self, stock, world_size=None):
+        expected = stock(world_size or self.world_size, self.options)
+        assert self.difference(expected["state"]) < (1e-12 if self.options.get("float64") else 1e-5), self
+        if not self.options.get("flat") and not self.options.get("tokens"):
+            logged = [row["loss"] for row in self.steps]
+            assert logged == pytest.approx(
+                [expected["losses"][row["step"] - 1] for row in self.steps], abs=1e-4
+            )
+
+    def assert_recovered(self, top_up=True):
+        """Check that the failures were real: batches were computed in a top-up, and restarted groups computed again."""
+        killed = [group for action, group, *_ in self.options["faults"] if action == "kill"]
+        for group in set(killed):
+            processes = {row["process"] for row in self.steps if row["group"] == group and row["contributed"]}
+            assert len(processes) == 1 + killed.count(group), self
+        assert bool(self.events("top_up")) == top_up, self
+
+
+def read_lines(file):
+    return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
