@@ -30,11 +30,6 @@ class Texts(Dataset):
         return {"input_ids": tokens, "labels": labels}
 
 
-class FixedTexts(Texts):
-    def set_epoch(self, epoch):
-        pass
-
-
 class RunningStream(IterableDataset):
     """Nothing tells it the epoch: its generator runs on."""
 
@@ -71,7 +66,7 @@ def make_dataset(kind):
         rows = [{key: one.tolist() for key, one in Texts()[index].items()} for index in range(198)]
         stream = datasets.Dataset.from_list(rows).to_iterable_dataset(num_shards=6)
         return stream.shuffle(seed=1, buffer_size=16).with_format("torch")
-    return {"stream": Stream, "running": RunningStream, "fixed": FixedTexts}.get(kind, Texts)()
+    return {"stream": Stream, "running": RunningStream}.get(kind, Texts)()
 
 
 def make_loader(kind):
@@ -82,4 +77,4 @@ def make_loader(kind):
         return DataLoader(dataset, BATCH, sampler=WeightedRandomSampler(range(1, SAMPLES + 1), SAMPLES))
     if kind == "generator":
         return DataLoader(dataset, BATCH, shuffle=True, generator=torch.Generator().manual_seed(7))
-    return DataLoader(dataset, BATCH, shuffle=kind in ("map", "fixed"))
+    return DataLoader(dataset, BATCH, shuffle=kind == "map")

@@ -2,6 +2,7 @@
 
 import same_result_data as data
 import torch
+import torch.distributed as dist
 import torch.nn.functional as F
 import transformers
 from same_result_job import shard_on_cpus
@@ -63,6 +64,9 @@ def train(probe):
                 loss = F.cross_entropy(model(inputs["input_ids"]).logits[:, -1], inputs["input_ids"][:, 0])
             elif options.get("loss") == "own sum":
                 loss = model(**inputs, num_items_in_batch=num_items_in_batch).loss
+            elif options.get("loss") == "times world size":
+                loss = model(**inputs, num_items_in_batch=num_items_in_batch).loss
+                loss = loss * (dist.get_world_size() if dist.is_initialized() else 1)
             else:
                 loss = super().compute_loss(model, inputs, return_outputs, num_items_in_batch)
             probe.in_batch()

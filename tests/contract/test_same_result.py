@@ -4,135 +4,25 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import same_result_gan
 import torch
 from contract_rig import ENVIRONMENT
-from contract_rig import PRELOAD as WITH_FRAMEWORKS
-from forks import Forked
-from ports import free_port
 from releases import checkout
+from same_result_rig import HERE, TWO_KILLS, Run, stock_results
 
 __test__ = ENVIRONMENT == "own"  # The folder runs in both environments.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
 long = pytest.mark.long
 
-HERE = Path(__file__).parent
-PRELOAD = (
-    (
-        "torchft_plus.preload",
-        "torchft_plus.launch.run",
-        "torch.distributed.fsdp",
-        "torch.distributed.run",
-    )
-    if __test__
-    else WITH_FRAMEWORKS
-)
 RECIPE_OPTIONS = {"data", "epochs", "accumulate", "float64", "norm", "tokens", "scaler", "ema", "fsdp"}
 CONSTANT = {"batch": "constant"}
-TWO_KILLS = [("kill", 0, 4, 2), ("kill", 2, 20, 1)]
-"""First the group that starts with shard 0."""
-
-
-def run_python(arguments, folder):
-    """Run ``python ARGUMENT...`` to its end, and return its status."""
-    paths = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(HERE), str(HERE.parents[1])]))
-    variables = {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    process = Forked(list(map(str, arguments)), os.environ | variables, folder / "console.txt", PRELOAD)
-    try:
-        return process.wait(400)
-    finally:
-        process.kill()
-        process.wait()
 
 
 @pytest.fixture(scope="session")
 def stock(tmp_path_factory):
-    """``stock(world_size, options)`` returns the result of the stock job."""
-    results = {}
-
-    def result(world_size, options):
-        options = {name: options[name] for name in sorted(RECIPE_OPTIONS & options.keys())}
-        if (key := (world_size, json.dumps(options))) not in results:
-            folder = tmp_path_factory.mktemp("stock")
-            torchrun = [
-                "-m",
-                "torch.distributed.run",
-                f"--nproc-per-node={world_size}",
-                "--start-method=fork",
-            ]
-            torchrun += ["--master-addr=127.0.0.1", f"--master-port={free_port()}", "--run-path"]
-            script = [HERE / "same_result_stock.py", json.dumps(options | {"folder": str(folder)})]
-            assert run_python([*torchrun, *script], folder) == 0, (folder / "console.txt").read_text()
-            results[key] = torch.load(folder / "result.pt")
-        return results[key]
-
-    return result
-
-
-class Run:
-    """A launch of the ported script that has ended."""
-
-    def __init__(self, folder, groups=3, ranks=1, keys="", script="same_result_port.py", **options):
-        folder.mkdir(exist_ok=True)
-        self.folder, self.options, self.world_size = folder, options, groups * ranks
-        command = [
-            "python",
-            str(HERE / script),
-            json.dumps(options | {"folder": str(folder), "groups": groups}),
-        ]
-        (folder / "run.toml").write_text(
-            f"{keys}\nlaunch.replicas = {groups}\nlaunch.ranks_per_replica = {ranks}\nlaunch.deadline_s = 300\n"
-            f'launch.command = {json.dumps(command)}\nlaunch.folder = "{folder}/run"\n'
-        )
-        self.status = run_python([HERE / "contract_launcher.py", "run", folder / "run.toml"], folder)
-        lines = (folder / "console.txt").read_text().splitlines()
-        self.console = "\n".join(
-            line for line in lines if not line.startswith(("nanobind", " - ", "See https"))
-        )
-        self.logs = "".join(file.read_text() for file in sorted(folder.glob("run/logs/replica_*.log")))
-        self.steps = read_lines(folder / "steps.jsonl")
-        self.results = [torch.load(file) for file in folder.glob("result-*.pt")]
-
-    def __repr__(self):
-        return f"status {self.status} in {self.folder}\n{self.console[-2000:]}\n{self.logs[-3000:]}"
-
-    def events(self, kind):
-        rows = (row for file in self.folder.glob("run/events/*.jsonl") for row in read_lines(file))
-        return [row for row in rows if row["kind"] == kind]
-
-    def difference(self, expected):
-        """Return the largest difference between any group's result and ``expected``."""
-        assert self.status == 0 and self.results, self
-        assert len(list(self.folder.glob("fault-*"))) == len(self.options.get("faults", [])), self
-        assert all(own.keys() == expected.keys() for own in self.results)
-        gaps = [
-            (own[name] - one).abs().max().double() for own in self.results for name, one in expected.items()
-        ]
-        return float(torch.stack(gaps).max())
-
-    def assert_equals(self, stock, world_size=None):
-        expected = stock(world_size or self.world_size, self.options)
-        assert self.difference(expected["state"]) < (1e-12 if self.options.get("float64") else 1e-5), self
-        if not self.options.get("flat") and not self.options.get("tokens"):
-            logged = [row["loss"] for row in self.steps]
-            assert logged == pytest.approx(
-                [expected["losses"][row["step"] - 1] for row in self.steps], abs=1e-4
-            )
-
-    def assert_recovered(self, top_up=True):
-        """Check that the failures were real: batches were computed in a top-up, and restarted groups computed again."""
-        killed = [group for action, group, *_ in self.options["faults"] if action == "kill"]
-        for group in set(killed):
-            processes = {row["process"] for row in self.steps if row["group"] == group and row["contributed"]}
-            assert len(processes) == 1 + killed.count(group), self
-        assert bool(self.events("top_up")) == top_up, self
-
-
-def read_lines(file):
-    return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+    return stock_results(tmp_path_factory, "same_result_stock.py", lambda name: name in RECIPE_OPTIONS)
 
 
 @pytest.mark.feature("Failures do not change the result", "plain")
@@ -289,9 +179,10 @@ def test_a_run_resumes_with_another_number_of_groups_or_is_refused(tmp_path, sto
 
 
 @long
-def test_a_checkpoint_of_the_last_release_continues_at_the_same_sample(tmp_path, stock):
+def test_a_checkpoint_of_the_last_release_continues_at_the_same_sample(tmp_path):
+    """That release did not call the dataset's ``set_epoch``, on which these samples depend."""
     (old := tmp_path / "old").mkdir()
-    options = json.dumps({"folder": str(old), "groups": 3, "flat": 1, "epochs": 1, "save_at": 5})
+    options = json.dumps({"folder": str(old), "groups": 3, "flat": 1, "save_at": 5})
     command = json.dumps(["python", str(HERE / "same_result_port.py"), options])
     (old / "run.toml").write_text(f'launch.replicas = 3\nlaunch.command = {command}\nlaunch.folder = "run"\n')
     variables = os.environ | {"PYTHONPATH": str(checkout("a05e62d"))}
@@ -299,8 +190,7 @@ def test_a_checkpoint_of_the_last_release_continues_at_the_same_sample(tmp_path,
     subprocess.run(launcher, cwd=old, env=variables, check=True, timeout=300)
     for name, data in (("loader", {}), ("function", {"data": "map"})):
         resumed = Run(tmp_path / name, prepare=CONSTANT, resume=str(old / "checkpoints"), **data)
-        resumed.options.pop("data", None)
-        resumed.assert_equals(stock)
+        assert resumed.difference(torch.load(old / "result-0.pt")) < 1e-5
         assert resumed.steps[0]["step"] == 6
 
 

@@ -12,9 +12,8 @@ import sys
 import pytest
 import torch
 from contract_rig import ENVIRONMENT
-from ports import free_port
 from releases import checkout
-from test_same_result import HERE, TWO_KILLS, Run, run_python
+from same_result_rig import HERE, TWO_KILLS, Run, stock_results
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
@@ -29,26 +28,7 @@ UNDEALT = {"dispatch_batches": False}
 
 @pytest.fixture(scope="session")
 def stock(tmp_path_factory):
-    """``stock(world_size, options)`` returns the result of the stock job."""
-    results = {}
-
-    def result(world_size, options):
-        options = {name: options[name] for name in sorted(options.keys() - OF_THE_RUN)}
-        if (key := (world_size, json.dumps(options))) not in results:
-            folder = tmp_path_factory.mktemp("stock")
-            torchrun = [
-                "-m",
-                "torch.distributed.run",
-                f"--nproc-per-node={world_size}",
-                "--start-method=fork",
-            ]
-            torchrun += ["--master-addr=127.0.0.1", f"--master-port={free_port()}", "--run-path"]
-            script = [HERE / "same_result_job.py", json.dumps(options | {"folder": str(folder)})]
-            assert run_python([*torchrun, *script], folder) == 0, (folder / "console.txt").read_text()
-            results[key] = torch.load(folder / "result.pt")
-        return results[key]
-
-    return result
+    return stock_results(tmp_path_factory, "same_result_job.py", lambda name: name not in OF_THE_RUN)
 
 
 def launch(folder, framework, **options):
@@ -108,6 +88,7 @@ def test_two_kills_change_nothing(tmp_path, stock, framework, options):
         case("trainer", "dealt_hub_stream", data="hub"),
         case("trainer", "own_mean_loss", loss="own mean"),
         case("trainer", "own_summed_loss", loss="own sum"),
+        case("trainer", "loss_times_world_size", loss="times world size"),
         case("accelerate", "weighted", data="weighted"),
         case("accelerate", "generator", data="generator"),
         case("accelerate", "seedable", loading={"use_seedable_sampler": True}),
@@ -213,17 +194,16 @@ def test_a_run_resumes_with_another_number_of_groups(tmp_path, stock, framework,
 @long
 @each_framework
 def test_a_checkpoint_of_the_last_release_keeps_its_order(tmp_path, framework):
-    """That release did not call the dataset's ``set_epoch``, so these samples do not depend on it."""
+    """That release did not call the dataset's ``set_epoch``, on which these samples depend."""
     (old := tmp_path / "old").mkdir()
     options = {"framework": framework, "folder": str(old), "groups": 3, "save_at": 5, "release": 1}
-    options["data"] = data = "map" if framework == "lightning" else "fixed"
     command = json.dumps(["python", str(HERE / "same_result_job.py"), json.dumps(options)])
     (old / "run.toml").write_text(f'launch.replicas = 3\nlaunch.command = {command}\nlaunch.folder = "run"\n')
     variables = os.environ | {"PYTHONPATH": str(checkout("a05e62d"))}
     launcher = [sys.executable, "-m", "torchft_plus", "run", "run.toml"]
     subprocess.run(launcher, cwd=old, env=variables, check=True, timeout=400)
     checkpoint = {"resume": str(old / "checkpoints"), "resume_at": 5}
-    resumed = launch(tmp_path / "resumed", framework, faults=[("kill", 0, 8, 2)], data=data, **checkpoint)
+    resumed = launch(tmp_path / "resumed", framework, faults=[("kill", 0, 8, 2)], **checkpoint)
     weights = {name: one for name, one in torch.load(old / "result-0.pt").items() if "." in name}
     resumed.results = [{name: own[name] for name in weights} for own in resumed.results]
     assert resumed.difference(weights) < 1e-5 and resumed.steps[0]["step"] == 6

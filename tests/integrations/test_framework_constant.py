@@ -91,16 +91,88 @@ def test_trainer_scales_the_loss_as_ddp_does_whether_or_not_it_uses_the_tokens(
     torch.testing.assert_close(model.weight, reference.weight - 0.01 * reference.weight.grad)
 
 
-def test_a_training_step_that_changes_gradients_keeps_the_flat_loop_with_a_warning(manager, tmp_path, caplog):
-    class Clipping(Trainer):
+def with_loss(scaled):
+    """Return a Trainer that divides its loss by the tokens, and passes it through ``scaled(trainer, loss)``."""
+
+    class OwnLoss(Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            return scaled(self, model(**inputs, num_items_in_batch=num_items_in_batch)["loss"])
+
+    return OwnLoss
+
+
+@pytest.fixture
+def process_group():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield
+    dist.destroy_process_group()
+
+
+@pytest.mark.parametrize(
+    ("scaled", "share"),
+    [
+        (lambda _, loss: loss * dist.get_world_size(), 1),
+        (lambda trainer, loss: 0.5 * (trainer.args.world_size * loss), 0.5),
+        (lambda _, loss: loss * 1.0 * torch.tensor(1), 0.5),
+    ],
+    ids=["dist", "args", "not multiplied"],
+)
+def test_an_own_loss_has_the_scale_of_ddp(manager, process_group, tmp_path, scaled, share):
+    model, reference = Model(), Model()
+    (share * summed_loss(reference, torch.tensor(6))).backward()
+    make_trainer(manager, tmp_path, model, with_loss(scaled)).train()
+    torch.testing.assert_close(model.weight, reference.weight - 0.01 * reference.weight.grad)
+
+
+@pytest.mark.parametrize(
+    ("scaled", "message"),
+    [
+        (lambda _, loss: loss * 1, "may be a stored world size"),
+        (lambda _, loss: loss * dist.get_world_size() if dist.is_initialized() else loss, "no such factor"),
+        (lambda trainer, loss: loss / (1 / trainer.accelerator.num_processes), "no such factor"),
+    ],
+    ids=["stored", "conditional", "indirect"],
+)
+def test_a_loss_whose_scale_is_unknown_is_refused(manager, tmp_path, scaled, message):
+    with pytest.raises(SettingsError, match=f"{message}.*self.accelerator.num_processes"):
+        make_trainer(manager, tmp_path, Model(), with_loss(scaled)).train()
+    assert manager.current_step() == 0
+
+
+def clamp(model):
+    model.module.weight.grad.data.clamp_(-1, 1)
+
+
+def with_gradient_code(code):
+    class OwnStep(Trainer):
         def training_step(self, model, *args):
             loss = super().training_step(model, *args)
             if self.accelerator.sync_gradients:
-                nn.utils.clip_grad_value_(model.parameters(), 1.0)
+                code(model)
             return loss
 
-    make_trainer(manager, tmp_path, model := Model(), Clipping).train()
-    assert "Clipping.training_step()" in caplog.text and 'this run uses batch="elastic"' in caplog.text
+    return OwnStep
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        clamp,
+        lambda model: nn.utils.clip_grad_norm_(model.parameters(), 1.0),
+        lambda model: model.module.weight.grad.norm(),
+        lambda model: model._manager.allreduce(torch.ones(1)),
+    ],
+    ids=["through data", "clipping", "reading", "allreduce"],
+)
+def test_a_training_step_that_uses_the_gradients_is_refused_with_the_fix(manager, tmp_path, code):
+    with pytest.raises(UnsupportedLoopError, match=r'on_pre_optimizer_step, or use batch="wait"'):
+        make_trainer(manager, tmp_path, Model(), with_gradient_code(code)).train()
+    assert manager.current_step() == 0 and "grad" not in vars(torch.Tensor)
+
+
+def test_a_training_step_can_change_the_gradients_under_wait(manager, tmp_path, monkeypatch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    make_trainer(manager, tmp_path, model := Model(), with_gradient_code(clamp), batch="wait").train()
     torch.testing.assert_close(model.weight.detach(), torch.full((2,), 0.99))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -140,14 +140,17 @@ class SplitSource(EpochSource):
         ranks: the number of virtual ranks.
         name: the loader's name.
         seed: each batch is loaded under a seed derived from this. With None, the global generators run on.
+        sets_dataset_epoch: returns whether to call the dataset's ``set_epoch``.
 
     Raises:
         ValueError: an epoch has no batch.
     """
 
-    def __init__(self, split: Split, ranks: int, name: str, seed: int | None) -> None:
+    def __init__(
+        self, split: Split, ranks: int, name: str, seed: int | None, sets_dataset_epoch: Callable[[], bool]
+    ) -> None:
         samples = len(split.dataset if split.sampler is None else split.sampler)
-        self._split, self._seed = split, seed
+        self._split, self._seed, self._sets_dataset_epoch = split, seed, sets_dataset_epoch
         self._plan = EpochPlan(samples, ranks, split.batch_size, split.drop_last, split.pad)
         if not samples or not self._plan.batches_left(0):
             raise ValueError(
@@ -165,7 +168,8 @@ class SplitSource(EpochSource):
         split, plan, epoch = self._split, self._plan, position // self.period
         if share not in self._loaders:
             self._loaders[share] = IndexLoader(split.dataset, split.options)
-        set_epoch(split.dataset, epoch)
+        if self._sets_dataset_epoch():
+            set_epoch(split.dataset, epoch)
         batches = plan.batches(self._order(epoch), position, share)
         if self._seed is None:
             seed = xxhash.xxh3_64_intdigest(f"{split.seed} {position} {share}".encode())

@@ -34,5 +34,10 @@ class Layout(NamedTuple):
         return f"{size}, accumulate={self.accumulate}{batches}"
 
 
+def legacy_key(name: str) -> str:
+    """Return the position that marks a run which began in version 0.2.0, once it has committed a layout too."""
+    return f"{NOT_DATA}{name}: began without a layout"
+
+
 def _keys(name: str) -> list[str]:
     return [f"{NOT_DATA}{name}: {field}" for field in ("virtual ranks", "accumulate", "batches")]

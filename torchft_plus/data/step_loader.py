@@ -17,7 +17,7 @@ from torchft_plus.data.across_epochs import AcrossEpochs
 from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Split, SplitSource, split_of
 from torchft_plus.data.epochs import DataLoopError, Draw, EpochLoop
 from torchft_plus.data.function_source import FunctionSource, LoaderFunction
-from torchft_plus.data.layout import Layout
+from torchft_plus.data.layout import Layout, legacy_key
 from torchft_plus.data.place import declare_fixed_split, rank_in_group
 from torchft_plus.data.policy import batch_policy
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
@@ -257,6 +257,8 @@ class StepLoader(EpochLoop):
         positions = super().positions()
         if positions and Layout.stored(self._manager.positions, self._name) != self._layout():
             positions |= self._layout().as_positions(self._name)
+            if self._is_legacy():
+                positions[legacy_key(self._name)] = 1
         return positions
 
     def step_ended(self) -> None:
@@ -290,7 +292,8 @@ class StepLoader(EpochLoop):
     def _source_of(self, data: LoaderFunction | Split) -> EpochSource:
         ranks = self._groups * self._ranks
         if isinstance(data, Split):
-            return SplitSource(data, ranks, self._name, None if self.batch == "elastic" else self._seed)
+            seed = None if self.batch == "elastic" else self._seed
+            return SplitSource(data, ranks, self._name, seed, lambda: not self._is_legacy())
         return FunctionSource(self._manager, data, ranks, self._name, self._seed, self._sets_dataset_epoch)
 
     def _adopt_checkpoint(self) -> None:
@@ -302,12 +305,21 @@ class StepLoader(EpochLoop):
             and not (self._options.virtual_groups or self._length_is_known)
         ):
             groups = max(1, stored.virtual_ranks // self._ranks)
-        if not isinstance(data, Split) and any(f"{self._name}: {ALL_GROUPS}," in one for one in positions):
+        if not isinstance(data, Split) and self._has_split_position(positions):
             data = self._as_split(data)
         if data is not self._data or groups != self._groups:
             self._data, self._groups = data, groups
             self._chosen = self._make_source(data)
             self._cursors = Cursors(self._chosen)
+
+    def _has_split_position(self, positions: Mapping[str, int]) -> bool:
+        return any(one.startswith(f"{self._name}: {ALL_GROUPS},") for one in positions)
+
+    def _is_legacy(self) -> bool:
+        """Return whether the run began in version 0.2.0, which did not call the dataset's ``set_epoch``."""
+        positions = self._stored_positions()
+        has_layout = Layout.stored(positions, self._name) is not None
+        return legacy_key(self._name) in positions or (self._has_split_position(positions) and not has_layout)
 
     def _stored_positions(self) -> Mapping[str, int]:
         return self._manager.positions

@@ -29,7 +29,6 @@ from torchft_plus.integrations.turns import FrameworkLoader, FrameworkStep, Load
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
-from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
@@ -42,10 +41,6 @@ T = TypeVar("T")
 _STOP, _DECISIONS = "stop", "decisions"
 _trained: dict[tuple[str, str], object] = {}
 """For each Lighthouse and job id, the token of the ``Job`` that has trained there with a Manager of its own making."""
-
-
-class _LayoutError(SettingsError, RegistrationError):
-    """All ranks of a group raise this. As a ``RegistrationError``, the first to exit is not a lost rank to the others."""
 
 
 class Job:
@@ -127,9 +122,7 @@ class Job:
         batch: BatchMode | None = None,
         default_batch: BatchMode = "elastic",
         obstacle: str = "",
-        doubt: str = "",
         sets_dataset_epoch: bool = True,
-        waits: bool = False,
         kind: type[FrameworkLoader] = FrameworkLoader,
     ) -> StepLoader:
         """Convert the training loader.
@@ -144,9 +137,7 @@ class Job:
             batch: the mode, if the script names one.
             default_batch: the mode if neither the script nor the run file names one.
             obstacle: what makes "constant" impossible in this script, if anything.
-            doubt: like ``obstacle``, but it only changes the default.
             sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset of ``build`` to the script.
-            waits: where "constant" is impossible, the default is "wait" for any data.
             kind: the class of the loader, unless the mode is "elastic".
 
         Raises:
@@ -160,10 +151,7 @@ class Job:
             found = split_of(loader)[0]
             return found if seed is None else replace(found, seed=seed)
 
-        obstacle = obstacle or ("" if _is_chosen(batch) else doubt)
-        mode = self._mode(
-            batch, default_batch, obstacle, waits=waits or (build is not None and not can_be_split(loader))
-        )
+        mode = self._mode(batch, default_batch, obstacle)
         try:
             if mode == "elastic":
                 split()
@@ -192,27 +180,26 @@ class Job:
         self._refuse_other_layout()
         return self.loader
 
-    def _mode(self, batch: BatchMode | None, default: BatchMode, obstacle: str, waits: bool) -> BatchMode:
-        """Return the mode in force. With ``waits``, it does not fall back to "elastic"."""
+    def _mode(self, batch: BatchMode | None, default: BatchMode, obstacle: str) -> BatchMode:
+        """Return the mode in force. An obstacle changes the default to "wait", which trains the same model."""
         mode = resolve_batch({"batch": batch}, os.environ, default).batch or default
+        fallback: BatchMode = "wait"
         if self.manager._loop.core.batch.shards:  # pyright: ignore[reportPrivateUsage]
-            obstacle = obstacle or "a Manager with FIXED_WITH_SPARES"
+            obstacle, fallback = "a Manager with FIXED_WITH_SPARES", "elastic"
         if mode != "constant" or not obstacle:
             return mode
         if _is_chosen(batch):
             raise SettingsError(
-                f'batch="constant" is not possible with {obstacle}: change that, or use batch="wait", which also '
-                "trains on every batch"
+                f'batch="constant" is not possible with {obstacle}: change that, or use batch="{fallback}"'
             )
-        mode = "wait" if waits else "elastic"
-        effect = "the others wait for it" if waits else "its batches are skipped"
+        effect = "the others wait for it" if fallback == "wait" else "its batches are skipped"
         text = (
-            f'batch="constant" is not possible with {obstacle}, so this run uses batch="{mode}": while a group is down, '
-            f"{effect}. Set fault_tolerance.batch to choose the mode yourself"
+            f'batch="constant" is not possible with {obstacle}, so this run uses batch="{fallback}": while a group is '
+            f"down, {effect}. Set fault_tolerance.batch to choose the mode yourself"
         )
         logger.warning("%s", text)
         self.services.warn(text)
-        return mode
+        return fallback
 
     def expect_progress(self, progress: Any) -> None:
         """Give the loader the layout of a checkpoint that is loaded only after the framework has read the loader's length."""
@@ -230,7 +217,7 @@ class Job:
     def _refuse_other_layout(self) -> None:
         """A framework derives its epoch, its last step and its schedule from the step count and the loader's length."""
         if self.loader is not None and (change := self.loader._layout_change()):  # pyright: ignore[reportPrivateUsage]
-            raise _LayoutError(
+            raise SettingsError(
                 f"{change}, so the steps and the schedule would differ: resume with the same batch size, accumulation and "
                 'data, and with as many ranks or else batch="constant" and its virtual_groups. Or load only the weights, and '
                 "start a new run"
@@ -314,8 +301,9 @@ class Job:
         """Add this group's decisions to the step."""
         notes = job_of(self.manager).notes
         if self._stop_requested:
-            notes.add(_STOP)
-        if self.up_to_date and (text := json.dumps(self._get_decisions())) != self._decisions:
+            notes.offer(_STOP, True)
+        is_current = self.up_to_date and self.holds_state
+        if is_current and (text := json.dumps(self._get_decisions())) != self._decisions:
             notes.offer(_DECISIONS, text, priority=int(self.manager.is_writer()))
 
     def after_backward(self) -> None:
@@ -331,7 +319,7 @@ class Job:
         if outcome.refused:
             self._held.hold(self.manager.state)
             return
-        if notes.total(_STOP) or self.services.is_cut_off():
+        if notes.chosen(_STOP) or self.services.is_cut_off():
             self.stopping, self._stop_requested = True, False
         if offered := notes.chosen(_DECISIONS):
             self._decisions = offered

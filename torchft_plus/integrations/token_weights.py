@@ -8,15 +8,13 @@ Neither shows in a signature, so the first batch is observed.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
 from typing import Any, ClassVar
 
 import torch
 
+from torchft_plus.integrations.world_size_factor import WorldSizeFactor
 from torchft_plus.manager.settings import SettingsError
-from torchft_plus.process.patching import replaced
 from torchft_plus.reduce.backward import untraced
 
 _MOVES = {"to", "cpu", "cuda", "clone", "detach", "contiguous", "__deepcopy__"}
@@ -59,7 +57,7 @@ class TokenWeights:
         self._tokens: float | None = None
         """The group's tokens in the running turn, or None if Trainer does not count them over the ranks."""
         self._groups = 1
-        self._reads: set[str] = set()
+        self._factor = WorldSizeFactor(trainer)
         self._form: tuple[bool, bool] | None = None
         """Whether the loss is divided by the tokens, and whether it is multiplied by the world size. None: unknown."""
 
@@ -76,7 +74,8 @@ class TokenWeights:
         items = (items if self._tokens else items + 1) * groups  # Another group has tokens, so the loss is 0.
         if self._form is not None:
             return training_step(items)
-        with self._observing():
+        _Watched.was_used = False
+        with self._factor.observing():
             loss = training_step(_Watched.of(torch.as_tensor(items)))
         if self._form is None:
             raise SettingsError(
@@ -84,47 +83,28 @@ class TokenWeights:
             )
         return loss
 
+    def observe(self, loss: torch.Tensor) -> None:
+        """Call with each loss before its backward.
+
+        Raises:
+            SettingsError: it is unknown whether the loss is multiplied by the world size.
+        """
+        if self._tokens is None or self._form is not None:
+            return
+        by_tokens, by_world_size = _Watched.was_used, self._factor.is_trainers()
+        # Losses that ignore the tokens use the world size to average what they have gathered from this group.
+        if by_tokens and not by_world_size and self._groups > 1:
+            by_world_size = self._factor.is_in(loss)
+            if not by_world_size:
+                self._warn(
+                    "the loss is divided by num_items_in_batch, but not multiplied by accelerator.num_processes. As "
+                    "under DDP, it is then smaller than the mean over the tokens, by the number of ranks"
+                )
+        self._form = by_tokens, by_world_size
+
     def scale(self) -> tuple[float | None, int]:
-        """Return the turn's weight, or None if all weigh the same, and the factor for the loss. Call after the forward."""
-        if self._tokens is None:
+        """Return the turn's weight, or None if all weigh the same, and the factor for the loss. Call after ``observe``."""
+        if self._tokens is None or self._form is None:
             return None, 1
-        if self._form is None:
-            self._form = self._observed()
         by_tokens, by_world_size = self._form
         return self._tokens if by_tokens else None, self._groups if by_world_size else 1
-
-    def _observed(self) -> tuple[bool, bool]:
-        # Other losses read the world size to average what they have gathered. Trainer's factor is in its
-        # compute_loss(), and copies of it have get_tp_size().
-        by_tokens = _Watched.was_used
-        by_world_size = "world size" in self._reads and (
-            by_tokens or bool({"get_tp_size", "transformers.trainer.compute_loss"} & self._reads)
-        )
-        if by_tokens and not by_world_size and self._groups > 1:
-            self._warn(
-                "the loss is divided by num_items_in_batch, but not multiplied by accelerator.num_processes. As under "
-                "DDP, it is then smaller than the mean over the tokens, by the number of ranks"
-            )
-        return by_tokens, by_world_size
-
-    @contextmanager
-    def _observing(self) -> Generator[None]:
-        trainer, _Watched.was_used = self._trainer, False
-
-        def noting(name: str, read: Callable[..., Any]) -> Callable[..., Any]:
-            def noted(*args: Any) -> Any:
-                caller = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
-                self._reads |= {name, f"{caller.f_globals.get('__name__')}.{caller.f_code.co_name}"}
-                return read(*args)
-
-            return noted
-
-        with ExitStack() as stack:
-            for kind, name in (
-                (type(trainer.accelerator), "num_processes"),
-                (type(trainer.args), "world_size"),
-            ):
-                watched = property(noting("world size", getattr(kind, name).fget))
-                stack.enter_context(replaced(kind, **{name: watched}))
-            stack.enter_context(replaced(trainer, get_tp_size=noting("get_tp_size", trainer.get_tp_size)))
-            yield

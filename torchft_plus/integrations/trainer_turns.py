@@ -3,30 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from typing import Any
 
 import torch
 
+from torchft_plus.integrations.gradient_reads import gradient_readers
 from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.turns import FrameworkStep
+from torchft_plus.manager.training.outcome import UnsupportedLoopError
 
-_LIBRARIES = ("torchft_plus.", "transformers.", "trl.")
-_OUTSIDE_A_TURN = {
-    "training_step": {"grad", "zero_grad", "clip_grad_norm_", "clip_grad_value_", "unscale_gradients"},
-    "compute_loss": set[str](),
-}
-_OWN_REDUCTIONS = {"allreduce", "set_weight"}
-
-
-def obstacle_in(trainer: Any) -> str:
-    """Return what in a subclass expects each batch's backward to average the gradients, or an empty string."""
-    for kind in type(trainer).__mro__:
-        for method, names in () if kind.__module__.startswith(_LIBRARIES) else _OUTSIDE_A_TURN.items():
-            code = getattr(vars(kind).get(method), "__code__", None)
-            if found := sorted((names | _OWN_REDUCTIONS) & set(code.co_names if code else ())):
-                return f"{kind.__name__}.{method}(), which uses {found[0]}"
-    return ""
+_FIX = (
+    'Move that code to a callback\'s on_pre_optimizer_step, or use batch="wait", which gives the same result'
+)
 
 
 class TrainerTurns:
@@ -57,6 +46,9 @@ class TrainerTurns:
         self._turn: tuple[list[Any], Any] = [], None
         """What ``get_batch_samples`` has returned for the running turn."""
         self._is_weighed = False
+        self._watching = ExitStack()
+        """In the run's first step, lasts from a batch's first backward to the end of its ``training_step``."""
+        self._gradient_readers: list[str] = []
         state = trainer.state
         self._totals = ("total_flos", "num_input_tokens_seen")
         job.manager.state.register_values(
@@ -75,7 +67,7 @@ class TrainerTurns:
         if (step := next(self._steps, None)) is None:
             return [], None
         step_begins()
-        self.step = step
+        self.step, step.advice = step, f"Under Trainer, that loop calls training_step(). {_FIX}"
         next(step)
         return self._begin_turn(step)
 
@@ -99,6 +91,10 @@ class TrainerTurns:
         if self.step is not None and not self._is_weighed:
             self.step.weigh_turn(1.0 if tokens is None else tokens)
             self._is_weighed = True
+            if self.step.number == 0:
+                self._gradient_readers = self._watching.enter_context(
+                    gradient_readers(self._trainer.model.parameters())
+                )
 
     def _begin_turn(self, step: FrameworkStep) -> tuple[list[Any], Any]:
         self._turn = self._collect(iter(step.turn), len(step.turn), self._trainer.args.device)
@@ -115,7 +111,13 @@ class TrainerTurns:
 
     def _compute(self, step: FrameworkStep, model: Any, inputs: Any, items: Any) -> None:
         trainer, state, self._is_weighed = self._trainer, self._trainer.state, False
-        loss = self._train_on(model, inputs, items)
+        with self._watching:
+            loss = self._train_on(model, inputs, items)
+        if self._gradient_readers:
+            raise UnsupportedLoopError(
+                f"{self._gradient_readers[0]}() uses the gradients within training_step(), but with a constant batch they "
+                f"are averaged only after the last one of a step. {_FIX}"
+            )
         tokens, factor = self._scale()
         weight, totals = (
             1.0 if tokens is None else tokens,

@@ -32,7 +32,7 @@ from torchft_plus.integrations.support import check_hooks, refuse
 from torchft_plus.integrations.token_weights import TokenWeights
 from torchft_plus.integrations.trainer_data import TrainerLoaders
 from torchft_plus.integrations.trainer_hub import HubUploads
-from torchft_plus.integrations.trainer_turns import TrainerTurns, obstacle_in
+from torchft_plus.integrations.trainer_turns import TrainerTurns
 from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.settings import SettingsError
@@ -194,8 +194,7 @@ class FaultTolerantMixin(HubUploads):
             seed=seed,
             batch=cast("BatchMode | None", self._given_batch),
             default_batch="elastic" if self._own_split else "constant",
-            obstacle=self._own_split or obstacle_in(self),
-            waits=self.is_deepspeed_enabled,
+            obstacle=self._own_split,
         )
 
     def _shared_with_loaders(self) -> list[object]:
@@ -394,6 +393,7 @@ class FaultTolerantMixin(HubUploads):
                 f"{type(self).__name__} runs a backward outside Trainer's training loop, which torchft_plus extends: use "
                 "the inherited train() and _inner_training_loop(), or port its loop to torchft_plus's Accelerator"
             )
+        self._token_weights.observe(loss)
         tokens, factor = self._token_weights.scale()
         loss = loss if factor == 1 else loss * factor
         if self._turns is not None:

@@ -18,6 +18,7 @@ from torchft_plus.data.seeding import seed_all, seed_of
 from torchft_plus.data.step import Step, Turns
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.manager.manager import Manager
+from torchft_plus.manager.training.outcome import UnsupportedLoopError
 
 
 class LoaderHooks(NamedTuple):
@@ -40,6 +41,8 @@ class FrameworkStep(Step):
     ) -> None:
         super().__init__(turns, shards, epoch, first_batch)
         self.is_first_turn = True
+        self.advice = ""
+        """Ends the errors about what the script has done with a batch, and names the framework's way to do it."""
         self._batches = self._with_hooks(self._batches, hooks)
 
     @property
@@ -100,6 +103,14 @@ class FrameworkStep(Step):
         for batch in self:
             compute(batch)
         return True
+
+    def _check_batch(self) -> None:
+        try:
+            super()._check_batch()
+        except UnsupportedLoopError as error:
+            if not self.advice:
+                raise
+            raise UnsupportedLoopError(f"{error}. {self.advice}") from None
 
     def _with_hooks(self, batches: Iterator[Any], hooks: LoaderHooks) -> Iterator[Any]:
         for batch in batches:

@@ -10,6 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from torchft_plus import DataLoopError, EpochDataLoader, UnsupportedLoopError, prepare
+from torchft_plus.data.layout import Layout
 from torchft_plus.integrations.job import Job
 from torchft_plus.manager.settings import SettingsError
 
@@ -90,13 +91,33 @@ def test_a_framework_computes_one_turn_and_its_last_backward_the_others(manager)
     torch.testing.assert_close(model.module.weight.grad, reference.weight.grad)
 
 
-@pytest.mark.parametrize(("dataset", "mode"), [(Numbers(12), "elastic"), (Range(12), "wait")])
-def test_an_obstacle_changes_the_default_mode_but_not_a_chosen_one(manager, dataset, mode, caplog):
+@pytest.mark.parametrize("dataset", [Numbers(12), Range(12)])
+def test_an_obstacle_changes_the_default_mode_to_wait_and_refuses_a_chosen_one(manager, dataset, caplog):
     job, loader = Job(manager), DataLoader(dataset)
     with pytest.raises(SettingsError, match="not possible with this script"):
         job.wrap_loader(loader, lambda *_: loader, batch="constant", obstacle="this script")
     wrapped = job.wrap_loader(loader, lambda *_: loader, default_batch="constant", obstacle="this script")
-    assert wrapped.batch == mode and f'this run uses batch="{mode}"' in caplog.text
+    assert wrapped.batch == "wait" and 'this run uses batch="wait"' in caplog.text
+
+
+class Shifted(Numbers):
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __getitem__(self, index):
+        return index + 10 * self.epoch
+
+
+@pytest.mark.parametrize(("has_layout", "shift"), [(True, 10), (False, 0)])
+def test_a_run_from_before_layouts_never_sets_the_epoch_of_its_dataset(manager, has_layout, shift):
+    model, optimizer, loader = training(manager, DataLoader(Shifted(6)))
+    positions = {"data: all groups, 6 samples, in order": 3}
+    positions |= Layout(3, 1, 2).as_positions("data") if has_layout else {}
+    manager.load_progress({"step": 1, "batches_committed": 3, "positions": positions, "reader_states": {}})
+    seen = batches_by_step(model, optimizer, loader.steps(3))
+    assert seen == [[[3], [4], [5]], [[shift], [shift + 1], [shift + 2]]]
 
 
 def test_a_parameter_that_no_batch_uses_gets_no_gradient(manager):

@@ -4,8 +4,11 @@ import pytest
 import torch
 from small_loops import backward, both, net
 from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader
 
 from torchft_plus import ManagerError, prepare
+from torchft_plus.config.options import variable_of
+from torchft_plus.integrations.job import Job
 from torchft_plus.manager.job.services import job_of
 
 
@@ -75,3 +78,24 @@ def test_all_groups_receive_the_same_notes_for_one_step_and_the_script_sees_only
         return seen
 
     assert both(run) == 2 * [[(3.0, {"path": 'a "b" 0'}, [0], {"stop": 5.0}), (0.0, None, "-", {})]]
+
+
+def test_a_stop_request_of_a_hot_spare_reaches_all_groups(monkeypatch):
+    monkeypatch.setenv(variable_of("virtual_groups"), "1")
+
+    def run(manager, _):
+        job = Job(manager)
+        model = job.wrap_model(net())
+        job.wrap_optimizer(torch.optim.SGD(model.parameters(), 0.01))
+        job.wrap_loader(DataLoader(torch.ones(4, 4)), batch="constant")
+        stopping = []
+        for step in job.steps():
+            for batch in step:
+                model(batch).sum().backward()
+            stopping.append(job.stopping)
+            if step.number == 1 and not step.outcome.contributed:
+                job.request_stop()
+        return step.outcome.contributed, stopping
+
+    stopping = [False, False, True, True]
+    assert sorted(both(run)) == [(False, stopping), (True, stopping)]

@@ -13,6 +13,8 @@ from torchft_plus.sentinel.slices import agreed_slices
 
 NOTE_PREFIX = "torchft_plus "
 """The name prefix of the scalars that the Manager adds for its own checks."""
+OFFER = "offer "
+"""Follows ``NOTE_PREFIX`` in the names of scalars that count also from a member without weight."""
 MAX_BASES = 2
 """The most versions kept for joiners at once. Each costs memory once the donor has moved past it."""
 
@@ -131,6 +133,10 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
             if own := block.scalars:
                 for name in sorted(own):
                     scalars[name] = scalars.get(name, 0.0) + own[name]
+        else:
+            own = block.scalars
+            for name in sorted(one for one in own if one.startswith(NOTE_PREFIX + OFFER)):
+                scalars[name] = scalars.get(name, 0.0) + own[name]
         if not finite:
             failed += ranks_of(blocks, at)
         # Skip a batch whose gradients were not finite: reading it again would give the same result.

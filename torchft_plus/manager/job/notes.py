@@ -12,9 +12,9 @@ from typing import Any
 
 import torch
 
-from torchft_plus.manager.core.control_blocks import NOTE_PREFIX, script_scalars
+from torchft_plus.manager.core.control_blocks import NOTE_PREFIX, OFFER, script_scalars
 
-_SUM, _COUNT, _ADDED, _OFFER = "sum ", "count ", "added ", "offer "
+_SUM, _COUNT, _ADDED = "sum ", "count ", "added "
 
 
 class Notes:
@@ -36,12 +36,12 @@ class Notes:
         return self._received.get(_ADDED + key, 0.0)
 
     def offer(self, key: str, value: object, priority: int = 0) -> None:
-        """Propose a JSON value for ``key``. See ``chosen``."""
-        self._append(_OFFER + json.dumps([key, priority, value]), 1.0)
+        """Propose a JSON value for ``key``, also from a group that does not contribute to the step. See ``chosen``."""
+        self._append(OFFER + json.dumps([key, priority, value]), 1.0)
 
     def chosen(self, key: str, default: Any = None) -> Any:
         """Return the last step's offer with the highest priority, or ``default``. All ranks break a tie alike."""
-        texts = sorted(name.removeprefix(_OFFER) for name in self._received if name.startswith(_OFFER))
+        texts = sorted(name.removeprefix(OFFER) for name in self._received if name.startswith(OFFER))
         offers = [(priority, value) for name, priority, value in map(json.loads, texts) if name == key]
         return max(offers, key=lambda offer: offer[0])[1] if offers else default
 
