@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from torchft_plus.integrations.gradient_reads import gradient_readers
+from torchft_plus.integrations.gradient_reads import noting_gradient_reads
 from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.turns import FrameworkStep
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
@@ -47,7 +47,7 @@ class TrainerTurns:
         """What ``get_batch_samples`` has returned for the running turn."""
         self._is_weighed = False
         self._watching = ExitStack()
-        """In the run's first step, lasts from a batch's first backward to the end of its ``training_step``."""
+        """In the run's first step, lasts from the end of a backward to the next one, or to the end of ``training_step``."""
         self._gradient_readers: list[str] = []
         state = trainer.state
         self._totals = ("total_flos", "num_input_tokens_seen")
@@ -86,15 +86,16 @@ class TrainerTurns:
                 state.num_input_tokens_seen = round(seen)
         return torch.full((), loss, device=self._trainer.args.device)
 
-    def weigh(self, tokens: float | None) -> None:
-        """Call before each backward."""
+    def backward(self, tokens: float | None, run: Callable[[], object]) -> None:
+        """Weigh the turn by ``tokens``, and call ``run``, which is a backward."""
         if self.step is not None and not self._is_weighed:
             self.step.weigh_turn(1.0 if tokens is None else tokens)
             self._is_weighed = True
-            if self.step.number == 0:
-                self._gradient_readers = self._watching.enter_context(
-                    gradient_readers(self._trainer.model.parameters())
-                )
+        self._watching.close()
+        run()
+        if self.step is not None and self.step.number == 0:
+            parameters = self._trainer.model.parameters()
+            self._watching.enter_context(noting_gradient_reads(parameters, self._gradient_readers))
 
     def _begin_turn(self, step: FrameworkStep) -> tuple[list[Any], Any]:
         self._turn = self._collect(iter(step.turn), len(step.turn), self._trainer.args.device)

@@ -397,8 +397,7 @@ class FaultTolerantMixin(HubUploads):
         tokens, factor = self._token_weights.scale()
         loss = loss if factor == 1 else loss * factor
         if self._turns is not None:
-            self._turns.weigh(tokens)
-            self._backward(loss, **kwargs)
+            self._turns.backward(tokens, partial(self._backward, loss, **kwargs))
             return
         if tokens is not None and tokens != self._weight:
             self._set_weight(tokens)
