@@ -44,3 +44,19 @@ def test_a_gan_resumes_after_the_last_batch_of_an_epoch_with_accumulated_gradien
     assert_equals(
         launch(tmp_path / "resumed", "manual", resume=str(first.folder / "checkpoints"), resume_at=25), stock
     )
+
+
+@pytest.mark.feature("Fabric", "lightning")
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"groups": 2}, id="wait", marks=long),
+        pytest.param(
+            {"groups": 2, "ranks": 2, "batch": "constant"}, id="constant_with_two_ranks", marks=long
+        ),
+    ],
+)
+def test_a_kill_of_the_writer_does_not_change_a_fabric_loop(tmp_path, stock, options):
+    run = launch(tmp_path, "fabric", faults=[("kill", 0, 10, 2)], **options)
+    assert_equals(run, stock)
+    run.assert_recovered(top_up="batch" in options)

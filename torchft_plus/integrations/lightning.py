@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from torchft_plus.config.batch import BatchMode
+from torchft_plus.integrations import fabric
 from torchft_plus.integrations.lightning_package import (
     ROOTS,
     Convertible,
@@ -34,7 +35,8 @@ class _Replicated(Convertible, FaultTolerant):
 
     @classmethod
     def _class_for(cls, root: str) -> type:
-        refuse({"Fabric": root == ROOTS[root].fabric_root}, "Use Lightning's Trainer, or a plain loop")
+        if root == ROOTS[root].fabric_root:
+            return fabric.strategy_of(ROOTS[root])
         return _strategy_of(ROOTS[root], _Replicated, "DDPStrategy", "FaultTolerantStrategy")
 
     def _setup_model(self, model: Any) -> Any:

@@ -12,8 +12,10 @@ from typing import Any
 import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.seeding import generator_states, restore_generators
 from torchft_plus.integrations.lightning_package import package_of
+from torchft_plus.integrations.support import refuse
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 
@@ -78,7 +80,7 @@ class VirtualLoaders:
                 loader = self._only(request(trainer.fit_loop._data_source))
             is_split = place.rank_is_read or world_size == 1
             if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
-                own = self._copy(loader)
+                own = _copy(loader, trainer, trainer.lightning_module, trainer.datamodule)
                 is_split |= _move_sampler(own, rank, world_size)
                 stage = self._package.pytorch("trainer.states.RunningStage").TRAINING
                 loader = trainer._data_connector._prepare_dataloader(own, True, stage)
@@ -118,17 +120,55 @@ class VirtualLoaders:
         finally:
             self.place = None
 
-    def _copy(self, loader: Any) -> Any:
-        """Copy the samplers and generators of a map-style loader, which advance when it is read. All else is shared."""
-        trainer = self._trainer
-        shared = [trainer, trainer.lightning_module, trainer.datamodule, loader.dataset]
-        shared += [loader.collate_fn, loader.worker_init_fn, loader.multiprocessing_context]
-        return copy.deepcopy(loader, {id(one): one for one in shared} | {id(loader._iterator): None})
-
     def _only(self, given: Any) -> Any:
         """Return the loader in what ``train_dataloader()`` has returned, which may be a collection."""
         combined = self._package.pytorch("utilities.combined_loader.CombinedLoader")
         return next(iter((given if isinstance(given, combined) else combined(given)).flattened), None)
+
+
+def fabric_loaders(fabric: Any, loader: Any, adds_sampler: bool) -> LoaderFunction:
+    """Return a function that builds what ``fabric.setup_dataloaders(loader)`` would read on a rank.
+
+    Raises:
+        SettingsError: neither Fabric nor a plain ``DistributedSampler`` splits the loader by rank.
+    """
+    package, needs_sampler = package_of(fabric), adds_sampler and fabric._requires_distributed_sampler(loader)
+    is_stream = isinstance(loader.dataset, IterableDataset)
+    name = (
+        "an IterableDataset" if is_stream else f"a {type(loader.sampler).__name__} that Fabric does not split"
+    )
+    refuse(
+        {
+            f"{name} as Fabric's training data": not needs_sampler
+            and (is_stream or not _move_sampler(_copy(loader, fabric), 0, 1))
+        },
+        "Let Fabric add its sampler to a map-style dataset, or pass a function (rank, world_size) to torchft_plus.prepare "
+        "in a plain loop",
+    )
+
+    def build(rank: int, world_size: int) -> Any:
+        own = _copy(loader, fabric)
+        if needs_sampler:
+            sampler = fabric._get_distributed_sampler(own, num_replicas=world_size, rank=rank)
+            own = package.fabric("utilities.data._update_dataloader")(own, sampler)
+        else:
+            _move_sampler(own, rank, world_size)
+        package.fabric("utilities.data._auto_add_worker_init_fn")(own, rank)
+        return own
+
+    return build
+
+
+def _copy(loader: Any, *owners: object) -> Any:
+    """Copy the samplers and generators of a map-style loader, which advance when it is read. All else is shared."""
+    shared = [
+        *owners,
+        loader.dataset,
+        loader.collate_fn,
+        loader.worker_init_fn,
+        loader.multiprocessing_context,
+    ]
+    return copy.deepcopy(loader, {id(one): one for one in shared} | {id(loader._iterator): None})
 
 
 def _move_sampler(loader: Any, rank: int, world_size: int) -> bool:

@@ -19,6 +19,8 @@ import torch
 from torchft_plus.integrations.lightning_package import package_of
 from torchft_plus.integrations.turns import FrameworkStep
 
+LOG_VERSION = "torchft_plus"
+"""For loggers whose version would depend on which folders exist, and so differ between the groups."""
 _NEUTRAL = {"mean": 0.0, "sum": 0.0, "max": -math.inf, "min": math.inf}
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import importlib
 import importlib.util
+import os
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -122,6 +123,18 @@ class Convertible(_Base):
             self.__init__(*args, **kwargs)
             self._arguments = args, kwargs
         self._accelerator = accelerator
+
+
+def environment_of_group(package: Package, manager: object, kwargs: Mapping[str, Any]) -> Any:
+    """Return the cluster environment for a strategy's arguments, or None for a script that runs alone under plain python.
+
+    Under SLURM, Lightning's own choice would count the ranks of all groups.
+    """
+    if manager is None and not os.environ.keys() & {"RANK", "TORCHFT_LIGHTHOUSE"}:
+        return None
+    return (
+        kwargs.get("cluster_environment") or package.fabric("plugins.environments.TorchElasticEnvironment")()
+    )
 
 
 def refuse_ddp_settings(kwargs: Mapping[str, Any]) -> None:

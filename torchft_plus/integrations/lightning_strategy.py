@@ -19,9 +19,9 @@ from torchft_plus.data.seeding import generators_kept
 from torchft_plus.integrations.job import Job, can_be_split
 from torchft_plus.integrations.lightning_checkpoints import Checkpointing, refuse_unsafe_path
 from torchft_plus.integrations.lightning_loaders import VirtualLoaders
-from torchft_plus.integrations.lightning_logs import continue_csv
+from torchft_plus.integrations.lightning_logs import LOG_VERSION, continue_csv
 from torchft_plus.integrations.lightning_manual import BatchLoader, ManualLoop
-from torchft_plus.integrations.lightning_package import Launcher, Package
+from torchft_plus.integrations.lightning_package import Launcher, Package, environment_of_group
 from torchft_plus.integrations.lightning_plateau import Monitors
 from torchft_plus.integrations.lightning_progress import TrainingLoader
 from torchft_plus.integrations.lightning_turns import Turns, obstacle_in, takes_iterator
@@ -29,7 +29,6 @@ from torchft_plus.integrations.support import check_version, refuse
 from torchft_plus.integrations.turns import FrameworkLoader
 from torchft_plus.torchft_api.manager import Manager
 
-_LOG_VERSION = "torchft_plus"
 _AVERAGE = "Keep the average in a callback of your own that has a state_dict"
 _UNSUPPORTED_CALLBACKS = {
     "BaseFinetuning": "Train each stage as a run of its own",
@@ -69,9 +68,8 @@ class FaultTolerant(Checkpointing):
         """None unless the batch is constant."""
         self._manual: ManualLoop | None = None
         super().__init__(**kwargs)
-        # Under SLURM, Lightning would count the ranks of all groups.
-        of_group = self._package.fabric("plugins.environments.TorchElasticEnvironment")
-        self.cluster_environment = kwargs.get("cluster_environment") or of_group()
+        if environment := environment_of_group(self._package, manager, kwargs):
+            self.cluster_environment = environment
         self._given_manager = manager
         self._job: Any = None
         self._loader: TrainingLoader | None = None
@@ -167,10 +165,9 @@ class FaultTolerant(Checkpointing):
         if self._job is None:
             self._job = Job(self._given_manager)
             self._on_sigterm = signal.getsignal(signal.SIGTERM)
-            # Names that depend on which files exist would differ between the groups.
             for logger in self._loggers("CSVLogger") + self._loggers("TensorBoardLogger"):
                 if vars(logger)["_version"] is None:
-                    vars(logger)["_version"] = _LOG_VERSION
+                    vars(logger)["_version"] = LOG_VERSION
             for callback in trainer.checkpoint_callbacks:
                 callback._enable_version_counter = False
         # Before the first step, a restarted group cannot know whether another one is writing.

@@ -70,7 +70,7 @@ class Optimizer(torch.optim.Optimizer):
         """Request a step, and clear the gradients. Within a step of ``loader.steps()``, which does both, do nothing."""
         if self.manager.in_step and self.manager.training_loop.has_turns:
             return
-        self.manager.training_loop.zero_grad_begins(self)
+        self.manager.training_loop.zero_grad_begins(self.optim)
         self.optim.zero_grad(set_to_none)
 
     @untraced
@@ -95,7 +95,7 @@ class Optimizer(torch.optim.Optimizer):
                 loss = closure()
         parameters = [one for part in self._parts for group in part.param_groups for one in group["params"]]
         self.manager.average_unreduced(parameters)
-        applied = self.manager.training_loop.follow_vote(self, self.manager.should_commit)
+        applied = self.manager.training_loop.follow_vote(self.optim, self.manager.should_commit)
         if applied is None and any(parameter.grad is not None for parameter in parameters):
             raise ManagerError(
                 "step() is called a second time for the gradients of one step: "

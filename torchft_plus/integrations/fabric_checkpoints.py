@@ -1,0 +1,83 @@
+"""The part of the Fabric strategy behind ``fabric.save`` and ``fabric.load``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from torchft_plus.integrations.lightning_checkpoints import PROGRESS_KEY
+from torchft_plus.integrations.staging import local_path
+from torchft_plus.manager.job.checkpoints import RunningSave
+from torchft_plus.manager.settings import SettingsError
+from torchft_plus.manager.training.outcome import ManagerError
+
+_Base: Any = object
+"""A placeholder for the strategy class that follows the mixin in the MRO."""
+
+
+class Checkpointing(_Base):
+    """A state that includes an optimizer is a checkpoint of the run. Any other is only output, or initial weights."""
+
+    def save_checkpoint(
+        self, path: Any, state: dict[str, Any], storage_options: Any = None, filter: Any = None
+    ) -> None:
+        """Save if this is the writer group. After the last step the others wait, and one takes over if it fails."""
+        storage, state = self._launched().storage, dict(state)
+        asked = local_path(path, "the path of fabric.save()")
+        target = self._writer.folder_for(asked)
+        staging = storage.staging(target)
+        is_plain = type(self.checkpoint_io) is self._package.fabric("plugins.io.TorchCheckpointIO")
+
+        def write(save: RunningSave) -> None:
+            save.resumable = _has_optimizer(state)
+            content = self._convert_stateful_objects_in_state(state, filter=filter or {})
+            content |= {PROGRESS_KEY: save.progress} if save.resumable else {}
+            if save.is_writer:
+                self.checkpoint_io.save_checkpoint(
+                    content, staging.path if is_plain else target, storage_options
+                )
+                if is_plain:
+                    staging.commit(staging.path)
+                self._writer.saved(asked, target)
+
+        storage.save(target, write, last=None, discard=staging.discard)
+
+    def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Load as Fabric does, and resume the run's step and data position if ``state`` includes an optimizer.
+
+        Raises:
+            SettingsError: such a checkpoint was not written by this class.
+            ManagerError: training has begun.
+        """
+        job, inherited, rest = self._launched(), super().load_checkpoint, dict[str, Any]()
+        if not _has_optimizer(state):
+            return inherited(path, state, *args, **kwargs)
+        if job.manager.started or job.finished:
+            raise ManagerError(
+                "fabric.load() was given an optimizer after the first step: call it before training starts, or load only "
+                "the weights"
+            )
+
+        def load(candidate: str) -> None:
+            rest.update(inherited(candidate, state, *args, **kwargs))
+            if PROGRESS_KEY not in rest:
+                raise SettingsError(
+                    f"the checkpoint {candidate} was not written by torchft_plus, so it has no data position: load only "
+                    "the weights"
+                )
+
+        named: list[Path] = [local_path(path, "the path of fabric.load()")]
+        if job.storage.resume(lambda: named, load) is not None:
+            job.load_progress(rest.pop(PROGRESS_KEY))
+            self._guard.counted = job.manager.current_step()
+            if job.loader is not None:
+                job.loader.set_epoch(job.loader.epoch)
+        return rest
+
+
+def _has_optimizer(state: Any) -> bool:
+    values: Any = state.values() if isinstance(state, Mapping) else ()  # pyright: ignore[reportUnknownVariableType]
+    return any(isinstance(one, torch.optim.Optimizer) for one in values)
