@@ -311,14 +311,20 @@ class FaultTolerant(Checkpointing):
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         if self._manual is not None:
-            step = self.lightning_module.training_step
             self._pass_on_stop()
-            with self.precision_plugin.train_step_context():
-                output = self._manual.training_step(lambda batch: step(batch, *args[1:], **kwargs), args[0])
+            output = self._manual.training_step(
+                lambda batch: self._manual_step(batch, *args[1:], **kwargs), args[0]
+            )
             self._step_ended()
             return output
         run = partial(self._training_step, *args, **kwargs)
         return run() if self._turns is None else self._turns.training_step(run, args[0])
+
+    def _manual_step(self, *args: Any, **kwargs: Any) -> Any:
+        with (
+            self.precision_plugin.train_step_context()
+        ):  # For each run, because autocast may cache the weights.
+            return self.lightning_module.training_step(*args, **kwargs)
 
     def _training_step(self, *args: Any, **kwargs: Any) -> Any:
         with self.precision_plugin.train_step_context():
