@@ -19,10 +19,22 @@ _LAST_NUMBER = re.compile(r"\d+(?=\D*$)")
 
 
 class LateWriter:
-    """Reports what such a writer may get wrong, and keeps its checkpoints from replacing those of other steps."""
+    """Reports what such a writer may get wrong, and keeps its checkpoints from replacing those of other steps.
 
-    def __init__(self, job: Job, guard: StepCounterGuard) -> None:
-        self._job, self._guard = job, guard
+    Args:
+        job, guard: those of the script's loop.
+        steps: where a script of this framework reads the run's step.
+        register: what it passes its own state to.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        guard: StepCounterGuard,
+        steps: str = "accelerator.completed_steps",
+        register: str = "accelerator.register_for_checkpointing()",
+    ) -> None:
+        self._job, self._guard, self._steps, self._register = job, guard, steps, register
         self.has_registered = False
         """The script has registered objects of its own, or had the Manager with which to do so."""
         self._told: set[str] = set()
@@ -35,7 +47,7 @@ class LateWriter:
             "warning",
             "became the writer after missing steps, and the script has registered nothing. If it keeps an EMA or other "
             "state outside the model, optimizer and scheduler, it now saves a wrong one: pass those objects to "
-            "accelerator.register_for_checkpointing()",
+            + self._register,
         )
         if not self._guard.reads_step:
             self._report_counter()
@@ -74,7 +86,7 @@ class LateWriter:
         self._tell(
             "own_counter",
             "became the writer after missing steps, so any step counter of the script's own is wrong there: use "
-            "accelerator.completed_steps",
+            + self._steps,
         )
 
     def _tell(self, kind: str, text: str) -> None:

@@ -86,6 +86,8 @@ class Convertible(_Base):
     """
 
     _arguments: tuple[tuple[Any, ...], dict[str, Any]]
+    _precision = _precision_plugin = None
+    """Fabric reads the first and a Trainer the second, before they set the accelerator."""
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         offer_to_imported(cls)
