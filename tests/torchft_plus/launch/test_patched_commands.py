@@ -139,3 +139,16 @@ def test_a_wrapper_cannot_hide_that_training_has_died(start, tmp_path):
 def test_an_interpreter_that_ignores_the_path_is_refused(capsys):
     assert main(["check", "--patch-trainers", "--", "python", "-uI", __file__]) == 2
     assert "which -uI turns off" in capsys.readouterr().err
+
+
+def test_an_agent_gets_the_command_and_the_option_without_a_run_file(start, tmp_path):
+    (tmp_path / "ssh").write_text('for word; do :; done\nexec sh -c "$word"\n')
+    (tmp_path / "show.py").write_text(
+        "import json, os, sys\njson.dump([os.environ['PYTHONPATH'], sys.argv[1:]], open('seen', 'w'))\n"
+    )
+    hosts = ["--launch.backend=ssh", '--launch.hosts=["127.0.0.1"]', '--launch.ssh_command=["sh", "ssh"]']
+    binds = ["--launch.bind=127.0.0.1:0", "--lighthouse.bind=127.0.0.1:0", "--launch.env.RECIPE=x.toml"]
+    status, output = finish(start(*hosts, *binds, "show.py", "$HOME/a b", "--"))
+    path, words = json.loads((tmp_path / "seen").read_text())
+    assert path == f"{ROOT}/torchft_plus/autopatch/startup:{ROOT}" and words == ["$HOME/a b", "--"]
+    assert status == 1 and "without a committed step" in output
