@@ -10,9 +10,9 @@ import torch
 
 HERE = Path(__file__).parent
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(HERE.parents[1]), "OMP_NUM_THREADS": "1"}
-LIGHTNINGS = ["lightning.pytorch"]
+LIGHTNINGS = ["lightning.pytorch", "pytorch_lightning"]
 WRAPPER = "import subprocess, sys\nsubprocess.run([sys.executable, *sys.argv[1:]], check=True)\n"
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def python(folder, *words):
@@ -60,5 +60,7 @@ def test_a_kill_does_not_change_the_result(package, ranks, through_torchrun, tmp
     assert ended.returncode == 0 and (ours / "back").exists(), ended.stdout
     ended = python(tmp_path, *torchrun, 2 * ranks, script, package, stock)
     assert ended.returncode == 0, ended.stderr
+    if package == "transformers":
+        assert (ours / "steps").read_text() == (stock / "steps").read_text()
     weights = [torch.load(folder / "weights.pt", weights_only=True) for folder in (ours, stock)]
     torch.testing.assert_close(*weights, atol=1e-5, rtol=0)

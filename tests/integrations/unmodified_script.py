@@ -35,7 +35,13 @@ def loss_at(step, x, labels):
 
 
 if package == "transformers":
-    from transformers import Trainer, TrainingArguments
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class OwnLog(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if args.should_save:
+                with (folder / "steps").open("a") as file:
+                    print(state.global_step, file=file)
 
     class OwnTrainer(Trainer):
         def compute_loss(self, model, inputs, **_):
@@ -52,7 +58,7 @@ if package == "transformers":
     arguments = TrainingArguments(
         str(folder), per_device_train_batch_size=4, learning_rate=0.01, use_cpu=True, ddp_backend="gloo"
     )
-    trainer = OwnTrainer(Model(), arguments, train_dataset=data)
+    trainer = OwnTrainer(Model(), arguments, train_dataset=data, callbacks=[OwnLog])
     trainer.train()
     is_writer = trainer.is_world_process_zero()
 else:

@@ -92,6 +92,7 @@ def test_flags_without_effect_are_explained(capsys):
         assert sentence in written.err
 
 
+@pytest.mark.slow
 def test_ranks_get_the_arguments_unchanged(tmp_path):
     (tmp_path / "show.py").write_text(
         "import json, os, sys\n"

@@ -717,7 +717,10 @@ class _Callbacks(CallbackHandler):
             return control
         reporters = [one for one in self.callbacks if _reports(one)]
         others = [one for one in self.callbacks if not _reports(one)]
-        control = self._call(others, event, args, state, control, **kwargs)
+        # Any group may become the writer later, so all of them set their callbacks up and close them.
+        is_set_up = event in ("on_init_end", "on_train_begin", "on_train_end")
+        with nullcontext() if is_set_up else _saving_in_writer(type(args), manager):
+            control = self._call(others, event, args, state, control, **kwargs)
         if event == "on_train_begin":
             self._training = True  # Loggers start at the writer's first event after the groups have met.
         elif event == "on_train_end":
@@ -743,6 +746,12 @@ class _Callbacks(CallbackHandler):
         part = copy.copy(self)
         part.callbacks = callbacks
         return CallbackHandler.call_event(part, event, *args, **kwargs)
+
+
+def _saving_in_writer(kind: Any, manager: Manager) -> Any:
+    """Return a block in which ``should_save`` of the arguments' class, which callbacks ask, is true in the writer only."""
+    stock = kind.should_save.fget
+    return replaced(kind, should_save=property(lambda args: stock(args) and manager.is_writer_group()))
 
 
 def _reports(callback: object) -> bool:

@@ -16,6 +16,7 @@ from torchft_plus.cli import main
 
 WRAPPER = "import subprocess, sys\nsubprocess.run([sys.executable, *sys.argv[1:]], check=True)\n"
 TORCHRUN = ["wrapper.py", "-m", "torch.distributed.run", "--nproc-per-node"]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

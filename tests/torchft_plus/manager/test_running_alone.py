@@ -106,6 +106,7 @@ def check(folder, *processes):
     torch.testing.assert_close(*torch.load(folder / "weights.pt", weights_only=True))
 
 
+@pytest.mark.slow
 @pytest.mark.feature("Alone under `python` or `torchrun`", "plain")
 def test_a_script_runs_under_python(tmp_path):
     check(tmp_path, run(tmp_path, SCRIPT))
