@@ -12,10 +12,10 @@ ROOT = Path(__file__).parents[2]
 EXAMPLES = {
     "plain_pytorch": ("plain_pytorch", 100, "preload"),
     "train": ("train", 100, "preload"),
-    "hf_trainer": ("frameworks", 240, "integrations.transformers"),
+    "hf_trainer": ("frameworks", 210, "integrations.transformers"),
     "accelerate_loop": ("frameworks", 420, "integrations.accelerate"),
     "lightning_module": ("frameworks", 300, "integrations.lightning"),
-    "grpo": ("grpo", 48, "rl.trl"),
+    "grpo": ("grpo", 105, "rl.trl"),
 }
 """For each script: its run file, a step after its first checkpoint, and what to import only once."""
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 _NOT_OUTPUT = re.compile(
-    r"(^|/)(__pycache__|\.triton|\.nv|wandb|\.config|\.cache/(huggingface|torch\w*|matplotlib|fontconfig|pip))/"
+    r"(^|/)(__pycache__|\.triton|\.nv|wandb|structured_logs|\.config|\.cache/(huggingface|torch\w*|matplotlib|fontconfig|pip))/"
     r"|\.lock$|(^|/)cache-\w+\.arrow$"
 )
 _MONTHS = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
