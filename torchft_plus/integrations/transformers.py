@@ -32,6 +32,7 @@ from torchft_plus.integrations.support import check_hooks, refuse
 from torchft_plus.integrations.token_weights import TokenWeights
 from torchft_plus.integrations.trainer_data import TrainerLoaders
 from torchft_plus.integrations.trainer_hub import HubUploads
+from torchft_plus.integrations.trainer_loss import RunningLoss
 from torchft_plus.integrations.trainer_turns import TrainerTurns
 from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
@@ -253,6 +254,7 @@ class FaultTolerantMixin(HubUploads):
             if isinstance(callback, ExportableState) and callback not in self._early_stoppers():
                 job.send_state(callback, lambda one: one.state().get("attributes", {}), _set_attributes)
         job.save_on_stop = lambda: self._save_checkpoint(self.model, None)
+        self._running_loss = RunningLoss(self.manager, self)
         # If these functions referred to the trainer, its scheduler would count as registered.
         state = self.state
         self.manager.state.register_values(
@@ -418,10 +420,12 @@ class FaultTolerantMixin(HubUploads):
         """Move Trainer's counters to the run's step, which differs in a group that has restarted or fallen behind."""
         step = self.manager.current_step()
         if step != self._counted_step:
-            self._initial_global_step += step - self._counted_step
-            self._total_loss_scalar += self._tr_loss.item()
-            self._tr_loss.zero_()
-            self._counted_step = self._globalstep_last_logged = step
+            if self._running_loss.received_at != step:
+                self._initial_global_step += step - self._counted_step
+                self._total_loss_scalar += self._tr_loss.item()
+                self._tr_loss.zero_()
+                self._globalstep_last_logged = step
+            self._counted_step = step
             self.state.epoch = self.callback_handler.epochs_done()
         self.state.global_step = step
 
