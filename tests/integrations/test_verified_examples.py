@@ -35,6 +35,8 @@ def test_the_example_is_safe(example, tmp_path):
     ]
     command += ["--launch.command", json.dumps(["python", str(ROOT / f"docs/examples/{example}.py")])]
     command += ["--launch.preload", json.dumps(["torchft_plus.preload", f"torchft_plus.{module}"])]
+    if example == "grpo":  # TRL's own metrics cover only the writer's group.
+        command += [f"--ignore={one}" for one in ("completions", "*reward*", "entropy", "num_tokens")]
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
     done = subprocess.run(
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=1700

@@ -22,6 +22,7 @@ exit status:
   3    not deterministic: two runs without kills differ too
   4    the result depends on failures by design, as with batch="elastic"
   5    inconclusive: too little was tested, or the differences may be rounding errors
+  6    the tensors and file names match, but logged values differ
   130  Ctrl-C
 """
 

@@ -42,7 +42,7 @@ _FIX_COUNTER = (
 )
 _FIX_WRITER = "The writer changes during a run, so ask each time whether this process is the main one."
 _FIX_CURVE = (
-    "A value that one group computes, such as its last loss, depends on who is the writer. Log the job's value (step.add"
+    "A value that one group computes, such as its last loss or TRL's rewards, depends on who is the writer. Log the job's value (step.add"
     " and step.sums, or manager.average_scalars), or leave it out with --ignore."
 )
 _FIX_ROUNDING = (
@@ -62,6 +62,7 @@ class Outcome(IntEnum):
     NOT_DETERMINISTIC = 3
     ELASTIC = 4
     INCONCLUSIVE = 5
+    LOGS_DIFFER = 6
 
 
 @dataclass(slots=True)
@@ -168,6 +169,13 @@ def judge(evidence: Evidence) -> Verdict:
             f"{_some(sorted({_name(one) for one in varying}))}: different in every run, also without kills"
         )
     is_clear = _is_exact(evidence) or any(one.size >= _CLEAR for one in unexplained)
+    if unexplained and is_clear and all(map(_is_metric, unexplained)) and not killed.short_steps:
+        rest = _judge_coverage(evidence, notes, varying)
+        if rest.outcome is Outcome.SAFE:
+            headline = (
+                "the saved tensors and the file names match, but a failure changes these reported numbers"
+            )
+            return Verdict(Outcome.LOGS_DIFFER, headline, unexplained, [_FIX_CURVE], notes)
     if unexplained and is_clear and killed.landed:
         advice = _advice(unexplained, evidence)
         advice += [f"Batches were also skipped. {_FIX_ELASTIC}"] * bool(killed.short_steps)
@@ -251,6 +259,11 @@ def _elastic(evidence: Evidence, notes: list[str]) -> Verdict:
 
 
 # --- which differences count ---
+
+
+def _is_metric(one: Difference) -> bool:
+    """Return whether this is a logged value at the right step, or a floating-point number in a report."""
+    return one.kind == "curve" or (one.kind == "value" and one.size < math.inf and one.file.endswith(".json"))
 
 
 def _is_exact(evidence: Evidence) -> bool:

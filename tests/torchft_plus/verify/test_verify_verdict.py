@@ -13,6 +13,7 @@ from torchft_plus.verify.verdict import Comparison, Evidence, Outcome, judge, ju
 
 GROUPS = ("a", "b")
 KILLS = (Kill(76, "a"), Kill(88, "b"))
+CURVE = Difference("log.csv", "loss", "curve", "differs", 0.3)
 
 
 def run(steps=100, weights=1.0, **facts):
@@ -137,7 +138,11 @@ def test_with_exact_sums_every_bit_counts_unless_there_is_a_tolerance():
         ([tensor(0.5)], killed(short_steps=4), "such as an EMA"),
         ([tensor(0.5)], killed(weights=1.1), "Training itself depends"),
         ([Difference("step-7.pt", "", "extra", "is new")], killed(), "A counter of the script's own"),
-        ([Difference("log.csv", "loss", "curve", "differs", 0.3)], killed(), "Log the job's value"),
+        (
+            [CURVE, Difference("log.csv", "loss", "points", "has new points")],
+            killed(),
+            "A counter of the script's own",
+        ),
         ([], killed(steps=130), "ends after step 130 instead of 100"),
         ([], killed(failure="a ended with exit status 1: KeyError"), "KeyError"),
     ],
@@ -161,3 +166,9 @@ def test_names_that_vary_without_kills_are_listed_as_not_covered():
     )
     assert result.outcome is Outcome.SAFE
     assert "out/x1.log: different in every run" in "".join(result.not_covered)
+
+
+def test_other_logged_values_alone_have_their_own_outcome():
+    assert verdict([CURVE]).outcome is Outcome.LOGS_DIFFER
+    assert "Log the job's value" in "".join(verdict([CURVE]).advice)
+    assert verdict([CURVE, tensor(0.5)]).outcome is Outcome.UNSAFE
