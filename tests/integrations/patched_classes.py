@@ -25,10 +25,11 @@ def check_transformers():
     class OwnGRPO(trl.GRPOTrainer):
         pass
 
-    assert classes_of(Own)[1:4] == (FaultTolerantMixin, Own, transformers.Trainer)
+    mixin = FaultTolerantMixin.__mro__[:-1]
+    assert classes_of(Own)[1:] == (*mixin, *Own.__mro__)
     assert classes_of(Own)[0].__name__ == "Own"
-    assert classes_of(trl.SFTTrainer)[1:3] == (FaultTolerantMixin, trl.SFTTrainer)
-    assert classes_of(OwnGRPO)[1:5] == (GRPOTrainer, FaultTolerantMixin, OwnGRPO, trl.GRPOTrainer)
+    assert classes_of(trl.SFTTrainer)[1:] == (*mixin, *trl.SFTTrainer.__mro__)
+    assert classes_of(OwnGRPO)[1:] == (GRPOTrainer, *mixin, *OwnGRPO.__mro__)
     assert classes_of(Trainer) == Trainer.__mro__ and classes_of(GRPOTrainer) == GRPOTrainer.__mro__
     assert list(inspect.signature(transformers.Trainer).parameters)[:2] == ["model", "args"]
 
