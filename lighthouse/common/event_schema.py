@@ -69,6 +69,8 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "spare": bool | None,
         "own_s": _NUMBER | None,
         "units": int | None,
+        "version": int | None,
+        "on_trial": bool | None,
     },
     "top_up": {"step": int, "shards": list},
     "shards_moved": {"step": int, "shards": list, "source": list},

@@ -19,7 +19,7 @@ import xxhash
 from lighthouse.common.messages import Head
 from torchft_plus.communicators.base import Backend
 from torchft_plus.device.threads import note_training_thread
-from torchft_plus.manager import process_end, verify_observer
+from torchft_plus.manager import fixed_settings, process_end, verify_observer
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.shards import common_policy
@@ -80,6 +80,8 @@ class Manager:
     def __init__(self, backend: Backend, settings: Settings, handle_sigterm: bool = True) -> None:
         standby.wait_before_building()
         single_use.refuse_second_manager(settings)
+        if settings.version:
+            fixed_settings.watch_loads()
         self.started = self.in_step = self.windowed = self._shut = False
         self.last_outcome: StepOutcome | None = None
         self.attached: list[AttachedReduction] = []
@@ -977,6 +979,8 @@ class Manager:
         # Every rank builds the table, whatever its log level, because a script's state_dict may be a collective.
         logger.info("%s", memory_table(self.state, self.attached, self._runtime.catch_up.max_bytes))
         ready = self._ready_report()
+        if self._runtime.settings.version:
+            fixed_settings.check(self._runtime.settings, self.state, ready)
         if standby.is_waiting():
             self._runtime.stand_by(ready, standby.wait)
         else:

@@ -135,6 +135,8 @@ class Group(Processes):
             security=Security(),
             busy_timeout_ms=settings.busy_timeout_ms,
             early_eviction=settings.early_eviction,
+            version=int(settings.canaries) + (self.process in self.cluster.steps.canaries),
+            canary=self.process in self.cluster.steps.canaries,
         )
 
     def _meet(self, life: Life, name: str) -> None:

@@ -37,6 +37,9 @@ class Launcher:
     def _new_process(self, replica_id: str) -> Process:
         process = Process(replica_id, f"{len(self.all) + 1:03d}")
         self._world.trace("launcher", "starts {}", process)
+        world = self._world
+        if world.settings.canaries and replica_id in self.groups and not world.calm and world.chance(0.6):
+            self._cluster.steps.canaries[process] = world.chance(0.5)
         return process
 
     def _plan_standby(self, replica_id: str) -> None:

@@ -44,6 +44,7 @@ class Trainer:
         self.wrong_digest = 0
         """The digest that this rank reports in an audit. The correct one is 0."""
         self._cluster, self._world, self._life, self._meet = cluster, cluster.world, life, meet
+        self._flaw = "changed code" if cluster.steps.canaries.get(view.group.process) else ""
         self._loop, self._core, self._replica = runtime.loop, view.core, view.replica
         settings = self._settings = cluster.world.settings
         self._schedule = Schedule(settings.fragments * max(1, settings.window), settings.fragments)
@@ -129,10 +130,10 @@ class Trainer:
         return self._loop.finish({}, {} if own is None else own.positions, ())
 
     def _audit(self) -> None:
-        every = self._settings.batch.audit_every
-        if every and not self._core.catching_up and (self._core.head.step + 1) % every == 0:
+        if self._core.audit_is_due:
             self._forward()
-            self._core.audited(pb.Fingerprint(digest=0 if self._world.calm else self.wrong_digest))
+            digest = 1 if self._flaw else 0 if self._world.calm else self.wrong_digest
+            self._core.audited(pb.Fingerprint(digest=digest))
 
     def _compute_shards(self, shards: tuple[int, ...]) -> None:
         """Compute the micro-batches of ``shards`` as ``ConstantBatch`` does, with one token in each."""
@@ -145,7 +146,7 @@ class Trainer:
             self.runtime.touch("compute")
             self._loop.weigh(len(batches), at_once=shard == shards[-1])
             self._forward()
-            gradients.own = Gradient(batches, replica.content)
+            gradients.own = Gradient(batches, replica.content, flaw=self._flaw)
             self._post_in_backward()
         meter.compute_s += meter.now_s() - since_s
         if coming := self._core.coming:

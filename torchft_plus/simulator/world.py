@@ -74,6 +74,8 @@ class Settings:
     """Checkpoints: "none", "own" (each replica group reads its own only) or "shared"."""
     reports_exits: bool = True
     standbys: bool = False
+    canaries: bool = False
+    """If True, a restarted group may be the canary of an update, whose code may compute other gradients."""
     window: int = 0
     """Inner steps between two syncs (DiLoCo); 0: every step is a sync."""
     fragments: int = 1

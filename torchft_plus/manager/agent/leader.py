@@ -272,6 +272,8 @@ class LeaderAgent(Agent):
             early_eviction=settings.early_eviction,
             limit_floor_ms=self.limit_floor_ms,
             has_state=self.has_state,
+            version=settings.version,
+            canary=settings.canary,
             tree=self.tree,
             batch=readies[0].batch,
         )

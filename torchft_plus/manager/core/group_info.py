@@ -38,5 +38,9 @@ class GroupInfo:
     """The least value of the learned limit (rule M20)."""
     has_state: bool = True
     """False if the group has not loaded or initialised a valid state, because it will fetch one from peers."""
+    version: int = 0
+    """The version of the program, or 0 if the run cannot be updated."""
+    canary: bool = False
+    """With a constant batch, the group must pass an audit before its gradients count (rule M14)."""
     tree: TreeShape = DEFAULT_SHAPE
     batch: pb.BatchPolicy = field(default_factory=pb.BatchPolicy)

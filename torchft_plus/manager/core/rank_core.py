@@ -105,6 +105,7 @@ class RankCore:
         self.coming: tuple[int, ...] = ()
         """Shards that this group gets once all its ranks have opened their readers."""
         self._pinned: int | None = None
+        self._audits_canary = False
         self._patience_ms = patience_ms
         self._round = 0
         self._step = _Step()
@@ -122,6 +123,14 @@ class RankCore:
     def weight(self) -> float:
         """This rank's weight in the running step."""
         return self._step.weight
+
+    @property
+    def audit_is_due(self) -> bool:
+        """Whether this group takes part in an audit in the step after the head (rule M14)."""
+        return (self._audits_canary or self._has_regular_audit()) and not self.catching_up
+
+    def _has_regular_audit(self) -> bool:
+        return self.batch.audit_every > 0 and (self.head.step + 1) % self.batch.audit_every == 0
 
     def deadline_ms(self) -> int | None:
         """Return when to call ``waits`` again, or None."""
@@ -148,6 +157,7 @@ class RankCore:
             self.leaving, self.digest_slices = command.commit.leaving, command.commit.digest_slices
             if self.batch.shards:
                 self.shards, self.coming = tuple(command.commit.shards[:]), tuple(command.commit.coming[:])
+                self._audits_canary = command.commit.audits_canary
             self.unverified, self.check_may_come = False, command.commit.joiners
             self.check_comes = command.commit.trial
             self.phase = RankPhase.BETWEEN_STEPS
@@ -183,7 +193,7 @@ class RankCore:
                 command.join.epoch,
             )
             self.phase, self._reported_fetch, self.shards = RankPhase.BETWEEN_STEPS, None, ()
-            self.coming = ()
+            self.coming, self._audits_canary = (), False
         elif body == "boundary":
             self.catching_up, self._reported_fetch = not command.boundary.replay, None
             self.unverified = command.boundary.unverified
@@ -250,6 +260,7 @@ class RankCore:
 
     def audited(self, fingerprint: pb.Fingerprint) -> None:
         """Record this rank's gradient fingerprint for the step's audit."""
+        fingerprint.for_canary = self._audits_canary and not self._has_regular_audit()
         self._step.fingerprint = fingerprint
 
     def opened(self, shards: Sequence[int]) -> None:

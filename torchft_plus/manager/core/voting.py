@@ -11,6 +11,7 @@ from lighthouse.common.messages import Head, Vote
 from torchft_plus.manager.core.attempt import Attempt, Phase, Round
 from torchft_plus.manager.core.attendance import Attendance
 from torchft_plus.manager.core.audit import judge, suspect_ranks
+from torchft_plus.manager.core.canary import Trial, canaries_of, in_regular_audit, must_yield, try_canaries
 from torchft_plus.manager.core.control_blocks import (
     Summary,
     for_verdict,
@@ -70,6 +71,7 @@ class Voting:
         """See ``reduce/scale.py``."""
         self._rounds: defaultdict[tuple[int, int], Round] = defaultdict(Round)
         """By step and round. Peers may be ahead of this group."""
+        self._is_canary = member.group.canary and member.group.batch.shards > 0
         self._retries = 0
         self._nonfinite_steps = self._nonfinite_skips = 0
         """Consecutive steps in which this group's gradients were not finite, and in which no group's were finite."""
@@ -236,6 +238,8 @@ class Voting:
         )
         if self._attendance.drained or self._attendance.leaving:
             block.leaves = True
+        if self._group.version:
+            block.version, block.canary = self._group.version, self._is_canary
         if attempt.checks and replica.computes:
             block.state.extend(report.state for report in reports)
         # Until this group's trial, a difference in its options must not count as a divergence without a majority.
@@ -342,7 +346,8 @@ class Voting:
             self._out.tell(pb.Command(check=check))
             return False
         result = verify(blocks)
-        replica.exact_recovery |= result.differs
+        # A difference between two versions does not show that either one cannot be replayed.
+        replica.exact_recovery |= result.differs and len({block.version for block in blocks}) == 1
         rejected = self._member.rank in result.rejected
         if rejected:
             items = differing_items([attempt.posted[rank] for rank in sorted(attempt.posted)], blocks)
@@ -367,7 +372,9 @@ class Voting:
         """Return the shard coverage of a complete round, after applying its audit, if any (rules M13, M14)."""
         member, policy, step = self._member, self._group.batch, self.attempt.step
         work = sorted((one for block in blocks for one in block.work), key=lambda one: one.replica_rank)
-        verdict = judge(work, policy.audit_tolerance)
+        canaries = canaries_of(blocks)
+        audited = in_regular_audit(work, canaries)
+        verdict = judge(audited, policy.audit_tolerance)
         names = [member.names[rank] for rank in verdict.distrusted]
         if verdict.compared > 1 and not self.attempt.audited:
             self.attempt.audited = True
@@ -379,13 +386,41 @@ class Voting:
                 )
                 self._out.emit("warning", text=text)
         if verdict.has_majority and member.rank in verdict.distrusted:
-            ranks = suspect_ranks(work, verdict, member.rank, policy.audit_tolerance)
+            ranks = suspect_ranks(audited, verdict, member.rank, policy.audit_tolerance)
             member.end_fatally(
                 f"in the audit of step {step}, ranks {ranks} of {member.names[member.rank]} (leader at"
                 f" {self._group.address}) computed a gradient that differs from the majority's: test their hosts",
                 exit_status.FAILED_AUDIT,
             )
-        return cover(policy, work, verdict.distrusted, all(block.balances for block in blocks))
+        untried = self._try_canaries(work, canaries, verdict.distrusted) if canaries else set[int]()
+        excluded = [one.replica_rank for one in work if one.replica_rank in untried and one.shards]
+        coverage = cover(policy, work, verdict.distrusted + excluded, all(block.balances for block in blocks))
+        return replace(coverage, audits_canary=True) if untried else coverage
+
+    def _try_canaries(self, work: list[pb.ShardWork], canaries: set[int], distrusted: list[int]) -> set[int]:
+        """Return the canaries whose gradients do not count in this round. If this group is one, act on its result."""
+        trials, step = (
+            try_canaries(work, canaries, distrusted, self._group.batch.audit_tolerance),
+            self.attempt.step,
+        )
+        own = trials.get(self._member.rank)
+        if own is Trial.PASSED:
+            self._is_canary = False
+            self._out.emit(
+                "audit", step=step, groups=sum(bool(one.fingerprints) for one in work), distrusted=[]
+            )
+        elif own is Trial.FAILED:
+            self._member.end_fatally(
+                f"the canary computed another gradient than the old code in step {step}. If that is intended, pass"
+                " --results-change; if the kernels are not deterministic, the run needs an audit_tolerance",
+                exit_status.FAILED_AUDIT,
+            )
+        elif own is Trial.ALONE:
+            self._member.end_fatally(
+                f"the canary cannot be audited, because no other group has the state of step {step - 1}",
+                exit_status.TRY_AGAIN,
+            )
+        return {rank for rank, trial in trials.items() if trial is not Trial.PASSED}
 
     def _next_round(self) -> pb.Attempt:
         audited = self.attempt.audited
@@ -428,7 +463,16 @@ class Voting:
         finding, events = self._watch.examine(for_verdict(blocks), member.names, step)
         for kind, fields in events:
             self._out.emit(kind, **fields)
-        if finding.action is Action.INSPECT:
+        if finding.action is Action.INSPECT and must_yield(blocks, self.attempt.heard.blocks[member.rank]):
+            what = (
+                "state" if finding.inspect and finding.inspect.slices else "learning rate or another option"
+            )
+            member.end_fatally(
+                f"after step {step}, the {what} of version {self._group.version} differs from the old version's."
+                " An update cannot change the optimizer's step or its schedule",
+                exit_status.NOT_REPRODUCIBLE,
+            )
+        elif finding.action is Action.INSPECT:
             self._out.note(
                 f"replicas differ at step {step}: repeating the round to find the tensors that differ"
             )
@@ -500,11 +544,14 @@ class Voting:
         )
         sharing: dict[str, object] = {}
         if coverage:
-            command.micro_batches = coverage.covered
+            command.micro_batches, command.audits_canary = coverage.covered, coverage.audits_canary
             command.shards.extend(shares.get(self._member.rank, ()))
             self._follow_moves(coverage, command)
             spare = shares.get(self._member.rank) == [] and not command.coming
             sharing = {"micro_batches": coverage.covered, "spare": spare}
+        if self._group.version:
+            on_trial = self._is_canary or self._replica.returned_at is not None or not self._replica.in_sync
+            sharing |= {"version": self._group.version, "on_trial": on_trial}
         self._follow_fetches(head, summary)
         states, ranks = summary.reader_states, self._group.group_world_size
         self._out.add(

@@ -38,6 +38,8 @@ class StepOracle:
         self.replaced: set[Head] = set()
         """Steps for which a rank posted a different result than its script had seen."""
         self.miscomputing: set[Process] = set()
+        self.canaries: dict[Process, bool] = {}
+        """The canaries of updates, each with whether its code computes other gradients."""
         self._quorums = quorums
         self._positions: dict[Key, dict[str, int]] = {}
         self._contents: dict[Key, str] = {}
@@ -127,6 +129,8 @@ class StepOracle:
             self.world.hit("an audit ends a group")
             if rank.group.process not in self.miscomputing:
                 self.world.fail("M14", f"{rank.name} computed correctly but failed the audit: {reason}")
+        if "the canary computed" in (reason or ""):
+            self.world.hit("an audit ends a canary")
         if reason is not None and not rank.core.ended and not reason.startswith(SHELL_ENDS):
             self.world.fail("shell", f"{rank.name} stopped unexpectedly: {reason}")
 
@@ -154,6 +158,10 @@ class StepOracle:
             self.world.fail("M15", f"a gradient of a wrongly replayed state is committed: {what}")
         if not outcome.catching_up and rank.replica.content.startswith(WRONG):
             self.world.fail("M15", f"a wrongly replayed state is kept: {what}")
+        if any(gradient.flaw == "changed code" for gradient in result):
+            self.world.fail("M14", f"the gradient of a canary that computes otherwise is committed: {what}")
+        if outcome.contributed and rank.group.process in self.canaries:
+            self.world.hit("a canary's gradient counts")
         if any(gradient.flaw for gradient in result):
             self.world.fail("M1", f"a stale or non-finite gradient is committed: {what}")
         if (
