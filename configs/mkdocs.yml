@@ -36,6 +36,7 @@ nav:
       - Operations: operations.md
       - Hangs: hangs.md
       - Scaling and slow groups: scaling.md
+      - Update the code: updates.md
       - Security: security.md
   - Observe:
       - Monitoring: monitoring.md

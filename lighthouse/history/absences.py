@@ -95,7 +95,7 @@ class Absences:
             self._quorum(event)
         elif event.kind == "scale":
             self._scale(set(event.texts("groups")))
-        elif event.kind == "slow" and event.text("action") == "replaced":
+        elif event.kind == "retired" or (event.kind == "slow" and event.text("action") == "replaced"):
             self._planned.add(group)
         elif group != "lighthouse" and not self._track_orders(event, group):
             self._detect_absence(event, group)

@@ -172,6 +172,8 @@ class RunRecord:
                 self._wanted = set(event.texts("groups"))
                 groups = f"{len(self._wanted)} group{'s' * (len(self._wanted) != 1)}"
                 self._count(event, f"the run was scaled to {groups} {event.text('reason')}")
+            case "update" if event.text("state") in ("completed", "reverted", "failed"):
+                self._count(event, event.text("text").rstrip("."))
             case "stacks":
                 self.recent_stacks.append(event)
                 self.hangs.extend([finding_of(event)] * (event.text("cause") != REQUESTED))

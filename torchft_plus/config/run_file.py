@@ -112,6 +112,8 @@ class Launch(OldLaunch):
     """Whether ``~`` and ``$VAR`` are expanded in the paths of ``command``."""
     patch_trainers: bool = False
     """Make every ``transformers.Trainer`` and Lightning ``Trainer`` that the ranks create fault tolerant."""
+    copy_code: bool = False
+    """Run the groups from a copy of the code in the run folder, which ``torchft-plus update`` needs."""
     env: dict[str, str] = field(default_factory=dict[str, str])
     folder: str = ""
     """The folder for logs, events and the summary. Defaults to a new folder under ``outputs/``."""

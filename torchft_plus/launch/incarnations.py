@@ -49,6 +49,10 @@ class Incarnation:
     """A rank failed, or a host was lost."""
     doomed: bool = False
     """An injected fault will terminate all its ranks."""
+    version: int = 0
+    """The version of the program that it runs, or 0 without ``launch.copy_code``."""
+    proven: bool = False
+    """It has taken part in a step after all checks of its code and state."""
 
     @property
     def pids(self) -> list[int]:
@@ -100,6 +104,8 @@ class Incarnations:
     ) -> None:
         self.current: dict[str, Incarnation] = {}
         self.standbys: dict[str, Incarnation] = {}
+        self.version_for: Callable[[str, bool], tuple[int, bool]] = lambda replica_id, is_standby: (0, False)
+        """Returns the version of a new incarnation, and whether it is a canary."""
         self._index = {name: index for index, name in enumerate(replica_ids)}
         self._fleet, self._log, self._report_exit = fleet, log, report_exit
         self._all: dict[str, Incarnation] = {}
@@ -111,6 +117,7 @@ class Incarnations:
             spawn.subject, spawn.text("incarnation"), spawn.texts("hosts"), number=spawn.integer("life")
         )
         incarnation.handled.add("spawn")
+        incarnation.version = spawn.integer("version")
         self.current[incarnation.replica_id] = self._all[incarnation.id] = incarnation
 
     def save(self) -> Snapshot:
@@ -195,7 +202,12 @@ class Incarnations:
 
     def _start(self, incarnation: Incarnation, predecessor: str = "", dead_rank: int = 0) -> None:
         self._all[incarnation.id] = incarnation
+        incarnation.version, is_canary = self.version_for(incarnation.replica_id, not incarnation.number)
+        if incarnation.predecessor is not None:  # Its surviving ranks keep their code.
+            incarnation.version = incarnation.predecessor.version
         incarnation.start = pb.StartIncarnation(
+            version=incarnation.version,
+            canary=is_canary,
             incarnation=incarnation.id,
             replica_index=self._index[incarnation.replica_id],
             master_host=self._fleet.address_of(incarnation.hosts[0]),
@@ -334,6 +346,7 @@ class Incarnations:
                 life=incarnation.number,
                 hosts=list(incarnation.hosts),
                 start=incarnation.origin or ("zygote" if forked else "cold"),
+                **({"version": incarnation.version} if incarnation.version else {}),
             )
 
     def _settle(self, incarnation: Incarnation) -> None:

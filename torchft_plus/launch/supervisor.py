@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 import select
+import shutil
 import signal
 import time
 from collections.abc import Mapping
@@ -28,6 +29,7 @@ from lighthouse.history.summary import Summary
 from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.config import RunFile
 from torchft_plus.config.chaos import SIGNALS
+from torchft_plus.launch import versions
 from torchft_plus.launch.backends.choice import make_fleet
 from torchft_plus.launch.backlog import Backlog
 from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
@@ -63,6 +65,7 @@ from torchft_plus.launch.policy.interface import (
     RankExited,
     Recheck,
     ReplaceRank,
+    Retire,
     Say,
     Scale,
     StandbyExited,
@@ -76,6 +79,7 @@ from torchft_plus.launch.remote_fleet import Superseded
 from torchft_plus.launch.slow_watch import SlowWatch
 from torchft_plus.launch.stack_collector import StackCollector
 from torchft_plus.launch.start_watch import UNPATCHED, StartWatch
+from torchft_plus.launch.updater import Updater
 from torchft_plus.launch.watchdog import Watchdog
 from torchft_plus.launch.workers import Workers
 from torchft_plus.pb import host_pb2 as pb
@@ -144,6 +148,11 @@ class Supervisor:
         self._log = EventLog(folder / "events" / "launcher.jsonl", "launcher", environment)
         self._address_file = folder / ADDRESS_FILE
         self._folder, saved = folder, read_handover(folder, history)
+        if run.launch.copy_code and not history.spawns:
+            shutil.rmtree(
+                folder / versions.FOLDER / "1", ignore_errors=True
+            )  # From a start that was refused.
+            versions.create(folder / versions.FOLDER, 1, run)
         self._fleet = make_fleet(run, folder, environment, security, self._log, history.hosts)
         external = run.fault_tolerance.lighthouse
         self._keeper = None if external else LighthouseKeeper(run, folder, environment)
@@ -212,6 +221,17 @@ class Supervisor:
         history.fixed_split = history.fixed_split or saved.get("fixed_split", "")
         history.record.shares.merge(OwnShares(**saved.get("shares", {})))
         history.min_replica_size = max(history.min_replica_size, saved.get("min_replica_size", 0))
+        self._updater: Updater | None = None
+        if run.launch.copy_code:
+            self._updater = Updater(
+                folder / versions.FOLDER,
+                _limits(run, False).min_replicas,
+                history,
+                self._policy,
+                self._incarnations,
+                lambda event: self._decide(event, time.monotonic()),
+                self._report_update,
+            )
         self._signals: list[int] = []
         self._last_lines: dict[str, list[str]] = {}
         self._end: End | None = None
@@ -326,6 +346,8 @@ class Supervisor:
             self._checks.tick(now_s)
             self._stacks.tick(now_s)
             self._scale(now_s)
+            if self._updater is not None:
+                self._updater.tick(now_s)
             self._decide(None, now_s)
             self._save()
             self._watch_lighthouse(now_s)
@@ -425,6 +447,8 @@ class Supervisor:
         self._slow_watch.feed(event)
         self._stacks.feed(event, now_s)
         self._observer.see(event)
+        if self._updater is not None:
+            self._updater.feed(event)
         if incarnation and event.kind in ("fatal", "crashed"):
             incarnation.errors.append(event)
         elif incarnation and event.kind in ("quorum", "commit"):  # Those were a predecessor's last ranks.
@@ -440,6 +464,10 @@ class Supervisor:
                 self._obey(incarnation, event.text("order"), now_s)
             elif event.kind == "busy":
                 self._decide(Busy(event.replica_id, begins=bool(event.text("activity"))), now_s)
+
+    def _report_update(self, text: str, **fields: object) -> None:
+        self._log.emit("update", **fields, text=text)
+        self._observer.say(text)
 
     def _obey(self, incarnation: Incarnation, order: str, now_s: float) -> None:
         """Handle an operator's order. Every group logs a stop, so request it only once: a second request would kill them."""
@@ -475,6 +503,8 @@ class Supervisor:
                 case KillStandby(replica_id):
                     incarnations.kill_standby(replica_id)
                 case Terminate(replica_id):
+                    if isinstance(event, Retire):
+                        self._log.emit("retired", replica_id=replica_id)
                     incarnations.current[replica_id].stop_requested = True
                     incarnations.signal(incarnations.current[replica_id], "SIGTERM")
                     incarnations.signal(
@@ -546,7 +576,8 @@ class Supervisor:
     def _watch_incarnations(self, now_s: float) -> None:
         # Check the standbys first, so that a dead one is not promoted.
         for standby in list(self._incarnations.standbys.values()):
-            self._watch_standby(standby, now_s)
+            if standby is self._incarnations.standbys.get(standby.replica_id):  # A revert drops several.
+                self._watch_standby(standby, now_s)
         for incarnation in self._incarnations.take_changed():
             if not incarnation.number:
                 continue
@@ -601,17 +632,15 @@ class Supervisor:
                 told = (one.integer("status") for one in incarnation.errors if one.group_rank == exit_.rank)
                 announced = announced or next(told, 0)
             is_done = self._is_done(incarnation)
-            self._decide(
-                RankExited(
-                    incarnation.replica_id,
-                    exit_.rank,
-                    announced or status,
-                    is_done,
-                    incarnation.injected,
-                    alone,
-                ),
-                now_s,
+            exited = RankExited(
+                incarnation.replica_id, exit_.rank, announced or status, is_done, incarnation.injected, alone
             )
+            if self._updater is not None:
+                cause = cause_of(exit_.rank, status, incarnation.errors, exit_.last_lines)
+                exited = self._updater.judge_exit(
+                    incarnation, exited, signal_name(status) or cause or f"exit status {status}"
+                )
+            self._decide(exited, now_s)
 
     def _is_done(self, incarnation: Incarnation) -> bool:
         """Return whether an exit with status 0 means that the group finished its work, rather than that it was made to leave."""
@@ -633,6 +662,8 @@ class Supervisor:
             self._log.emit("standby", **fields, state="lost", reason=why)
             self._incarnations.kill_standby(standby.replica_id)
             self._decide(StandbyExited(standby.replica_id), now_s)
+            if self._updater is not None:
+                self._updater.standby_failed(standby, why)
         elif standby.is_ready and standby.once("ready"):
             self._log.emit("standby", **fields, state="ready")
 

@@ -116,7 +116,7 @@ class _Service:
         self._follower = EventFollower(folder / "events")
         self._follower.read_lines()  # These belong to an earlier agent.
         self._events = EventLog(folder / "events" / "agent.jsonl", f"agent {host}", environment)
-        self._agent = HostAgent(run, folder, environment, self._events)
+        self._agent = HostAgent(run, folder, environment, self._events, folder.parents[1])
         self._address_file = folder / "lighthouse.address"
         self._lighthouse = ""
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)

@@ -12,7 +12,7 @@ from torchft_plus.communicators import backends
 from torchft_plus.config import TITAN, RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
-from torchft_plus.process import fault_orders
+from torchft_plus.process import fault_orders, version
 from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
 
 _STARTUP_FOLDER = Path(__file__).absolute().parents[2] / "autopatch" / "startup"
@@ -30,6 +30,8 @@ class Place:
     lighthouse_address: str
     events_folder: Path
     master_host: str = "127.0.0.1"
+    is_canary: bool | None = None
+    """None if the run cannot be updated."""
 
 
 def with_own_python(command: Sequence[str]) -> list[str]:
@@ -131,4 +133,5 @@ def incarnation_variables(place: Place) -> dict[str, str]:
         "MASTER_PORT": str(place.master_port),
         "TORCHFT_LIGHTHOUSE": place.lighthouse_address,
         "TORCHFT_PLUS_INCARNATION": place.incarnation,
+        **({} if place.is_canary is None else {version.CANARY_VARIABLE: "1" * place.is_canary}),
     }

@@ -47,10 +47,12 @@ from torchft_plus.launch.policy.interface import (
     Limits,
     PolicyEffect,
     PolicyEvent,
+    Prepare,
     Progressed,
     Promote,
     RankExited,
     ReplaceRank,
+    Retire,
     Say,
     Scale,
     Slow,
@@ -163,6 +165,10 @@ class RestartPolicy:
                 self._scale(event)
             case Slow():
                 self._slow(self.groups[event.replica_id], event)
+            case Prepare(replica_id, starts):
+                self._prepare(self.groups[replica_id], starts)
+            case Retire(replica_id):
+                self._ask_to_leave(self.groups[replica_id], keeps_standby=True)
             case StopRequested(reason):
                 self._stop(reason)
         return self._take_effects()
@@ -460,11 +466,12 @@ class RestartPolicy:
                 self._add(group)
             self._announce(f"because {failed.replica_id} did not return")
 
-    def _ask_to_leave(self, group: SupervisedGroup) -> None:
+    def _ask_to_leave(self, group: SupervisedGroup, keeps_standby: bool = False) -> None:
         """Stop one group while the run continues. It may have to finish a window, or serve its state to a joiner."""
         limits = self._limits
         for_ms = max(limits.stop_grace_ms, limits.busy_timeout_ms * group.incarnation.progressed)
-        self._kill_standby(group)
+        if not keeps_standby:
+            self._kill_standby(group)
         self._enter(group, Phase.STOPPING, for_ms)
         self._effects += [Emit("stopping", {"replica_id": group.replica_id}), Terminate(group.replica_id)]
 
@@ -572,6 +579,12 @@ class RestartPolicy:
             return
         if self.is_calm():
             group.has_standby = True
+            self._effects.append(StartStandby(group.replica_id, group.host_names))
+
+    def _prepare(self, group: SupervisedGroup, starts: bool) -> None:
+        self._kill_standby(group)
+        if starts:
+            group.has_standby, group.standby_failures = True, 0
             self._effects.append(StartStandby(group.replica_id, group.host_names))
 
     def _may_promote(self, group: SupervisedGroup) -> bool:

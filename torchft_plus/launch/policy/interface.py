@@ -173,8 +173,25 @@ class Slow:
     """These three are as in ``Scale``."""
 
 
+@dataclass(frozen=True, slots=True)
+class Prepare:
+    """Kill a group's standby. With ``starts``, start a new one, even if the run file asks for none."""
+
+    replica_id: str
+    starts: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Retire:
+    """Make a group's incarnation leave after its step, so that its standby takes over."""
+
+    replica_id: str
+
+
 PolicyEvent = (
-    RankExited
+    Prepare
+    | Retire
+    | RankExited
     | GroupGone
     | Progressed
     | Finishing
