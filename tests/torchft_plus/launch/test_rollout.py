@@ -92,8 +92,8 @@ def run_with(*arguments: str) -> RunFile:
 
 
 def test_keys_that_the_launcher_has_read_are_refused_by_name() -> None:
-    new = run_with("--launch.standbys=1", "--fault_tolerance.timeout_ms=9000", "--launch.env.A=1")
-    assert refused_keys(run_with(), new) == ["fault_tolerance.timeout_ms", "launch.standbys"]
+    new = run_with("--launch.max_restarts=1", "--fault_tolerance.timeout_ms=9000", "--launch.env.A=1")
+    assert refused_keys(run_with(), new) == ["fault_tolerance.timeout_ms", "launch.max_restarts"]
 
 
 def test_a_version_keeps_its_code_and_links_the_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
