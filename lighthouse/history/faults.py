@@ -39,6 +39,7 @@ FAULTS = {
     "corrupt": FaultKind("sent corrupted state"),
     "clock": FaultKind("had a wrong clock"),
     "nan": FaultKind("computed NaN"),
+    "spike": FaultKind("computed a huge gradient"),
     "flip": FaultKind("had a bit flipped"),
 }
 

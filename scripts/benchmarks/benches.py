@@ -62,6 +62,7 @@ _LISTINGS = (
     Listing("absence", 20, "--rounds 1 --position 200", torchft=False),
     Listing("batch", 10, "--steps 5", by_default=False, torchft=False),
     Listing("exact", 10, "--steps 1 --rows 8", by_default=False, torchft=False),
+    Listing("spikes", 10, "--steps 1", by_default=False, torchft=False),
     Listing("hang", 10, "--steps 12 --hangs 'with the GIL held'", by_default=False, torchft=False),
     Listing("weights", 15, "--size-mb 16 --rounds 1 --transfers 2 --step-ms 50", torchft=False),
     Listing("straggler", 15, "--rounds 1 --calm-steps 20"),

@@ -53,6 +53,7 @@ class Chaos:
     corrupt: str | None = None
     clock: str | None = None
     nan: str | None = None
+    spike: str | None = None
     flip: str | None = None
     resume_after_s: float | None = number(None, 0, above=True)
     """Send SIGCONT this many seconds after ``stop``. By default the target stays frozen."""

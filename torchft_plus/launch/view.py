@@ -92,7 +92,7 @@ def message_of(event: Event, unit: str = "step") -> str | None:
         case "nonfinite":
             step, times = event.integer("step"), event.integer("in_a_row")
             return f"{who}: gradients of {unit} {step} are not finite, so its batch is dropped ({times} in a row)"
-        case "warning" | "not_saved":
+        case "warning" | "not_saved" | "spike":
             return f"{who}: {event.text('text')}"
         case "fatal":
             return f"{who}.{event.group_rank} failed: {event.text('reason')}"

@@ -154,7 +154,7 @@ class RankEvidence(_message.Message):
     def __init__(self, digests: _Optional[_Iterable[_Union[SliceDigest, _Mapping]]] = ..., options: _Optional[int] = ..., names: _Optional[_Iterable[str]] = ..., parts: _Optional[_Iterable[int]] = ..., option_values: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ControlBlock(_message.Message):
-    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves", "loop_phase", "arriving", "canary", "version")
+    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves", "loop_phase", "arriving", "canary", "version", "norms", "history", "spiked")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -205,6 +205,9 @@ class ControlBlock(_message.Message):
     ARRIVING_FIELD_NUMBER: _ClassVar[int]
     CANARY_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    NORMS_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    SPIKED_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     step: int
     round: int
@@ -241,7 +244,36 @@ class ControlBlock(_message.Message):
     arriving: bool
     canary: bool
     version: int
-    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ..., loop_phase: _Optional[int] = ..., arriving: bool = ..., canary: bool = ..., version: _Optional[int] = ...) -> None: ...
+    norms: _containers.RepeatedCompositeFieldContainer[GroupNorm]
+    history: NormHistory
+    spiked: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ..., loop_phase: _Optional[int] = ..., arriving: bool = ..., canary: bool = ..., version: _Optional[int] = ..., norms: _Optional[_Iterable[_Union[GroupNorm, _Mapping]]] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., spiked: bool = ...) -> None: ...
+
+class GroupNorm(_message.Message):
+    __slots__ = ("replica_rank", "norm", "weight", "added", "suspect")
+    REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
+    NORM_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    ADDED_FIELD_NUMBER: _ClassVar[int]
+    SUSPECT_FIELD_NUMBER: _ClassVar[int]
+    replica_rank: int
+    norm: float
+    weight: float
+    added: float
+    suspect: bool
+    def __init__(self, replica_rank: _Optional[int] = ..., norm: _Optional[float] = ..., weight: _Optional[float] = ..., added: _Optional[float] = ..., suspect: bool = ...) -> None: ...
+
+class NormHistory(_message.Message):
+    __slots__ = ("steps", "peak", "earlier_peak", "in_a_row")
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    PEAK_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_PEAK_FIELD_NUMBER: _ClassVar[int]
+    IN_A_ROW_FIELD_NUMBER: _ClassVar[int]
+    steps: int
+    peak: float
+    earlier_peak: float
+    in_a_row: int
+    def __init__(self, steps: _Optional[int] = ..., peak: _Optional[float] = ..., earlier_peak: _Optional[float] = ..., in_a_row: _Optional[int] = ...) -> None: ...
 
 class GroupSpeed(_message.Message):
     __slots__ = ("replica_id", "own_us", "units", "tokens")
@@ -484,7 +516,7 @@ class RankReady(_message.Message):
     def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: bool = ..., batch: _Optional[_Union[BatchPolicy, _Mapping]] = ...) -> None: ...
 
 class RankPosted(_message.Message):
-    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase")
+    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase", "norm", "history")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -521,6 +553,8 @@ class RankPosted(_message.Message):
     COMPUTE_US_FIELD_NUMBER: _ClassVar[int]
     OPENED_FIELD_NUMBER: _ClassVar[int]
     LOOP_PHASE_FIELD_NUMBER: _ClassVar[int]
+    NORM_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     stale: bool
     finite: bool
@@ -543,7 +577,9 @@ class RankPosted(_message.Message):
     compute_us: int
     opened: _containers.RepeatedScalarFieldContainer[int]
     loop_phase: int
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., state: _Optional[_Union[StateDigests, _Mapping]] = ..., state_names: _Optional[_Iterable[str]] = ..., own_us: _Optional[int] = ..., inner_steps: _Optional[int] = ..., compute_us: _Optional[int] = ..., opened: _Optional[_Iterable[int]] = ..., loop_phase: _Optional[int] = ...) -> None: ...
+    norm: float
+    history: NormHistory
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., state: _Optional[_Union[StateDigests, _Mapping]] = ..., state_names: _Optional[_Iterable[str]] = ..., own_us: _Optional[int] = ..., inner_steps: _Optional[int] = ..., compute_us: _Optional[int] = ..., opened: _Optional[_Iterable[int]] = ..., loop_phase: _Optional[int] = ..., norm: _Optional[float] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ...) -> None: ...
 
 class RankWaiting(_message.Message):
     __slots__ = ("attempt", "operations", "over")
@@ -774,7 +810,7 @@ class CheckCommand(_message.Message):
     def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., max_digests: _Optional[int] = ..., with_names: bool = ...) -> None: ...
 
 class CommitCommand(_message.Message):
-    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards", "joiners", "trial", "coming", "speeds", "audits_canary")
+    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards", "joiners", "trial", "coming", "speeds", "audits_canary", "history")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -808,6 +844,7 @@ class CommitCommand(_message.Message):
     COMING_FIELD_NUMBER: _ClassVar[int]
     SPEEDS_FIELD_NUMBER: _ClassVar[int]
     AUDITS_CANARY_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     head: PeerHead
     skip: bool
     total_weight: float
@@ -827,7 +864,8 @@ class CommitCommand(_message.Message):
     coming: _containers.RepeatedScalarFieldContainer[int]
     speeds: _containers.RepeatedCompositeFieldContainer[GroupSpeed]
     audits_canary: bool
-    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., joiners: bool = ..., trial: bool = ..., coming: _Optional[_Iterable[int]] = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., audits_canary: bool = ...) -> None: ...
+    history: NormHistory
+    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., joiners: bool = ..., trial: bool = ..., coming: _Optional[_Iterable[int]] = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., audits_canary: bool = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ...) -> None: ...
 
 class JoinCommand(_message.Message):
     __slots__ = ("head", "epoch")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import logging
+import math
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -20,7 +21,7 @@ from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.bucket_order import BucketOrder
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.exact import ExactBucket
-from torchft_plus.reduce.finite import are_finite, extremes
+from torchft_plus.reduce.finite import examine, extremes, norm_of
 from torchft_plus.reduce.late_changes import LateChanges
 from torchft_plus.reduce.layout import (
     DEFAULT_BUCKET_BYTES,
@@ -186,7 +187,9 @@ class GradientReducer:
         self._retry = False
         """The next ``post`` starts again at the first bucket, even on the same communicator. ``_restart`` clears it."""
         self._hook_failure: Exception | None = None
-        self._finite: bool | None = None
+        self._examined: tuple[bool, float] | None = None
+        """Whether the posted gradients are finite, and their norm."""
+        self._norms: Literal["all", "sample"] | None = None
         self.module = module
         self.ranks_are_summed = False
         """The script sums the gradients of the group's ranks itself, so they must not be averaged."""
@@ -284,7 +287,7 @@ class GradientReducer:
             self._readiness.learn()
             self._streams.produced()
             if self._sends_nothing(communicator):
-                return Posted((), finite=self._is_finite_locally())
+                return Posted((), False, *self._examine_locally())
             self._launch(len(self._order.buckets))
             if self._buffer_operations is None:
                 with self._streams.packing(self._streams.producers()):
@@ -293,7 +296,7 @@ class GradientReducer:
                     )
             operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
             stale = self._stale or any(self._is_asked_for(bucket) for bucket in self._order.asleep())
-            return Posted(operations, stale=stale, finite=self._is_finite())
+            return Posted(operations, stale, *self._examine())
 
     def retry(self) -> None:
         """Make the next ``post`` post everything again, plus the sleeping buckets that replicas requested in this round."""
@@ -405,7 +408,17 @@ class GradientReducer:
         """With ``exact``, add ``factor`` times the local gradients to the step's sums, and zero the gradients."""
         for staged, listed in zip(self._buckets, self._lists, strict=True):
             assert isinstance(staged, ExactBucket)
-            staged.take(listed.read(), factor)
+            gradients = listed.read()
+            if self._norms:
+                staged.measure(gradients, factor, self._norms == "sample")
+            staged.take(gradients, factor)
+
+    def measure_norms(self, values: Literal["all", "sample"] | None) -> None:
+        """Post the gradient's norm from now on, computed from these values. See ``norm_of``.
+
+        On a GPU it is read together with the result of ``check_finite``. Without that, the host would have to wait.
+        """
+        self._norms = values if self.check_finite or self._device_of(0).type == "cpu" else None
 
     def watch_gradients(self, before_gradient: Callable[[int, torch.Tensor], bool | None]) -> None:
         """Replace the constructor's ``before_gradient``. Call outside a backward."""
@@ -570,6 +583,9 @@ class GradientReducer:
                     staged.pack(self._gradients(bucket), self._factor(communicator))
                     if self.check_finite:
                         staged.note_extremes(self.check_finite == "sample")
+                    if self._norms and self._weight:
+                        scale = contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
+                        staged.note_norm(self._norms == "sample", 1 / scale)
                     staged.post(communicator)
             self._order.posted += 1
 
@@ -626,22 +642,41 @@ class GradientReducer:
             self._late.forget_posted()
         self._retry = self._stale = False
         self._buffer_operations = None
-        self._hook_failure = self._finite = None
+        self._hook_failure = self._examined = None
 
-    def _is_finite(self) -> bool:
-        if not self.check_finite or self._weight == 0:
-            return True
-        if self._finite is None:  # Reductions that follow this one ask again.
+    def _examine(self) -> tuple[bool, float]:
+        """Return whether the posted gradients are finite, and the norm of their mean."""
+        if not (self.check_finite or self._norms) or self._weight == 0:
+            return True, 0.0
+        if self._examined is None:  # Reductions that follow this one ask again.
+            posted = self._posted()
+            found = [value for staged in posted for value in staged.extremes] if self.check_finite else []
             with self._streams.packing([]):
-                self._finite = are_finite(value for staged in self._posted() for value in staged.extremes)
-        return self._finite
+                finite, norm = examine(found, [one for staged in posted for one in staged.norms])
+            self._examined = finite, self._reported(norm / self._weight)
+        return self._examined
 
-    def _is_finite_locally(self) -> bool:
-        if not self.check_finite:
-            return True
-        gradients = (one for listed in self._lists for one in listed.read())
+    def _examine_locally(self) -> tuple[bool, float]:
+        """Like ``_examine``, if nothing is packed."""
+        if not (self.check_finite or self._norms):
+            return True, 0.0
+        gradients = [one for listed in self._lists for one in listed.read() if one is not None]
         sample = self.check_finite == "sample"
-        return are_finite([value for one in gradients if one is not None for value in extremes(one, sample)])
+        norms = [norm_of(one, self._norms == "sample") for one in gradients] if self._norms else []
+        # A finite norm shows that its values are finite, which saves a second pass unless the check needs more values.
+        is_enough = bool(norms) and (sample or self._norms == "all") and gradients[0].is_cpu
+        finite, norm = examine([], norms) if is_enough else (True, math.inf)
+        if norm == math.inf:
+            found = (
+                [value for one in gradients for value in extremes(one, sample)] if self.check_finite else []
+            )
+            finite, norm = examine(found, norms)
+        unit = self._weight if self.unit is None else self.unit
+        return finite, self._reported(norm * unit / self._weight) if self._weight else 0.0
+
+    def _reported(self, norm: float) -> float:
+        """Without ``check_finite``, an overflow is for a ``GradScaler`` to handle, and is no spike."""
+        return norm if self.check_finite or math.isfinite(norm) else 0.0
 
     def _staged(self, bucket: Bucket) -> StagedBucket:
         device = self._device_of(bucket.slots[0].index)

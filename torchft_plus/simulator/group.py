@@ -137,6 +137,7 @@ class Group(Processes):
             early_eviction=settings.early_eviction,
             version=int(settings.canaries) + (self.process in self.cluster.steps.canaries),
             canary=self.process in self.cluster.steps.canaries,
+            on_spike="skip" if settings.spike_chance else "report",
         )
 
     def _meet(self, life: Life, name: str) -> None:

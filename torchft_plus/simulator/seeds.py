@@ -19,6 +19,8 @@ TRACE_TAIL = 120
 SMALL_DRIFT = 0.0048
 """Two clocks then differ by less than the 1 % that rule L5 adds to the outage limit."""
 LARGE_DRIFT = 0.1
+FIRST_SEED_WITH_SPIKES = 100_000
+"""Tests rely on what the seeds below this one do."""
 
 
 def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settings:
@@ -69,7 +71,11 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
     )
     if profile is not None:
         changes["profile"] = profile
-    return _fit(settings.but(**changes))
+    settings = _fit(settings.but(**changes))
+    may_spike = seed >= FIRST_SEED_WITH_SPIKES and not (settings.only_deaths or settings.only_hangs)
+    if may_spike and (settings.batch.shards or seed % 3 == 0):
+        settings = settings.but(spike_chance=changes.get("spike_chance", 0.02))
+    return settings
 
 
 def _fit(settings: Settings) -> Settings:

@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from lighthouse.common.messages import Head
 from torchft_plus.manager.agent.leader import LeaderAgent
+from torchft_plus.manager.core.spikes import WARM_UP_STEPS
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import Left, StepOutcome
 from torchft_plus.pb import peer_pb2 as pb
@@ -51,6 +52,7 @@ class Trainer:
         pinned = int(view.group.process.replica_id.rpartition("_")[2]) if settings.batch.wait else None
         self._core.use_shards(settings.batch, pinned)
         self._gradients = Gradients(cluster.world, cluster.steps.dropped)
+        runtime.loop.norms.update(pb.NormHistory(steps=WARM_UP_STEPS, peak=1.0, earlier_peak=1.0))
         runtime.loop.reductions.append(cast(Any, self._gradients))
 
     def run(self, disk_head: Head | None, await_order: Callable[[], object] | None) -> None:
@@ -90,7 +92,7 @@ class Trainer:
         runtime.touch("start")
         caught_up = self._open()
         runtime.touch("compute")
-        self._gradients.own = None
+        self._gradients.own, self._gradients.spikes = None, 0
         if self._settings.batch.shards:
             self._audit()
             self._compute_shards(self._core.shards)
@@ -127,6 +129,8 @@ class Trainer:
         self.runtime.touch("reduce")
         self._maybe_hang("device")
         own = self._gradients.own
+        if own is not None and self._gradients.spikes:
+            self._cluster.steps.dropped.update(own.positions.items())
         return self._loop.finish({}, {} if own is None else own.positions, ())
 
     def _audit(self) -> None:
@@ -147,6 +151,7 @@ class Trainer:
             self._loop.weigh(len(batches), at_once=shard == shards[-1])
             self._forward()
             gradients.own = Gradient(batches, replica.content, flaw=self._flaw)
+            self._maybe_spike(str(shard))
             self._post_in_backward()
         meter.compute_s += meter.now_s() - since_s
         if coming := self._core.coming:
@@ -189,10 +194,25 @@ class Trainer:
         name, gradients, replica = self.view.group.process.replica_id, self._gradients, self._replica
         fragment = self._schedule.fragment(self._core.head.step)
         gradients.own = Gradient(((name, replica.positions.get(name, 0)),), replica.content, fragment)
+        self._maybe_spike(name)
         if self._settings.window:
             self._loop.launch(weight)
         else:
             self._post_in_backward()
+
+    def _maybe_spike(self, name: str) -> None:
+        """Make the gradient of the current batch of ``name`` huge, because of the data or of this host."""
+        world, steps = self._world, self._cluster.steps
+        if not (chance := self._settings.spike_chance):
+            return
+        end = (name, self._replica.positions.get(name, 0) + 1)
+        is_bad = steps.bad_batches.setdefault(end, not world.calm and world.chance(chance))
+        if is_faulty := not world.calm and world.chance(chance):
+            steps.miscomputing.add(self.view.group.process)
+        if is_bad or is_faulty:
+            world.hit("a spike")
+            self._gradients.spikes += 1
+            steps.spiked_steps.add(self._core.head.step + 1)
 
     def _post_in_backward(self) -> None:
         gradients = self._gradients

@@ -97,6 +97,8 @@ class Settings:
     """Probability that a transfer ends with a broken connection or a checksum mismatch."""
     wrong_replay_chance: float = 0.0
     """Probability that the replay of a recorded step on one rank produces a wrong state or hangs."""
+    spike_chance: float = 0.0
+    """Probability that a batch gives a huge gradient, and that a host computes one. Above 0, spikes are skipped (rule M23)."""
     slow_reduction_chance: float = 0.0
     """Probability that an operation takes up to three times ``timeout_ms`` while still making progress (rule M18)."""
     max_recorded_steps: int | None = None

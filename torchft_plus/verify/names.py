@@ -25,7 +25,7 @@ _TIMING = re.compile(
     r"|throughput|tps|wps|fps|mfu|tflops|mem|memory|pid|host|hostname|per s)\b"
 )
 _BOOKKEEPING = re.compile(
-    r"\b(rng|random states?|quorum id|batches committed|reader states)\b"
+    r"\b(rng|random states?|quorum id|batches committed|reader states|spike history)\b"
     r"|^loops \w+ loop\b"  # Lightning counts calls within the process there. Its step and epoch are stored beside them.
 )
 

@@ -268,6 +268,8 @@ class LeaderAgent(Agent):
             busy_timeout_ms=settings.busy_timeout_ms,
             build_timeout_ms=settings.build_timeout_ms,
             max_nonfinite_steps=settings.max_nonfinite_steps,
+            on_spike=settings.on_spike,
+            spike_factor=settings.spike_factor,
             exact_sums=settings.exact_sums,
             early_eviction=settings.early_eviction,
             limit_floor_ms=self.limit_floor_ms,

@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M21 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+It follows rules M1-M23 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
 
     StallWatch    the learned limit, and whether the group is overdue

@@ -1,4 +1,4 @@
-"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22). Pure."""
+"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22, M23). Pure."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head, Vote
+from torchft_plus.manager.core import spikes
 from torchft_plus.manager.core.attempt import Attempt, Phase, Round
 from torchft_plus.manager.core.attendance import Attendance
 from torchft_plus.manager.core.audit import judge, suspect_ranks
@@ -32,6 +33,7 @@ from torchft_plus.manager.core.pins import Pins
 from torchft_plus.manager.core.replica import OpenVote, Replica, Sync
 from torchft_plus.manager.core.shards import Coverage, cover
 from torchft_plus.manager.core.speeds import Speedometer
+from torchft_plus.manager.core.spike_gate import SpikeGate
 from torchft_plus.manager.core.tally import blocks_of
 from torchft_plus.manager.core.verification import (
     MAX_DIGESTS,
@@ -67,6 +69,7 @@ class Voting:
         self._watch = watch
         self._out = out
         self._speed = Speedometer(member.group)
+        self._gate = SpikeGate(member.group, out)
         self.scale_exponent = 0
         """See ``reduce/scale.py``."""
         self._rounds: defaultdict[tuple[int, int], Round] = defaultdict(Round)
@@ -107,6 +110,7 @@ class Voting:
             reason = f"this group was left behind at step {self._replica.head.step}"
             self._out.emit("refused", step=self.attempt.step, reason=reason)
         self._retries = 0
+        self._gate.forget_step()
         self._replica.join(base)
 
     # --- messages from other leaders ---
@@ -254,6 +258,7 @@ class Voting:
                 fingerprints=[report.fingerprint for report in reports if report.HasField("fingerprint")],
             )
         self._speed.fill(block, reports, member.topology.members)
+        self._gate.fill(block, reports, member.rank)
         attempt.phase, attempt.since_ms = Phase.POSTED, now_ms
         attempt.heard.add_block(member.rank, block, member.topology.members)
         member.send(pb.PeerFrame(block=block))
@@ -288,12 +293,34 @@ class Voting:
         elif summary.stale or exponent != self.scale_exponent:
             self.scale_exponent = exponent
             self._retry(keep_recorded=not summary.abstained)
+        elif (norms := self._gate.judge(blocks, coverage)) and not self._passes_gate(norms):
+            return
         elif self._compare_replicas(blocks) in (Action.GO_ON, Action.WARN):
-            self._replica.open_vote = OpenVote(Vote(attempt.step, member.quorum.id), summary, coverage)
+            if norms and norms.action is spikes.Action.SKIPPED:
+                summary = replace(summary, skip=True, spiked=True)
+            self._replica.open_vote = OpenVote(Vote(attempt.step, member.quorum.id), summary, coverage, norms)
             attempt.phase, attempt.since_ms = Phase.VOTED, now_ms
             attempt.heard.yes |= 1 << member.rank
             vote = pb.PeerVote(quorum_id=member.quorum.id, step=attempt.step, round=attempt.round)
             member.send(pb.PeerFrame(vote=vote))
+
+    def _passes_gate(self, verdict: spikes.Verdict) -> bool:
+        """Act on the verdict about the gradients' norms (rule M23).
+
+        Returns:
+            True if the round may go on. Otherwise it is repeated without the outliers, or this group has ended.
+        """
+        member = self._member
+        if verdict.action in (spikes.Action.DROPPED, spikes.Action.SUSPECTED):
+            self._retry(keep_recorded=False, withdraws=self._gate.withdraws(verdict, member.rank))
+            return False
+        if verdict.action is spikes.Action.RECOMPUTED and (
+            text := self._gate.conclude(verdict, self.attempt.heard.blocks[member.rank], member.rank)
+        ):
+            where = f"{member.names[member.rank]} (leader at {self._group.address})"
+            member.end_fatally(f"{text}: test the hosts of {where}", exit_status.FAILED_AUDIT)
+            return False
+        return True
 
     def _is_in_phase(self, blocks: list[pb.ControlBlock]) -> bool:
         """Admit a member only at a step for which it and the others have drawn a batch (rule M22).
@@ -434,13 +461,14 @@ class Voting:
         inspect: pb.SliceDigest | None = None,
         coverage: Coverage | None = None,
         rejected: bool = False,
+        withdraws: bool = False,
     ) -> None:
         """Reduce the gradients again, in the same step and quorum.
 
         All recorded reductions have succeeded by now, and their inputs are unchanged. Scripts may have seen their
         results, so these are kept (P1) unless a member withdraws its contribution.
         """
-        abstains = self.attempt.heard.blocks[self._member.rank].abstains
+        abstains = withdraws or self.attempt.heard.blocks[self._member.rank].abstains
         retry = pb.RetryCommand(
             attempt=self._next_round(),
             abstains=abstains,
@@ -499,6 +527,11 @@ class Voting:
         elif summary.contributors and self._nonfinite_steps >= self._group.max_nonfinite_steps:
             reason = f"{self._nonfinite_message('this group')}, while those of other groups were finite"
             member.end_fatally(f"{reason}: check this group's host and data", exit_status.TRY_AGAIN)
+        elif summary.contributors and self._gate.dropped_in_a_row >= spikes.MAX_IN_A_ROW:
+            reason = f"this group's gradient was a spike in {spikes.MAX_IN_A_ROW} steps in a row, up to step {head.step}"
+            member.end_fatally(
+                f"{reason}: check its host and data, or raise spike_factor", exit_status.TRY_AGAIN
+            )
         elif summary.change_wanted:
             member.fence("the membership changes after this step")
         elif member.gone:
@@ -515,7 +548,7 @@ class Voting:
         )
 
     def _commit(self, open_vote: OpenVote) -> None:
-        (vote, summary, coverage), attempt = open_vote, self.attempt
+        (vote, summary, coverage, norms), attempt = open_vote, self.attempt
         shares = coverage.next_step if coverage else {}
         head = Head(vote.step, vote.quorum_id)
         contributed = attempt.heard.blocks[self._member.rank].weight > 0
@@ -541,6 +574,7 @@ class Voting:
             trial=summary.trial and not summary.skip,
             joiners=bool(summary.bases),
             speeds=summary.speeds,
+            history=norms.history if norms else None,
         )
         sharing: dict[str, object] = {}
         if coverage:
@@ -558,6 +592,8 @@ class Voting:
             TellEach(commits(command, states, ranks)) if states else Tell(pb.Command(commit=command))
         )
         self._count_nonfinite(summary, contributed)
+        self._gate.conclude(norms, attempt.heard.blocks[self._member.rank], self._member.rank)
+        self._gate.forget_step()
         if summary.skip:
             self._out.emit("skip", step=head.step, reason=summary.skip_reason)
         self._out.emit(

@@ -28,6 +28,7 @@ from torchft_plus.manager.training.exact_step import ExactStep
 from torchft_plus.manager.training.fetcher import Fetcher
 from torchft_plus.manager.training.outcome import Ended, Left, ManagerError, Speed, StepOutcome
 from torchft_plus.manager.training.retrier import Retrier
+from torchft_plus.manager.training.spike_support import NormHistory
 from torchft_plus.manager.training.step_meter import StepMeter
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.recorded import RecordedOperations
@@ -106,6 +107,7 @@ class StepLoop:
         self.core = RankCore(round(1000 * PATIENCE_S))
         """This rank's state machine."""
         self.meter = StepMeter(system.now_s)
+        self.norms = NormHistory()
         self.exact: ExactStep | None = None
         """Set if and only if the run has ``exact_sums``."""
         self._recorded = recorded
@@ -427,14 +429,17 @@ class StepLoop:
 
     def _post(self, communicator: Communicator) -> None:
         operations: list[Operation] = []
-        stale, finite = False, True
+        stale, finite, norm = False, True, 0.0
         for reduction in self.reductions:
             part = reduction.post(communicator)
             operations += part.operations
             stale, finite = stale or part.stale, finite and (part.finite or part.stale)
+            norm = math.hypot(norm, part.norm)
         report = pb.RankPosted(
             stale=stale,
             finite=finite,
+            norm=norm,
+            history=self.norms.newest,
             replaced=self._recorded.replaces_shown(),
             reposts=self._recorded.reposts,
         )
@@ -486,6 +491,7 @@ class StepLoop:
 
     def _commit(self, command: pb.CommitCommand) -> StepOutcome:
         self.meter.restart(self._recorded.waited_s)
+        self.norms.update(command.history)
         if command.contributed:
             # Free a shard kept from the last incarnation. A fetch would use it up, but a group that resumed from a
             # checkpoint made none.
