@@ -198,6 +198,8 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
     },
     "standby": {"replica_id": str, "pids": list, "state": str, "reason": str | None},
     "zygote": {"pid": int | None, "state": str, "reason": str},
+    "notice": {"host": str, "seconds": _NUMBER},
+    "migration": {"replica_id": str, "state": str, "text": str},
     "moved": {"replica_id": str, "left": str, "host": str, "reason": str},
     "exit": {
         "replica_id": str,

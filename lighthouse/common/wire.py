@@ -213,7 +213,12 @@ def encode_down(message: SessionDown) -> bytes:
         case QuorumFormed():
             down = pb.SessionDown(quorum_formed=pb.QuorumFormed(quorum=quorum_out(message.quorum)))
         case Retired():
-            retired = pb.Retired(reason=shorten(message.reason), left=message.left, refused=message.refused)
+            retired = pb.Retired(
+                reason=shorten(message.reason),
+                left=message.left,
+                refused=message.refused,
+                succeeded=message.succeeded,
+            )
             down = pb.SessionDown(retired=retired)
         case Announce():
             down = pb.SessionDown(announce=pb.Announce(text=shorten(message.text)))
@@ -249,7 +254,10 @@ def decode_down(data: bytes) -> SessionDown:
             return QuorumFormed(quorum_in(down.quorum_formed.quorum, "quorum_formed.quorum"))
         case "retired":
             return Retired(
-                _text(down.retired.reason, "retired.reason"), down.retired.left, down.retired.refused
+                _text(down.retired.reason, "retired.reason"),
+                down.retired.left,
+                down.retired.refused,
+                down.retired.succeeded,
             )
         case "announce":
             return Announce(_text(down.announce.text, "announce.text"))
@@ -284,8 +292,11 @@ def quorum_out(quorum: Quorum) -> pb.Quorum:
 def quorum_in(quorum: pb.Quorum, field: str = "quorum") -> Quorum:
     """Convert and validate a quorum from protobuf. Raises WireError."""
     members = _members_in(quorum.members, f"{field}.members")
-    if len({m.process.replica_id for m in members}) != len(members):
+    if len({m.name for m in members}) != len(members):
         raise WireError(f"{field}.members names a replica_id twice: every member needs its own")
+    successors = {m.process.replica_id for m in members if m.successor}
+    if successors and not successors <= {m.name for m in members if m.contributor}:
+        raise WireError(f"{field}.members has a successor whose predecessor is not a holder")
     return Quorum(
         number_in(quorum.id, f"{field}.id", least=1),
         members,
@@ -342,7 +353,10 @@ def _processes_in(processes: Sequence[pb.Process], field: str) -> tuple[Process,
 
 def _member_out(member: Member) -> pb.Member:
     return pb.Member(
-        process=process_out(member.process), address=member.address, contributor=member.contributor
+        process=process_out(member.process),
+        address=member.address,
+        contributor=member.contributor,
+        successor=member.successor,
     )
 
 
@@ -354,6 +368,7 @@ def _members_in(members: Sequence[pb.Member], field: str) -> tuple[Member, ...]:
             process_in(m.process, f"{field}[{i}].process"),
             _address(m.address, f"{field}[{i}].address"),
             m.contributor,
+            m.successor,
         )
         for i, m in enumerate(members)
     )
@@ -394,6 +409,7 @@ def _hello_out(hello: Hello) -> pb.Hello:
         quorum=quorum_out(hello.quorum) if hello.quorum is not None else None,
         protocol=hello.protocol,
         timeout_ms=hello.timeout_ms,
+        predecessor=hello.predecessor,
     )
 
 
@@ -424,6 +440,7 @@ def _open_in(message: pb.Open) -> Open:
             quorum_in(hello.quorum, "hello.quorum") if hello.HasField("quorum") else None,
             hello.protocol,
             number_in(hello.timeout_ms, "hello.timeout_ms"),
+            hello.predecessor and name_in(hello.predecessor, "hello.predecessor"),
         ),
     )
 

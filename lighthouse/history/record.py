@@ -169,6 +169,8 @@ class RunRecord:
                 self._count(event, f"worker {event.subject} was frozen")
             case "worker" if event.text("failure"):
                 self._count(event, f"worker {event.text('name')} {event.text('failure')}")
+            case "migration" if event.text("state") not in ("notice", "started"):
+                self._count(event, event.text("text"))
             case "ordered" if event.text("order") == "drain":
                 self._count(event, f"{event.replica_id} was drained by an operator")
             case "scale" if set(event.texts("groups")) != self._wanted:  # A launcher repeats the event.

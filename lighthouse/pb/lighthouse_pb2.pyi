@@ -44,14 +44,16 @@ class Vote(_message.Message):
     def __init__(self, step: _Optional[int] = ..., quorum_id: _Optional[int] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("process", "address", "contributor")
+    __slots__ = ("process", "address", "contributor", "successor")
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTOR_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     process: Process
     address: str
     contributor: bool
-    def __init__(self, process: _Optional[_Union[Process, _Mapping]] = ..., address: _Optional[str] = ..., contributor: bool = ...) -> None: ...
+    successor: bool
+    def __init__(self, process: _Optional[_Union[Process, _Mapping]] = ..., address: _Optional[str] = ..., contributor: bool = ..., successor: bool = ...) -> None: ...
 
 class Quorum(_message.Message):
     __slots__ = ("id", "members", "base", "reload", "reason")
@@ -98,20 +100,22 @@ class Position(_message.Message):
     def __init__(self, fenced_id: _Optional[int] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., voted: _Optional[_Union[Vote, _Mapping]] = ..., in_sync: bool = ..., disk_head: _Optional[_Union[Head, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms")
+    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     GROUP_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    PREDECESSOR_FIELD_NUMBER: _ClassVar[int]
     position: Position
     address: str
     group_world_size: int
     quorum: Quorum
     protocol: int
     timeout_ms: int
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    predecessor: str
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., predecessor: _Optional[str] = ...) -> None: ...
 
 class QuorumRequest(_message.Message):
     __slots__ = ("position", "leaving")
@@ -210,14 +214,16 @@ class QuorumFormed(_message.Message):
     def __init__(self, quorum: _Optional[_Union[Quorum, _Mapping]] = ...) -> None: ...
 
 class Retired(_message.Message):
-    __slots__ = ("reason", "left", "refused")
+    __slots__ = ("reason", "left", "refused", "succeeded")
     REASON_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     reason: str
     left: bool
     refused: bool
-    def __init__(self, reason: _Optional[str] = ..., left: bool = ..., refused: bool = ...) -> None: ...
+    succeeded: bool
+    def __init__(self, reason: _Optional[str] = ..., left: bool = ..., refused: bool = ..., succeeded: bool = ...) -> None: ...
 
 class Announce(_message.Message):
     __slots__ = ("text",)
@@ -354,14 +360,16 @@ class TellRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., takes_orders: bool = ...) -> None: ...
 
 class ScaleOrder(_message.Message):
-    __slots__ = ("id", "replicas", "stacks")
+    __slots__ = ("id", "replicas", "stacks", "drain")
     ID_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     STACKS_FIELD_NUMBER: _ClassVar[int]
+    DRAIN_FIELD_NUMBER: _ClassVar[int]
     id: str
     replicas: int
     stacks: bool
-    def __init__(self, id: _Optional[str] = ..., replicas: _Optional[int] = ..., stacks: bool = ...) -> None: ...
+    drain: str
+    def __init__(self, id: _Optional[str] = ..., replicas: _Optional[int] = ..., stacks: bool = ..., drain: _Optional[str] = ...) -> None: ...
 
 class TellReply(_message.Message):
     __slots__ = ("orders",)

@@ -188,7 +188,8 @@ def _kinds(text: str, run_file: RunFile) -> list[str]:
             raise ConfigError(f"--kinds has {name!r}{near or ', expected some of ' + ', '.join(KINDS)}")
         if obstacle(name):
             raise ConfigError(f"--kinds has {name}, which needs {obstacle(name)}: leave it out.")
-    if not (kinds := list(filter(None, text.split(","))) or [name for name in KINDS if not obstacle(name)]):
+    usual = [name for name in KINDS if name != "notice" or run_file.launch.restarts.spare_hosts]
+    if not (kinds := list(filter(None, text.split(","))) or [name for name in usual if not obstacle(name)]):
         raise ConfigError("no kind of fault can be injected into this run: raise launch.replicas.")
     return kinds
 

@@ -39,6 +39,7 @@ class Chaos:
     stop: str | None = None
     terminate: str | None = None
     kill_host: str | None = None
+    notice: str | None = None
     out_of_memory: str | None = None
     hang: str | None = None
     hang_gil: str | None = None

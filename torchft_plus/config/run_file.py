@@ -430,7 +430,7 @@ def read_document(path: Path) -> dict[str, Any]:
     return document
 
 
-_COMMANDS = ("command", "ssh_command", "host_check")
+_COMMANDS = ("command", "ssh_command", "host_check", "notice_command")
 _NUMBERS_AS_TEXT = {"launch": (*_COMMANDS, "slurm_job", "workers"), "fault_tolerance": ("job_id",)}
 
 

@@ -48,9 +48,11 @@ from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.interface import (
     Busy,
     Drained,
+    DrainWanted,
     Emit,
     End,
     Forget,
+    GiveOrder,
     GroupGone,
     HostAdded,
     HostLost,
@@ -58,10 +60,13 @@ from torchft_plus.launch.policy.interface import (
     HostUp,
     Kill,
     KillStandby,
+    KillSuccessor,
     Limits,
+    Notice,
     PolicyEvent,
     Progressed,
     Promote,
+    PromoteSuccessor,
     RankExited,
     Recheck,
     ReplaceRank,
@@ -71,6 +76,7 @@ from torchft_plus.launch.policy.interface import (
     StandbyExited,
     Start,
     StartStandby,
+    StartSuccessor,
     StopRequested,
     Terminate,
     Unwound,
@@ -79,6 +85,7 @@ from torchft_plus.launch.remote_fleet import Superseded
 from torchft_plus.launch.slow_watch import SlowWatch
 from torchft_plus.launch.stack_collector import StackCollector
 from torchft_plus.launch.start_watch import UNPATCHED, StartWatch
+from torchft_plus.launch.successors import SuccessorWatch
 from torchft_plus.launch.updater import Updater
 from torchft_plus.launch.watchdog import Watchdog
 from torchft_plus.launch.workers import Workers
@@ -216,6 +223,9 @@ class Supervisor:
             run.launch.restarts, self._fleet, self._incarnations, self._log, self._decide
         )
         self._hosts = HostWatch(run, self._incarnations, self._log, self._on_host)
+        self._successors = SuccessorWatch(
+            self._incarnations, history.progress, run.fault_tolerance.busy_timeout_ms / 1000
+        )
         self._follows_plan = chaos is not None
         history.needed_groups = max(history.needed_groups, saved.get("needed_groups", 0))
         history.fixed_split = history.fixed_split or saved.get("fixed_split", "")
@@ -453,6 +463,8 @@ class Supervisor:
             incarnation.errors.append(event)
         elif incarnation and event.kind in ("quorum", "commit"):  # Those were a predecessor's last ranks.
             incarnation.errors.clear()
+        if event.kind == "notice" and replica is None and self._end is None:
+            self._decide(Notice(event.text("host"), round(1000 * event.number("seconds"))), now_s)
         if event.replica_id == "launcher":
             self._reporter.forward(event)
         elif event.replica_id == "lighthouse" and self._keeper is not None:
@@ -474,7 +486,7 @@ class Supervisor:
         incarnation.made_to_leave = True
         if order == "drain":
             self._decide(Drained(incarnation.replica_id), now_s)
-        else:
+        elif not self._policy.groups[incarnation.replica_id].incarnation.saves:
             self._stop_once("An operator has stopped the run.", now_s)
 
     def _stop_once(self, reason: str, now_s: float) -> None:
@@ -512,6 +524,14 @@ class Supervisor:
                     )  # A stopped process cannot exit.
                 case Kill(replica_id):
                     incarnations.signal(incarnations.current[replica_id], "SIGKILL")
+                case StartSuccessor(replica_id, hosts):
+                    incarnations.start_successor(replica_id, hosts)
+                case PromoteSuccessor(replica_id):
+                    incarnations.promote_successor(replica_id)
+                case KillSuccessor(replica_id):
+                    incarnations.kill_successor(replica_id)
+                case GiveOrder(order, replica_id):
+                    self._reporter.give(order, replica_id)
                 case Forget(replica_id):
                     incarnations.forget(replica_id)
                 case Recheck(host):
@@ -535,6 +555,11 @@ class Supervisor:
         """Pass scale orders and slow groups to the policy, and its need for hosts to the backend."""
         least, progress = self._history.min_replica_size, self._history.progress
         for order in self._reporter.take_orders():
+            if order.drain:
+                self._decide(
+                    DrainWanted(order.id, order.drain, order.drain not in progress.out_of_sync), now_s
+                )
+                continue
             if order.stacks:
                 self._stacks.request(order.id, now_s)
                 continue
@@ -574,6 +599,8 @@ class Supervisor:
     # --- replica groups -------------------------------------------------------------------------------------
 
     def _watch_incarnations(self, now_s: float) -> None:
+        for change in self._successors.poll(now_s):
+            self._decide(change, now_s)
         # Check the standbys first, so that a dead one is not promoted.
         for standby in list(self._incarnations.standbys.values()):
             if standby is self._incarnations.standbys.get(standby.replica_id):  # A revert drops several.
@@ -649,7 +676,8 @@ class Supervisor:
             return True
         if steps is not None:
             return replica.step >= steps
-        return not (incarnation.made_to_leave or incarnation.stop_requested) and replica.done is not False
+        has_left = replica.done is False or (incarnation.had_successor and replica.done is None)
+        return not (incarnation.made_to_leave or incarnation.stop_requested or has_left)
 
     def _watch_standby(self, standby: Incarnation, now_s: float) -> None:
         fields = {"replica_id": standby.replica_id, "pids": standby.pids}
@@ -704,6 +732,10 @@ class Supervisor:
         incarnation.doomed |= injection.ends_target and (rank is None or action == "kill_host")
         if action in SIGNALS:
             self._incarnations.signal(incarnation, SIGNALS[action], rank)
+            return
+        if action == "notice":
+            host = incarnation.hosts[(rank or 0) // self._run.launch.ranks_per_host]
+            self._log.emit("notice", host=host, seconds=injection.for_s)
             return
         fault = pb.InjectFault(
             incarnation=incarnation.id,

@@ -21,7 +21,7 @@ from torchft_plus.communicators.bind import numeric
 from torchft_plus.compat.keys import warn_of_keywords
 from torchft_plus.config.options import Options, resolve_options
 from torchft_plus.manager.other_groups import ONLY_GROUP, sign_of_other_groups
-from torchft_plus.process import version
+from torchft_plus.process import succession, version
 
 logger = logging.getLogger(__name__)
 
@@ -64,6 +64,8 @@ class Settings(Options):
     version: int = 0
     canary: bool = False
     """These two are set by a launcher that can update the run: see ``process.version``."""
+    predecessor: str = ""
+    """The running incarnation of this group that the launcher wants this one to replace, or empty."""
 
     @classmethod
     def resolve(
@@ -153,6 +155,7 @@ class Settings(Options):
             security=security,
             version=_integer(env, version.VARIABLE, 0),
             canary=bool(env.get(version.CANARY_VARIABLE)),
+            predecessor=env.get(succession.VARIABLE, ""),
             **chosen.options(),
         )
 

@@ -706,7 +706,7 @@ class RankFinished(_message.Message):
     def __init__(self) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished", "overdue")
+    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished", "overdue", "take_over")
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
@@ -726,6 +726,7 @@ class Command(_message.Message):
     RENEW_FIELD_NUMBER: _ClassVar[int]
     RANK_FINISHED_FIELD_NUMBER: _ClassVar[int]
     OVERDUE_FIELD_NUMBER: _ClassVar[int]
+    TAKE_OVER_FIELD_NUMBER: _ClassVar[int]
     configure: ConfigureCommand
     abort: AbortCommand
     retry: RetryCommand
@@ -745,14 +746,19 @@ class Command(_message.Message):
     renew: RenewCommand
     rank_finished: RankFinishedCommand
     overdue: OverdueCommand
-    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ..., overdue: _Optional[_Union[OverdueCommand, _Mapping]] = ...) -> None: ...
+    take_over: TakeOverCommand
+    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ..., overdue: _Optional[_Union[OverdueCommand, _Mapping]] = ..., take_over: _Optional[_Union[TakeOverCommand, _Mapping]] = ...) -> None: ...
+
+class TakeOverCommand(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class SaveCommand(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class ConfigureCommand(_message.Message):
-    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards")
+    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     REPLICA_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -762,6 +768,7 @@ class ConfigureCommand(_message.Message):
     BASE_FIELD_NUMBER: _ClassVar[int]
     SCALE_EXPONENT_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     replica_rank: int
     replica_world_size: int
@@ -771,7 +778,8 @@ class ConfigureCommand(_message.Message):
     base: PeerHead
     scale_exponent: int
     shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    successor: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ...) -> None: ...
 
 class AbortCommand(_message.Message):
     __slots__ = ("quorum_id", "reason")
@@ -940,10 +948,12 @@ class OverdueCommand(_message.Message):
     def __init__(self, step: _Optional[int] = ..., limit_ms: _Optional[int] = ..., ranks: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LeftCommand(_message.Message):
-    __slots__ = ("asked",)
+    __slots__ = ("asked", "succeeded")
     ASKED_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     asked: bool
-    def __init__(self, asked: bool = ...) -> None: ...
+    succeeded: bool
+    def __init__(self, asked: bool = ..., succeeded: bool = ...) -> None: ...
 
 class FatalCommand(_message.Message):
     __slots__ = ("reason", "status")

@@ -298,6 +298,11 @@ class GradientReducer:
             stale = self._stale or any(self._is_asked_for(bucket) for bucket in self._order.asleep())
             return Posted(operations, stale, *self._examine())
 
+    def reweigh(self, weight: float) -> None:
+        """Change the weight for a new quorum. Unlike ``begin``, keep track of the gradients that have arrived."""
+        with self._lock:
+            self._weight, self._retry = weight, True
+
     def retry(self) -> None:
         """Make the next ``post`` post everything again, plus the sleeping buckets that replicas requested in this round."""
         with self._lock:

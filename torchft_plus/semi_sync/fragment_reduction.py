@@ -75,6 +75,11 @@ class FragmentReduction:
         """See ``Reduction``."""
         return replace(self._current.post(communicator), norm=self._norm if self._launched else 0.0)
 
+    def reweigh(self, weight: float) -> None:
+        """See ``GradientReducer``."""
+        self._weight = weight
+        self._current.reweigh(weight)
+
     def retry(self) -> None:
         """See ``Reduction``."""
         self._current.retry()

@@ -283,7 +283,8 @@ class OuterLoop:
         if not outcome.refused:
             self._conclude(turn, outcome)
             is_kept = outcome.contributed and (outcome.applied or outcome.replaced)
-            self._not_finite = not is_kept and self._launched_weight > 0
+            had_weight = self._launched_weight > 0 and not outcome._as_successor  # pyright: ignore[reportPrivateUsage]
+            self._not_finite = not is_kept and had_weight
             if outcome.applied and outcome.contributed:
                 self._fragments[turn].merge()
                 self._forget(turn)

@@ -51,7 +51,7 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         delay_ms=pick(((0, 2), (0, 8), (1, 30))),
         slow_message_chance=pick((0.0, 0.01, 0.05)),
         slow_message_ms=pick((60, 300, 900)),
-        profile=pick(list(PROFILES)),
+        profile=pick([name for name in PROFILES if name != "successors"]),  # Known seeds keep their profiles.
         faults=pick((2, 4, 8, 12)),
         chaos_ms=pick((3_000, 5_000, 8_000)),
         window=pick((0, 0, 0, 2, 5, 20)),
@@ -84,6 +84,10 @@ def _fit(settings: Settings) -> Settings:
         return _with_hangs(settings)
     if settings.profile == "shards":
         return _with_constant_batch(settings)
+    if settings.profile == "successors" and settings.seed % 3 == 0:
+        return _with_constant_batch(settings)
+    if settings.profile == "successors" and settings.seed % 3 == 1:
+        return settings.but(operations=settings.seed % 4, window=0)
     if settings.profile == "slow_joiners":
         return _with_slow_joiners(settings)
     if settings.profile == "windows" and not settings.window:

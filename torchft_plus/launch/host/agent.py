@@ -185,6 +185,7 @@ class HostAgent:
     def _start(self, order: pb.StartIncarnation) -> None:
         place = Place(
             replica_index=order.replica_index,
+            replaces=order.replaces,
             slot=order.slot,
             incarnation=order.incarnation,
             master_port=order.master_port or self._ports.pick(),
@@ -208,7 +209,13 @@ class HostAgent:
         for number in numbers:
             log = logs[number] if order.number else self._waiting_log
             start = partial(
-                self._start_rank, program, incarnation, place, number, log, stands_by=not order.number
+                self._start_rank,
+                program,
+                incarnation,
+                place,
+                number,
+                log,
+                stands_by=not (order.number or order.replaces),
             )
             if before is None:
                 start()

@@ -12,7 +12,7 @@ from torchft_plus.communicators import backends
 from torchft_plus.config import TITAN, RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
-from torchft_plus.process import fault_orders, version
+from torchft_plus.process import fault_orders, succession, version
 from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
 
 _STARTUP_FOLDER = Path(__file__).absolute().parents[2] / "autopatch" / "startup"
@@ -32,6 +32,8 @@ class Place:
     master_host: str = "127.0.0.1"
     is_canary: bool | None = None
     """None if the run cannot be updated."""
+    replaces: str = ""
+    """For a successor, the running incarnation of its group."""
 
 
 def with_own_python(command: Sequence[str]) -> list[str]:
@@ -123,6 +125,7 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         "REPLICA_ID": run.all_replica_ids[place.replica_index],
         "TORCHFT_PLUS_EVENTS": str(place.events_folder),
         **incarnation_variables(place),
+        **({succession.VARIABLE: place.replaces} if place.replaces else {}),
     }
 
 

@@ -276,6 +276,7 @@ class LeaderAgent(Agent):
             has_state=self.has_state,
             version=settings.version,
             canary=settings.canary,
+            predecessor=settings.predecessor,
             tree=self.tree,
             batch=readies[0].batch,
         )
@@ -367,7 +368,7 @@ class LeaderAgent(Agent):
         elif isinstance(message, Revoke):
             self._carry_out(core.revoke(message.quorum_id, message.now, message.reason))
         elif isinstance(message, Retired):
-            self._carry_out(core.retired(message.reason, message.left))
+            self._carry_out(core.retired(message.reason, message.left, message.succeeded))
         elif isinstance(message, Probe):
             self._spawn(self._probe(message))
         elif isinstance(message, Order):

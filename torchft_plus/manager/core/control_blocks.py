@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -105,9 +105,13 @@ def for_verdict(blocks: Sequence[pb.ControlBlock]) -> Sequence[pb.ControlBlock]:
     return [by_rank[rank] for rank in range(len(by_rank))]
 
 
-def has_staying_holder(blocks: Sequence[pb.ControlBlock]) -> bool:
+def has_staying_holder(blocks: Sequence[pb.ControlBlock], successors: Collection[int] = ()) -> bool:
     """Return True if a member that is not about to leave has computed its part of the step (rule M21)."""
-    return any((block.weight > 0 or block.work) and not block.leaves for block in blocks)
+    return any(
+        (block.weight > 0 or any(one.replica_rank not in successors for one in block.work))
+        and not block.leaves
+        for block in blocks
+    )
 
 
 def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:

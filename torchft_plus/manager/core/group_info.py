@@ -45,5 +45,7 @@ class GroupInfo:
     """The version of the program, or 0 if the run cannot be updated."""
     canary: bool = False
     """With a constant batch, the group must pass an audit before its gradients count (rule M14)."""
+    predecessor: str = ""
+    """The running incarnation of this group that this one will replace (rule M26), or empty."""
     tree: TreeShape = DEFAULT_SHAPE
     batch: pb.BatchPolicy = field(default_factory=pb.BatchPolicy)

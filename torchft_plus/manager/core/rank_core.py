@@ -27,6 +27,13 @@ class Begin:
 
 
 @dataclass(frozen=True, slots=True)
+class Reweigh:
+    """Change the reductions' weight for the new quorum, and keep their inputs."""
+
+    weight: float
+
+
+@dataclass(frozen=True, slots=True)
 class Post:
     """Post everything not yet posted in this attempt, and then call ``posted``."""
 
@@ -36,7 +43,7 @@ class Serve:
     """Serve the head's state to joiners, although the training thread is inside a step."""
 
 
-RankEffect = pb.RankFrame | pb.Command | Begin | Post | Serve
+RankEffect = pb.RankFrame | pb.Command | Begin | Reweigh | Post | Serve
 """A frame is sent to the leader. A command is carried out on the tensors."""
 
 
@@ -54,6 +61,8 @@ class _Step:
     """The state of one step across all its attempts. An attempt is identified by quorum id and round."""
 
     weight: float = 0.0
+    withheld: float = 0.0
+    """The weight that a successor gets if its predecessor leaves before the commit (rule M26)."""
     top_up: tuple[int, ...] = ()
     """Shards assigned to this group in addition to those of its plan."""
     opened: Sequence[int] = ()
@@ -132,6 +141,11 @@ class RankCore:
     def _has_regular_audit(self) -> bool:
         return self.batch.audit_every > 0 and (self.head.step + 1) % self.batch.audit_every == 0
 
+    @property
+    def is_successor(self) -> bool:
+        """Whether this group's predecessor is in its quorum, and computes the same share of the data (rule M26)."""
+        return self.quorum is not None and self.quorum.successor
+
     def deadline_ms(self) -> int | None:
         """Return when to call ``waits`` again, or None."""
         return self._step.look_ms if self.phase is RankPhase.COMPUTING else None
@@ -170,6 +184,10 @@ class RankCore:
             if self.head.step == 0:
                 # Only the leader knows the digest by which joiners ask for this head (F13).
                 self.head = to_head(command.configure.base)
+            step = self._step
+            if step.withheld and self.phase is not RankPhase.BETWEEN_STEPS and not self.is_successor:
+                step.weight, step.withheld = step.withheld if step.abstention is None else 0.0, 0.0
+                return [command, Reweigh(step.weight)]
         elif body == "retry":
             self._round = command.retry.attempt.round
             if command.retry.rejected:
@@ -246,6 +264,8 @@ class RankCore:
         step = self._step
         is_spare = self.batch.shards and not (self.shards or step.top_up)
         step.weight = 0.0 if self.catching_up or is_spare or step.abstention is not None else weight
+        if self.is_successor and (self.batch.wait or not self.batch.shards):  # Otherwise it gets no shards.
+            step.weight, step.withheld = 0.0, step.weight
         step.begun_on = self.quorum_id if has_communicator else 0
         return [Begin(step.weight, has_communicator)]
 

@@ -153,7 +153,14 @@ class StepCore:
 
     def greet(self) -> list[Up]:
         """The first messages on every new stream. They hold the whole state, so nothing depends on earlier ones."""
-        hello = Hello(self.position(), self.group.address, self.group.group_world_size, self.adopted)
+        group = self.group
+        hello = Hello(
+            self.position(),
+            group.address,
+            group.group_world_size,
+            self.adopted,
+            predecessor=group.predecessor,
+        )
         request = QuorumRequest(hello.position, self._attendance.leaving)
         return [hello, request] if self._member.requested else [hello]
 
@@ -243,12 +250,12 @@ class StepCore:
                 self._pins.expect(Head(attempt.step, quorum_id))
         return self._out.take()
 
-    def retired(self, reason: str, left: bool) -> list[Effect]:
-        """Handle this process's permanent removal by the Lighthouse. ``left`` means that it had asked to leave."""
+    def retired(self, reason: str, left: bool, succeeded: bool = False) -> list[Effect]:
+        """Handle this process's permanent removal by the Lighthouse. The arguments are those of ``Retired``."""
         if self.ended is None:
             self._member.end(reason)
             self._out.tell(
-                self._member.left_command()
+                self._member.left_command(succeeded)
                 if left
                 else fatal(f"the Lighthouse removed this process from the run: {reason}")
             )

@@ -168,7 +168,7 @@ class Voting:
             member.end_fatally(fenced.ends, exit_status.REPLICAS_DIFFER)
         if fenced.condemned:
             watch.condemned = tuple(fenced.condemned)
-            self._replica.take_verdict(self._group.process.replica_id in fenced.condemned)
+            self._replica.take_verdict(member.names[member.rank] in fenced.condemned)
             if not self._replica.in_sync:
                 member.update_request()
 
@@ -213,6 +213,8 @@ class Voting:
             stale |= report.stale
             replaced |= report.replaced
             compares |= bool(report.digest_slices or report.evidence.options) and not report.warns
+        if member.succession.is_successor:
+            positions, abstains = {}, abstains or any(weights)
         if not compares:
             replica.returned_at = None  # This run tolerates replicas that differ.
         returned = replica.returned_at is not None
@@ -240,7 +242,7 @@ class Voting:
             returned=replica.returned_at == replica.head.step,
             on_trial=returned and replica.returned_at != replica.head.step,
         )
-        if self._attendance.drained or self._attendance.leaving:
+        if self._attendance.drained or self._attendance.leaving or self._attendance.successor_is_ready:
             block.leaves = True
         if self._group.version:
             block.version, block.canary = self._group.version, self._is_canary
@@ -420,6 +422,7 @@ class Voting:
                 exit_status.FAILED_AUDIT,
             )
         untried = self._try_canaries(work, canaries, verdict.distrusted) if canaries else set[int]()
+        work = [one for one in work if one.replica_rank not in member.succession.successors]
         excluded = [one.replica_rank for one in work if one.replica_rank in untried and one.shards]
         coverage = cover(policy, work, verdict.distrusted + excluded, all(block.balances for block in blocks))
         return replace(coverage, audits_canary=True) if untried else coverage
@@ -516,8 +519,9 @@ class Voting:
         """Commit after every member has voted yes, and apply the changes deferred to this boundary (rules M3, M11)."""
         heard = self.attempt.heard
         drained = self._attendance.drained and heard.blocks[self._member.rank].leaves
-        if drained and has_staying_holder(heard.complete or ()):
+        if drained and has_staying_holder(heard.complete or (), self._member.succession.successors):
             self._attendance.staying_holder_committed(open_vote.summary.change_wanted)
+        self._member.succession.committed(heard.complete or (), self._attendance)
         self._commit(open_vote)
         member, summary, head = self._member, open_vote.summary, self._replica.head
         if summary.hopeless:
@@ -581,6 +585,8 @@ class Voting:
             command.micro_batches, command.audits_canary = coverage.covered, coverage.audits_canary
             command.shards.extend(shares.get(self._member.rank, ()))
             self._follow_moves(coverage, command)
+            if self._replica.in_sync:
+                self._member.succession.inherit(attempt.heard.complete or (), shares, command)
             spare = shares.get(self._member.rank) == [] and not command.coming
             sharing = {"micro_batches": coverage.covered, "spare": spare}
         if self._group.version:

@@ -161,7 +161,10 @@ class Healing:
             self._catch_up.take_values(0)
         elif not self._catch_up.values_taken:
             self._take_manifest()
-        return self._catch_up.values_taken and self._readers.have_arrived()
+        core = self._loop.core
+        return self._catch_up.values_taken and self._readers.have_arrived(
+            core.head.step if core.is_successor else None
+        )
 
     def _needs_all(self) -> bool:
         return bool(self._obstacles) and not self._catch_up.abandoned

@@ -78,6 +78,8 @@ class StepOutcome:
 
     They are reported in every tenth step and in every sync of DiLoCo or LocalSGD. In other steps this is empty.
     """
+    _as_successor: bool = field(default=False, repr=False)
+    """This group had no weight, because its predecessor was still a member (rule M26)."""
 
 
 class ManagerError(RuntimeError):

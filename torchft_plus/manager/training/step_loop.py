@@ -23,7 +23,7 @@ from torchft_plus.manager.agent.builder import CommunicatorBuilder
 from torchft_plus.manager.agent.mailbox import Mailbox
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.core.control_blocks import to_dict, to_head
-from torchft_plus.manager.core.rank_core import Begin, Post, RankCore, RankEffect, RankPhase, done
+from torchft_plus.manager.core.rank_core import Begin, Post, RankCore, RankEffect, RankPhase, Reweigh, done
 from torchft_plus.manager.training.exact_step import ExactStep
 from torchft_plus.manager.training.fetcher import Fetcher
 from torchft_plus.manager.training.outcome import Ended, Left, ManagerError, Speed, StepOutcome
@@ -419,6 +419,10 @@ class StepLoop:
             elif isinstance(effect, Begin):
                 for reduction in self.reductions:
                     reduction.begin(communicator if effect.at_once else None, effect.weight)
+            elif isinstance(effect, Reweigh):
+                for reduction in self.reductions:
+                    # Only a reduction whose ``begin`` forgets its inputs needs a ``reweigh``.
+                    getattr(reduction, "reweigh", partial(reduction.begin, None))(effect.weight)
             elif isinstance(effect, Post):
                 assert communicator is not None
                 self._post(communicator)
@@ -513,6 +517,7 @@ class StepLoop:
             replaced=command.replaced,
             catching_up=self.core.catching_up,
             contributed=command.contributed,
+            _as_successor=self.core.is_successor,
             contributors=command.contributors,
             total_weight=total_weight,
             retries=command.retries,

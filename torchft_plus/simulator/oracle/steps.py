@@ -200,7 +200,7 @@ class StepOracle:
             self.world.fail("P1", f"{rank.name}: {outcome.head} has {own}, others have {first}")
 
     def _spares(self, outcome: StepOutcome) -> int:
-        policy, members = self.world.settings.batch, len(self._quorums[outcome.head.quorum_id].members)
+        policy, members = self.world.settings.batch, self._quorums[outcome.head.quorum_id].groups
         return max(0, members - min(policy.shards or members, policy.active_groups or members))
 
     def _count_calm(self, groups: int) -> None:
@@ -210,6 +210,8 @@ class StepOracle:
     def _check_accounts(self, outcome: StepOutcome, contributions: tuple[tuple[str, int], ...]) -> None:
         """Check that each batch of each replica is committed once, in order (P10)."""
         moved = {replica_id: batch + 1 for replica_id, batch in contributions}
+        if len(moved) < len(contributions):
+            self.world.fail("P10", f"step {outcome.head} commits a batch twice: {contributions}")
         moved.update(outcome.positions.items() & self.dropped)
         if outcome.applied and moved != outcome.positions:
             self.world.fail(
