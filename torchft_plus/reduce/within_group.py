@@ -13,7 +13,7 @@ from typing import Any, NoReturn, cast
 import torch
 from torch.distributed import PrefixStore, ReduceOp, Store
 
-from torchft_plus.communicators.backends import backend
+from torchft_plus.communicators.backends import backend, gpu_backend
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec, Operation
 from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.gloo import GlooBackend
@@ -71,7 +71,7 @@ class WithinGroup:
                 timeout_ms=self._timeout_ms,
                 name="the ranks of this group",
             )
-            maker = GlooBackend(self._host) if device.type == "cpu" else backend("nccl")
+            maker = GlooBackend(self._host) if device.type == "cpu" else backend(gpu_backend())
             try:
                 self._communicators[device] = maker.create(spec)
             except CommunicatorError as error:

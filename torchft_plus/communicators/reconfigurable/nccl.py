@@ -20,6 +20,7 @@ from torchft_plus.communicators.nccl.backend import require_gpu, set_variables
 from torchft_plus.communicators.nccl.variables import max_ctas, queue_shortage, stream_priority
 from torchft_plus.communicators.reconfigurable.handles import connect, require_reconfigure
 from torchft_plus.communicators.reconfigurable.nccl_communicator import TorchNcclCommunicator
+from torchft_plus.device.runtime import Priority
 from torchft_plus.device.threads import note_training_thread
 
 _BUILD_GRACE_MS = 500
@@ -49,7 +50,7 @@ class TorchNcclBackend:
     def __init__(self, name: str) -> None:
         self._name = name
         self._device = torch.device("cuda", torch.cuda.current_device())
-        self._priority = stream_priority(os.environ)
+        self._priority: Priority = stream_priority(os.environ)
         self._shares_queues = queue_shortage(os.environ) is not None
 
     def create(self, spec: CommunicatorSpec) -> Communicator:

@@ -7,7 +7,6 @@ posts each operation and waits for its kernel. A *watcher* thread keeps the dead
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 import threading
 import time
@@ -30,8 +29,6 @@ from torchft_plus.communicators.works import OperationWork
 from torchft_plus.device.runtime import Priority, runtime
 from torchft_plus.device.threads import become_helper
 
-logger = logging.getLogger(__name__)
-
 _WATCH_S = 0.02
 _GRACE_S = 2.0
 """How long a call may take to return before a revoke, and how long the peers get to stop before the memory is freed."""
@@ -50,7 +47,7 @@ Call = Callable[[Any], Any]
 class _Task:
     operation: PostedOperation
     call: Call
-    inputs_ready: torch.cuda.Event
+    inputs_ready: Any
     queued_s: float
 
 
@@ -69,7 +66,9 @@ class TorchNcclCommunicator(Communicator):
         self.shares_queues = shares_queues
         self.quiet = threading.Event()
         """Set once the communicator has failed and none of its kernels is running."""
-        self._group, self._backend, self._device = group, group._get_backend(device), device
+        self._group: Any = group
+        self._backend: Any = group._get_backend(device)
+        self._device = device
         self._stream = torch.cuda.ExternalStream(runtime().create_stream(priority), device)
         self._changed = threading.Condition(self._lock)
         self._tasks: deque[_Task] = deque()
@@ -82,13 +81,15 @@ class TorchNcclCommunicator(Communicator):
             name = f"torch nccl {role.__name__[1:]} {spec.quorum_id}"
             threading.Thread(target=role, name=name, daemon=True).start()
 
-    def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> PostedOperation:
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
+    ) -> PostedOperation:
         check_arguments(tensor, op, "nccl", "cuda")
         if op not in _ARITHMETIC:
             raise ValueError(f"op is {op}, but NCCL has no bitwise reductions: use SUM, PRODUCT, MIN or MAX")
         options = _on_current_stream(AllreduceOptions())
         options.reduceOp = op
-        return self.start(lambda group: group.allreduce([tensor], options))
+        return self.start(lambda group: group.allreduce([tensor], options), place)
 
     def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
         check_exchange(output, input, 1, self.spec.world_size, "cuda")
@@ -214,10 +215,7 @@ class TorchNcclCommunicator(Communicator):
         self._backend.abort()
         if self.quiet.wait(self.spec.timeout_ms / 1000):
             time.sleep(_GRACE_S)
-            try:
-                self._backend.shutdown()
-            except RuntimeError as error:  # torch repeats the failure after it has freed the communicator.
-                logger.debug("freeing a failed communicator: %s", error)
+            self._backend.shutdown()  # torch frees the communicator, and warns that it had failed.
             self._group = self._backend = None
             runtime().destroy_stream(self._stream.cuda_stream)
 

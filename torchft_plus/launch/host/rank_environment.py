@@ -93,7 +93,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         **run.fault_tolerance.variables(),
         **run.fault_tolerance.batching.variables(),
         # "gloo" is also the default, which must not keep a script on GPUs from NCCL.
-        **({backends.VARIABLE: chosen} if backends.BACKENDS[chosen].needs_gpu else {}),
+        **({backends.VARIABLE: chosen} if chosen != "gloo" else {}),
     }
 
 
