@@ -102,7 +102,7 @@ class Settings:
     slow_reduction_chance: float = 0.0
     """Probability that an operation takes up to three times ``timeout_ms`` while still making progress (rule M18)."""
     max_recorded_steps: int | None = None
-    """A joiner's record overflows beyond this many steps."""
+    """A joiner's record is full at this many steps. With 0, its first step overflows it."""
     slices: int = 0
     """Number of slices into which each group splits its state for digests. 0 disables the sentinel."""
     profile: str = "all"

@@ -15,8 +15,10 @@ from lighthouse.common.messages import Head
 from torchft_plus.device.threads import become_helper, note_training_thread
 from torchft_plus.manager.job.contents import copied_contents
 from torchft_plus.manager.job.files import write_file
+from torchft_plus.sentinel.whole import WholeDigest
 from torchft_plus.state import CatchUp, StateError, StateRegistry, StateServer, fetch_state
 from torchft_plus.state.model.copies import written
+from torchft_plus.state.model.digest import chunk_sums, device_digest, digests_from_sums, unsigned
 from torchft_plus.state.model.manifest import PIECE_BYTES
 from torchft_plus.state.transport.pieces import HttpChannel
 
@@ -136,6 +138,27 @@ def _adapters(rank: Rank) -> None:
 
 def test_one_read_digests_a_version_and_only_what_differs_is_fetched() -> None:
     run_ranks(_adapters, 1)
+
+
+def _verify(rank: Rank) -> None:
+    registry, model = _replica(1.0)
+    data = model[0].detach().view(torch.uint8)
+    parts = [data[:size] for size in (5, 0, MB, 2 * MB + 3)]
+    expected = [unsigned(int(device_digest(part))) for part in parts]
+    assert digests_from_sums([chunk_sums(part) for part in parts]) == expected
+    whole = WholeDigest(registry)
+    whole.step_begins(HEAD)
+    before = Fake()["host_syncs"]
+    digests = whole.digests(HEAD, 100)
+    assert Fake()["host_syncs"] - before == 1 and len(digests) == 5
+    model[3].data[-1] += MB
+    whole.reset()
+    whole.step_begins(HEAD)
+    assert len(whole.digests(HEAD, 100).items() - digests.items()) == 1
+
+
+def test_a_check_round_reads_the_device_once() -> None:
+    run_ranks(_verify, 1)
 
 
 def _record(rank: Rank) -> None:

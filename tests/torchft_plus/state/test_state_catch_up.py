@@ -223,7 +223,9 @@ def test_a_replay_handles_skipped_steps_and_several_optimizers_without_scheduler
 
 def test_an_overflow_reports_the_limit_to_raise_once() -> None:
     _, server, joiner, catch_up, report = _catching_up(2)
+    assert not catch_up.is_full()
     catch_up.max_bytes = size_bytes = catch_up.size_bytes
+    assert catch_up.is_full()
     # One of the two steps leaves a parameter unused, which then has no gradient.
     assert joiner.registry.gradient_bytes() < size_bytes <= 2 * joiner.registry.gradient_bytes()
     with pytest.raises(

@@ -143,6 +143,7 @@ class StepLoop:
         wait_for_state: Callable[[], bool],
         whole: Callable[[], bool],
         has_data: Callable[[], bool],
+        make_room: Callable[[], None],
         patient: bool = False,
     ) -> bool:
         """While catching up, wait before the next step until the leader releases all ranks of the group.
@@ -151,6 +152,7 @@ class StepLoop:
             wait_for_state: While this returns True, wait for the state even if other groups have to wait.
             whole: Returns True if a replay cannot update this rank, so no rank may take a step without the state.
             has_data: Returns True if this rank's readers are at their positions.
+            make_room: Called once the state has arrived, to replay steps if the record is full.
             patient: Wait until the state has arrived or another group has posted its part of the step.
 
         Returns:
@@ -162,6 +164,8 @@ class StepLoop:
             if command is None:
                 # After a failed fetch the step is taken without the state, and its commit restarts the fetch.
                 arrived = self._fetcher.report is not None
+                if arrived:
+                    make_room()
                 fetch_ended, ready = arrived or self._fetcher.failed, has_data() and arrived
                 if fetch_ended or not wait_for_state():
                     fetched = ready and (patient or self._catch_up.nearly_in_sync)

@@ -214,7 +214,7 @@ class CatchUp:
         self._values_taken = False
         self._loaded: Head | None = None
         self._overflown = self._collective = False
-        self._applied = 0
+        self._applied = self._largest_bytes = 0
         self._clear()
         self._peak_bytes = self._most_steps = 0
         self._advanced.clear()
@@ -328,8 +328,13 @@ class CatchUp:
             self._steps.append(last)
             self._applied += 1 if optimizers else 0
         self._size_bytes += last.size_bytes() - before
+        self._largest_bytes = max(self._largest_bytes, last.size_bytes())
         self._most_steps = max(self._most_steps, len(self._steps))
         self._peak_bytes = max(self._peak_bytes, self._size_bytes)
+
+    def is_full(self) -> bool:
+        """Return whether another step as large as the largest so far would exceed ``max_bytes``."""
+        return self._size_bytes + self._largest_bytes > self.max_bytes
 
     def _overflow(self) -> NoReturn:
         steps = len(self._steps) + 1
