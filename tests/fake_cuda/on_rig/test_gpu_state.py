@@ -161,7 +161,7 @@ def test_a_check_round_reads_the_device_once() -> None:
     run_ranks(_verify, 1)
 
 
-def _record(rank: Rank) -> None:
+def _record(rank: Rank, spare_mb: int) -> int:
     joiner, model = _replica(0.0)
     catch_up, optimizer = CatchUp(joiner, 200 * MB), torch.optim.SGD(model.parameters())
     catch_up.begin(HEAD)
@@ -169,15 +169,39 @@ def _record(rank: Rank) -> None:
     eventually(lambda: catch_up.take_values(0))
     for one in model:
         one.grad = one.detach()
-    before = Fake()["pinned_bytes"]
+    before, Fake()["memory_mb"] = (
+        Fake()["pinned_bytes"],
+        (torch.cuda.max_memory_reserved() // MB + spare_mb) * 10 // 9,
+    )
     with pytest.raises(StateError, match="catch_up_max_mb"):
         for _ in range(64):
             catch_up.record([optimizer])
-    assert Fake()["pinned_bytes"] - before == catch_up.peak[1] == 192 * MB
+    assert catch_up.peak[1] == 192 * MB
+    return (Fake()["pinned_bytes"] - before) // MB
 
 
-def test_the_record_is_bounded_in_the_bytes_that_are_really_pinned() -> None:
-    run_ranks(_record, 1)
+@pytest.mark.parametrize(("spare_mb", "pinned_mb"), [(4, 192), (54, 128), (200, 0)])
+def test_the_record_is_bounded_and_pins_memory_only_without_headroom(spare_mb: int, pinned_mb: int) -> None:
+    assert run_ranks(_record, 1, spare_mb) == [pinned_mb]
+
+
+def _donate_with_optimizer(rank: Rank, has_state: bool) -> int:
+    registry, model = _replica(1.0)
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+    registry.register_optimizer("optimizer", optimizer)
+    for one in model if has_state else ():
+        optimizer.state[one]["momentum_buffer"] = torch.zeros_like(one)
+    Fake()["memory_mb"] = (torch.cuda.max_memory_reserved() // MB + 120) * 10 // 9
+    before = Fake()["pinned_bytes"]
+    _serve(registry).before_update()
+    return (Fake()["pinned_bytes"] - before) // MB
+
+
+@pytest.mark.parametrize(("has_state", "pinned_mb"), [(False, 64), (True, 0)])
+def test_a_donor_leaves_room_only_for_optimizer_state_that_is_missing(
+    has_state: bool, pinned_mb: int
+) -> None:
+    assert run_ranks(_donate_with_optimizer, 1, has_state) == [pinned_mb]
 
 
 def _drop_elsewhere(rank: Rank, ours: bool) -> int:
