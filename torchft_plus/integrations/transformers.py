@@ -534,6 +534,7 @@ class FaultTolerantMixin(HubUploads):
         is_sharded = self.is_fsdp_enabled or deepspeed.splits_weights(self.accelerator)
         options = {"misuse": misuse} if is_sharded else {"local": True}
         self._job.storage.save(name, write, self._is_over, **options)
+        self.state.is_world_process_zero = self.manager.is_writer()  # A last save can move the role.
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         storage, state = self._job.storage, self.state
@@ -542,6 +543,7 @@ class FaultTolerantMixin(HubUploads):
 
         def write(save: RunningSave) -> None:
             save.resumable = not self.args.save_only_model
+            state.is_world_process_zero = save.is_writer  # This group may just have taken over.
             is_best = state.best_global_step == state.global_step
             best = str(target) if is_best else self._best_checkpoint()
             self._staged_in = self._job.services.exchange(str(staging.path))[0]
