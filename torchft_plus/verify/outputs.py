@@ -138,8 +138,9 @@ def _select(contents: Contents, mask: names.Mask, ignored: Collection[str]) -> C
             return mask.text(value)
         return "*" if isinstance(value, int) and str(value) in mask.identifiers else value
 
+    of_keys = replace(mask, pids=())  # A number after a dot is a position in a list.
     values = {
-        mask.text(key): masked(value) for key, value in contents.values.items() if is_result(key, value)
+        of_keys.text(key): masked(value) for key, value in contents.values.items() if is_result(key, value)
     }
     return replace(
         contents, values=values, curves={key: one for key, one in contents.curves.items() if is_result(key)}

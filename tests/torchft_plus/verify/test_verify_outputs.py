@@ -252,6 +252,13 @@ def test_a_config_may_differ_in_the_order_of_a_set_and_in_its_source(compare):
     assert [one.key for one in comparison.differences if one.kind == "order"] == ["target_modules"]
 
 
+def test_a_position_in_a_list_is_not_taken_for_a_process_id(compare):
+    def write(folder, _):
+        (folder / "tokenizer.json").write_text(json.dumps({"merges": list("abcd")}))
+
+    assert compare(write, [Record(pids={"1"}), Record(pids={"2"})]).differences == []
+
+
 def test_ignore_takes_files_and_keys(compare):
     def write(folder, second):
         (folder / f"{second}.png").touch()
