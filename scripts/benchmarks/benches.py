@@ -61,6 +61,7 @@ _LISTINGS = (
     Listing("votes", 30, "--groups 2 12", by_default=False, torchft=False),
     Listing("absence", 20, "--rounds 1 --position 200", torchft=False),
     Listing("batch", 10, "--steps 5", by_default=False, torchft=False),
+    Listing("traffic", 20, "--ranks 2 --steps 2", by_default=False, torchft=False),
     Listing("exact", 10, "--steps 1 --rows 8", by_default=False, torchft=False),
     Listing("spikes", 10, "--steps 1", by_default=False, torchft=False),
     Listing("hang", 10, "--steps 12 --hangs 'with the GIL held'", by_default=False, torchft=False),

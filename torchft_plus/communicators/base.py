@@ -81,10 +81,12 @@ class Communicator(ABC):
         self._order = PostingOrder()
 
     @abstractmethod
-    def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> Operation:
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
+    ) -> Operation:
         """Start an in-place allreduce. Never blocks; a failure is reported through the returned operation.
 
-        The communicator keeps ``tensor`` alive until the operation has ended.
+        The communicator keeps ``tensor`` alive until the operation has ended. ``place`` is a position from ``reserve``.
 
         Raises:
             ValueError: The backend cannot reduce this ``tensor`` or does not support ``op``.

@@ -151,12 +151,14 @@ class GlooCommunicator(Communicator):
             )
             group.watcher.start()
 
-    def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> PostedOperation:
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
+    ) -> PostedOperation:
         check_arguments(tensor, op, "gloo", "cpu")
         options = self._timed(AllreduceOptions())
         options.reduceOp = op
         return self._order.post(
-            lambda: self._start(lambda group: group.allreduce([tensor], options), (tensor,))
+            lambda: self._start(lambda group: group.allreduce([tensor], options), (tensor,)), place
         )
 
     def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:

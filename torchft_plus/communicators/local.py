@@ -32,10 +32,12 @@ class LocalCommunicator(Communicator):
         self._make_group, self._free_group = make_group, free_group
         self._group: Any = None
 
-    def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> PostedOperation:
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
+    ) -> PostedOperation:
         """Complete immediately, leaving ``tensor`` unchanged."""
         check_arguments(tensor, op, "local", tensor.device.type)
-        return ended(self.error)
+        return ended(self.error) if place is None else place.take(lambda: ended(self.error))
 
     def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
         """Copy ``input`` to ``output`` and complete immediately."""

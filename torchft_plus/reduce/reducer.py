@@ -7,7 +7,7 @@ import hashlib
 import logging
 import math
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Literal, TypedDict
 
@@ -41,6 +41,7 @@ from torchft_plus.reduce.model_buffers import BufferPlace, ModelBuffers
 from torchft_plus.reduce.readiness import Readiness
 from torchft_plus.reduce.reduction import AttachedReduction, Posted
 from torchft_plus.reduce.scale import average_factor, contribution_factor
+from torchft_plus.reduce.sharded import GroupShards, ShardedBucket
 from torchft_plus.reduce.staging import CompressedBucket, StagedBucket, read_absent, scaled_copy, unpack
 from torchft_plus.reduce.streams import streams_for
 
@@ -200,6 +201,11 @@ class GradientReducer:
         self.sends_buffers: bool | None = None
         """None if buffers are averaged. Otherwise all take those of rank 0 of the one group in which this is True."""
         self._replaced: set[int] = set()
+        self._shards: GroupShards | None = None
+        """Set if the buckets that every step posts are summed within the group first. Sleeping buckets never are."""
+        self._gathered_scale: float | None = None
+        """Turns the gathered sums of the committed step into averages. None for a lone group."""
+        self._total_weight = 1.0
         hooks = [
             _add_hook(parameter, functools.partial(self._fired, index))
             for index, (_, parameter) in enumerate(self._parameters)
@@ -230,7 +236,9 @@ class GradientReducer:
         exact = [
             one.size_bytes for one in self._buckets[: self._layout.always] if isinstance(one, ExactBucket)
         ]
+        shards = sum(one.shard_bytes for one in self._buckets if isinstance(one, ShardedBucket))
         return {
+            **({"device, always: this rank's shard of the buckets": shards} if shards else {}),
             "device, always: buckets": self._buffers.layout.size_bytes if exact else self.staging_bytes,
             **({"device: exact sums, half of it only within a step": 2 * sum(exact)} if exact else {}),
             "device, always: copies of the model's buffers from before the step": sum(
@@ -247,6 +255,8 @@ class GradientReducer:
         both = f"{self._layout.digest} {self._buffers.layout.digest}"
         if self._exact:
             both = f"{both} exact"
+        if self._shards is not None:
+            both = f"{both} sharded"
         if self._codec is not None:
             dtypes = " ".join(map(str, self._dtypes))
             both = f"{both} {self._codec.name} {self._codec.block} {self._error_feedback} {dtypes}"
@@ -265,6 +275,7 @@ class GradientReducer:
                 self._drop_exact_sums()
             self._in_step = True
             self._weight = weight
+            self._invalidate_shards()
             self._forget_gradients()
             self._streams.produced()
             self._restart(communicator)
@@ -281,13 +292,20 @@ class GradientReducer:
             if self._predecessor is not None:
                 self._predecessor.post(communicator)
             self._count()
+            if self._shards is not None:
+                self._shards.raise_if_failed()
+                self._check_late_changes()  # What was scattered outlasts the restart below.
             if communicator is not self._communicator or self._retry:
                 self._restart(communicator)
             self._check_late_changes()
             self._readiness.learn()
             self._streams.produced()
             if self._sends_nothing(communicator):
-                return Posted((), False, *self._examine_locally())
+                if self._shards is None:
+                    return Posted((), False, *self._examine_locally())
+                self._launch(len(self._order.buckets))
+                within = tuple(staged.operation for staged in self._posted())
+                return Posted(within, self._shards.stale, *self._examine_locally())
             self._launch(len(self._order.buckets))
             if self._buffer_operations is None:
                 with self._streams.packing(self._streams.producers()):
@@ -296,6 +314,7 @@ class GradientReducer:
                     )
             operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
             stale = self._stale or any(self._is_asked_for(bucket) for bucket in self._order.asleep())
+            stale = stale or (self._shards is not None and self._shards.stale)
             return Posted(operations, stale, *self._examine())
 
     def reweigh(self, weight: float) -> None:
@@ -308,6 +327,8 @@ class GradientReducer:
         with self._lock:
             self._retry = True
             self._wake()
+            if self._shards is not None:
+                self._shards.next_round()
 
     def has_inputs(self) -> bool:
         """True if a gradient was accumulated in this step."""
@@ -321,12 +342,14 @@ class GradientReducer:
         """Mark what was posted as stale, because the script has dropped this step's gradients and computes new ones."""
         with self._lock:
             self._stale = self._stale or self._order.posted > 0
+            self._invalidate_shards()
             self._forget_gradients()
 
     @torch.no_grad()
     def write_back(self, total_weight: float) -> None:
         """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
         self._in_step, self.share = False, 1.0
+        self._gathered_scale, self._total_weight = None, total_weight
         if self._communicator is None or self._sends_nothing(self._communicator):
             if self.unit is None:
                 self.share = self._weight / total_weight
@@ -336,12 +359,23 @@ class GradientReducer:
         scale = average_factor(total_weight, self._communicator.spec.world_size, self._scale_exponent)
         if self._exact:
             scale = 1 / total_weight
+        self._gathered_scale = scale
+        self._write_gradients(
+            self._order.buckets if self._shards is None else sorted(self._order.awake), scale
+        )
+        self._buffers.write_back(scale if self.sends_buffers is None else 1.0)
+        if self._exact:
+            self._drop_exact_sums()
+            for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
+                buffer.add_(0.0)  # The zeros of other replicas, if there are any, turn -0.0 into 0.0.
+
+    def _write_gradients(self, buckets: Sequence[int], scale: float) -> None:
         self._streams.produced()
         # The training stream may have much queued, which the host need not wait for.
         with self._streams.packing([]):
-            all_absent = read_absent(self._posted())
+            all_absent = read_absent([self._buckets[bucket] for bucket in buckets])
         parts: list[tuple[StagedBucket, list[torch.Tensor | None]]] = []
-        for bucket, absent in zip(self._order.buckets, all_absent, strict=True):
+        for bucket, absent in zip(buckets, all_absent, strict=True):
             staged, listed = self._buckets[bucket], self._lists[bucket]
             gradients = listed.read(again=self._weight > 0)
             for place in absent:
@@ -354,11 +388,6 @@ class GradientReducer:
             if isinstance(staged, CompressedBucket):
                 staged.commit()
         unpack(parts, scale)
-        self._buffers.write_back(scale if self.sends_buffers is None else 1.0)
-        if self._exact:
-            self._drop_exact_sums()
-            for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
-                buffer.add_(0.0)  # The zeros of other replicas, if there are any, turn -0.0 into 0.0.
 
     @torch.no_grad()
     def discard(self) -> None:
@@ -370,6 +399,7 @@ class GradientReducer:
         if self._in_step:
             self._buffers.restore()
         self._in_step = False
+        self._invalidate_shards()
         self._drop_exact_sums()
         for _, parameter in self._parameters:
             if parameter.grad is not None:
@@ -390,6 +420,51 @@ class GradientReducer:
     def may_post(self) -> bool:
         """True once this step's inputs are ready: it has had a backward, or there will be none (weight 0)."""
         return self._weight == 0 or self._readiness.any_fired()
+
+    # --- the sum within a group of replicated ranks: see the ``sharded`` module -----------------------------------------
+
+    def _shardable(self) -> list[Parameter]:
+        """Return the parameters whose gradients ``_shard`` would cover. Empty with a codec or exact sums."""
+        if self._exact or self._codec is not None:
+            return []
+        return [one for listed in self._lists[: self._layout.always] for _, one in listed.named]
+
+    def _shard(self, shards: GroupShards) -> None:
+        """Sum within the group first. Call before the first step. ``_write_gathered`` then completes ``write_back``."""
+        self._shards, always = shards, self._layout.always
+        self._buckets[:always] = map(shards.add, self._layout.buckets[:always])
+
+    def _scatter_rest(self) -> None:
+        """Scatter the complete gradients although there is no communicator, because the other ranks may have done so."""
+        with self._lock:
+            self._count()
+            self._check_late_changes()
+            self._streams.produced()
+            for bucket in range(self._layout.always):
+                self._scatter(bucket)
+
+    @torch.no_grad()
+    def _write_gathered(self) -> None:
+        assert self._shards is not None
+        scale = self._gathered_scale or self._shards.heaviest / self._total_weight
+        self._write_gradients(range(self._layout.always), scale)
+
+    def _scatter(self, bucket: int) -> None:
+        shards, staged = self._shards, self._buckets[bucket]
+        assert shards is not None and isinstance(staged, ShardedBucket)
+        weight = self.unit if self.unit is not None and self._weight else self._weight
+        if not shards.has_scattered(staged):
+            with torch.no_grad(), self._streams.packing(self._streams.producers()):
+                self._pack(bucket, float(weight > 0), weight)
+                shards.scatter(staged, weight)
+        shards.stale |= weight != shards.weight
+
+    def _invalidate_shards(self, buckets: Iterable[int] = (0,)) -> None:
+        """Mark the round as stale if one of ``buckets`` was scattered, by default the first."""
+        if self._shards is not None and any(
+            self._shards.has_scattered(self._buckets[one]) for one in buckets
+        ):
+            self._shards.stale = True
 
     # --- for the owner -----------------------------------------------------------------------------------------------
 
@@ -529,8 +604,9 @@ class GradientReducer:
             return
         del self._arrived[: len(arrived)]
         places, posted = self._order.places, self._order.posted
+        self._invalidate_shards(fired := self._readiness.fired(arrived))
         # A bucket without a place is asleep, and ``post`` requests it.
-        if any(places.get(bucket, posted) < posted for bucket in self._readiness.fired(arrived)):
+        if any(places.get(bucket, posted) < posted for bucket in fired):
             self._stale = True
             if self._late is not None:
                 self._late.forget_posted()
@@ -553,10 +629,14 @@ class GradientReducer:
         """At the end of a backward, mark what the hooks have posted as stale if a gradient has changed since its hook."""
         if self._late is not None and self._late.check(counts=self._weight > 0):
             self._stale = self._stale or self._order.posted > 0
+            self._invalidate_shards()
 
     def _has_peers(self) -> bool:
         communicator = self._communicator
-        return communicator is not None and not _alone(communicator) and communicator.error is None
+        if communicator is None or communicator.error is not None:
+            return False
+        # A lone predecessor counts as posted, but the scatters of all reducers need one order.
+        return not _alone(communicator) or (self._shards is not None and self._predecessor is None)
 
     def _may_launch(self) -> bool:
         """Return whether there are peers to post to, and it is this reduction's turn."""
@@ -577,7 +657,10 @@ class GradientReducer:
         while self._order.posted < end:
             bucket = self._order.buckets[self._order.posted]
             staged = self._buckets[bucket]
-            if communicator.error is not None:
+            if self._shards is not None and isinstance(staged, ShardedBucket):
+                self._scatter(bucket)
+                self._shards.offer(staged, communicator, self._scale_exponent)
+            elif communicator.error is not None:
                 staged.refuse(communicator.error)
             else:
                 with torch.no_grad(), self._streams.packing(self._streams.producers()):
@@ -585,14 +668,19 @@ class GradientReducer:
                         staged.divide_by(
                             1 / contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
                         )
-                    staged.pack(self._gradients(bucket), self._factor(communicator))
-                    if self.check_finite:
-                        staged.note_extremes(self.check_finite == "sample")
-                    if self._norms and self._weight:
-                        scale = contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
-                        staged.note_norm(self._norms == "sample", 1 / scale)
+                    scale = contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
+                    self._pack(bucket, self._factor(communicator), 1 / scale)
                     staged.post(communicator)
             self._order.posted += 1
+
+    def _pack(self, bucket: int, factor: float, divisor: float) -> None:
+        """Pack ``factor`` times the gradients, which is the weighted gradients divided by ``divisor``."""
+        staged = self._buckets[bucket]
+        staged.pack(self._gradients(bucket), factor)
+        if self.check_finite:
+            staged.note_extremes(self.check_finite == "sample")
+        if self._norms and self._weight:
+            staged.note_norm(self._norms == "sample", divisor)
 
     def _factor(self, communicator: Communicator) -> float:
         """Return this rank's weight, scaled down so that the sum cannot overflow if the average fits."""

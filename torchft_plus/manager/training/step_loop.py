@@ -110,6 +110,8 @@ class StepLoop:
         self.norms = NormHistory()
         self.exact: ExactStep | None = None
         """Set if and only if the run has ``exact_sums``."""
+        self.without_communicator: Callable[[], None] = lambda: None
+        """Called while a finished step waits for a communicator, to post what does not need one."""
         self._recorded = recorded
         recorded.clock = system.now_s
         self.reductions: list[Reduction] = [recorded]
@@ -302,6 +304,8 @@ class StepLoop:
                 if not core.catching_up:
                     self._server.publish(core.head, update_follows=True)
                 communicator = self._communicator()
+                if communicator is None:
+                    self.without_communicator()
                 self._carry_out(
                     self._breakage() if communicator is None else core.communicator_ready(), communicator
                 )

@@ -53,7 +53,7 @@ class Seat:
             self.collective.posted(len(self.operations) - 1)
         return operation
 
-    def allreduce(self, tensor: torch.Tensor, op: object = None) -> Operation:
+    def allreduce(self, tensor: torch.Tensor, op: object = None, place: object = None) -> Operation:
         return self.post(None, f"part {tensor.numel()}", tensor)
 
     def progress(self) -> int:
