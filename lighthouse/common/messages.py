@@ -152,6 +152,8 @@ class Hello:
     """The trainer's own setting, which the client fills in; 0 if unknown."""
     predecessor: str = ""
     """The running incarnation of its group that this process will replace (rule L11), or empty."""
+    build_ahead_ms: int = 0
+    """The time that the member may need to follow a ``Prepare``; 0 if it must not be sent one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +190,15 @@ class Probed:
     unreached: tuple[Process, ...] = ()
 
 
-Up = Hello | QuorumRequest | Heartbeat | Fault | Probed
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """The answer to a ``Prepare``. ``failure`` is empty if all ranks of the group have built their communicators."""
+
+    id: int
+    failure: str = ""
+
+
+Up = Hello | QuorumRequest | Heartbeat | Fault | Probed | Prepared
 
 
 # --- down: from the Lighthouse to a member's leader ---------------------------------------------------------
@@ -236,4 +246,12 @@ class Probe:
     members: tuple[Member, ...]
 
 
-Down = Revoke | QuorumFormed | Retired | Announce | Probe
+@dataclass(frozen=True, slots=True)
+class Prepare:
+    """Asks the expected members of the next quorum to build its communicators while they keep training (rule L10)."""
+
+    id: int
+    members: tuple[Member, ...]
+
+
+Down = Revoke | QuorumFormed | Retired | Announce | Probe | Prepare

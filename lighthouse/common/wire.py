@@ -26,6 +26,8 @@ from lighthouse.common.messages import (
     Hello,
     Member,
     Position,
+    Prepare,
+    Prepared,
     Probe,
     Probed,
     Process,
@@ -107,7 +109,7 @@ class Order:
     stop: bool
 
 
-SessionUp = Open | QuorumRequest | Heartbeat | Fault | Probed | Pong | Events
+SessionUp = Open | QuorumRequest | Heartbeat | Fault | Probed | Prepared | Pong | Events
 SessionDown = Down | Ping | HeartbeatAnswer | Limits | Order
 
 # --- up -----------------------------------------------------------------------------------------------------
@@ -142,6 +144,8 @@ def encode_up(message: SessionUp) -> bytes:
         case Probed(reached, unreached):
             probed = pb.Probed(reached=map(process_out, reached), unreached=map(process_out, unreached))
             up = pb.SessionUp(probed=probed)
+        case Prepared():
+            up = pb.SessionUp(prepared=pb.Prepared(id=message.id, failure=shorten(message.failure)))
         case Pong():
             up = pb.SessionUp(pong=pb.Pong())
         case Events():
@@ -168,6 +172,10 @@ def decode_up(data: bytes) -> SessionUp:
             return Probed(
                 _processes_in(up.probed.reached, "probed.reached"),
                 _processes_in(up.probed.unreached, "probed.unreached"),
+            )
+        case "prepared":
+            return Prepared(
+                number_in(up.prepared.id, "prepared.id"), _text(up.prepared.failure, "prepared.failure")
             )
         case "pong":
             return Pong()
@@ -224,6 +232,10 @@ def encode_down(message: SessionDown) -> bytes:
             down = pb.SessionDown(announce=pb.Announce(text=shorten(message.text)))
         case Probe():
             down = pb.SessionDown(probe=pb.Probe(members=map(_member_out, message.members)))
+        case Prepare():
+            down = pb.SessionDown(
+                prepare=pb.Prepare(id=message.id, members=map(_member_out, message.members))
+            )
         case Order():
             down = pb.SessionDown(order=pb.Order(stop=message.stop))
         case Ping():
@@ -263,6 +275,11 @@ def decode_down(data: bytes) -> SessionDown:
             return Announce(_text(down.announce.text, "announce.text"))
         case "probe":
             return Probe(_members_in(down.probe.members, "probe.members"))
+        case "prepare":
+            return Prepare(
+                number_in(down.prepare.id, "prepare.id", least=1),
+                _members_in(down.prepare.members, "prepare.members"),
+            )
         case "order":
             return Order(down.order.stop)
         case "ping":
@@ -410,6 +427,7 @@ def _hello_out(hello: Hello) -> pb.Hello:
         protocol=hello.protocol,
         timeout_ms=hello.timeout_ms,
         predecessor=hello.predecessor,
+        build_ahead_ms=hello.build_ahead_ms,
     )
 
 
@@ -441,6 +459,7 @@ def _open_in(message: pb.Open) -> Open:
             hello.protocol,
             number_in(hello.timeout_ms, "hello.timeout_ms"),
             hello.predecessor and name_in(hello.predecessor, "hello.predecessor"),
+            number_in(hello.build_ahead_ms, "hello.build_ahead_ms"),
         ),
     )
 

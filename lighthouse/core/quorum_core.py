@@ -14,6 +14,7 @@ from lighthouse.common.messages import (
     Fault,
     Heartbeat,
     Hello,
+    Prepared,
     Probed,
     Process,
     Quorum,
@@ -44,6 +45,7 @@ from lighthouse.core.interface import (
     Store,
 )
 from lighthouse.core.peer import NOWHERE, Liveness, Peer, Pending
+from lighthouse.core.preparation import Preparation
 from lighthouse.core.roster import LEFT, Roster
 from lighthouse.core.rounds import Round
 
@@ -70,6 +72,7 @@ class QuorumCore:
         self._admission = Admission(self._roster, self._detector)
         self._decisions = DecisionLog(self._roster)
         self._blame = Blame(config.timeouts.heartbeat_timeout_ms)
+        self._preparation = Preparation(self._roster, self._blame)
         self._round: Round | None = None
         self._fault: str | None = None
         self._highest_step = 0
@@ -213,6 +216,9 @@ class QuorumCore:
             case Peer() as peer, Probed() as probed:
                 if text := readmission.on_probed(self._roster, peer, probed):
                     self._decisions.announce(text)
+                return True
+            case Peer() as peer, Prepared() as prepared:
+                self._preparation.on_prepared(peer, prepared)
                 return True
             case Pending() as pending, Heartbeat():
                 pending.liveness = Liveness.PRESENT
@@ -404,6 +410,9 @@ class QuorumCore:
             # A fence is urgent only outside a round. Within one, members were asked to fence at the step boundary.
             urgent = urgent or rounds.fenced_member(roster)
             reason = urgent or rounds.wanted_change(roster, self._blame)
+            if reason is not None and urgent is None and self._preparation.delays_round(self.epoch):
+                return
+            self._preparation.end()
             if reason is None:
                 return
             self._round = Round(reason, now=urgent is not None)

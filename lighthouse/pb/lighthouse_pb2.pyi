@@ -100,7 +100,7 @@ class Position(_message.Message):
     def __init__(self, fenced_id: _Optional[int] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., voted: _Optional[_Union[Vote, _Mapping]] = ..., in_sync: bool = ..., disk_head: _Optional[_Union[Head, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor")
+    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor", "build_ahead_ms")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     GROUP_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -108,6 +108,7 @@ class Hello(_message.Message):
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     PREDECESSOR_FIELD_NUMBER: _ClassVar[int]
+    BUILD_AHEAD_MS_FIELD_NUMBER: _ClassVar[int]
     position: Position
     address: str
     group_world_size: int
@@ -115,7 +116,8 @@ class Hello(_message.Message):
     protocol: int
     timeout_ms: int
     predecessor: str
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., predecessor: _Optional[str] = ...) -> None: ...
+    build_ahead_ms: int
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., predecessor: _Optional[str] = ..., build_ahead_ms: _Optional[int] = ...) -> None: ...
 
 class QuorumRequest(_message.Message):
     __slots__ = ("position", "leaving")
@@ -179,8 +181,16 @@ class Probed(_message.Message):
     unreached: _containers.RepeatedCompositeFieldContainer[Process]
     def __init__(self, reached: _Optional[_Iterable[_Union[Process, _Mapping]]] = ..., unreached: _Optional[_Iterable[_Union[Process, _Mapping]]] = ...) -> None: ...
 
+class Prepared(_message.Message):
+    __slots__ = ("id", "failure")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    failure: str
+    def __init__(self, id: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
+
 class SessionUp(_message.Message):
-    __slots__ = ("open", "quorum_request", "heartbeat", "fault", "pong", "events", "probed")
+    __slots__ = ("open", "quorum_request", "heartbeat", "fault", "pong", "events", "probed", "prepared")
     OPEN_FIELD_NUMBER: _ClassVar[int]
     QUORUM_REQUEST_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
@@ -188,6 +198,7 @@ class SessionUp(_message.Message):
     PONG_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     PROBED_FIELD_NUMBER: _ClassVar[int]
+    PREPARED_FIELD_NUMBER: _ClassVar[int]
     open: Open
     quorum_request: QuorumRequest
     heartbeat: Heartbeat
@@ -195,7 +206,8 @@ class SessionUp(_message.Message):
     pong: Pong
     events: Events
     probed: Probed
-    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., quorum_request: _Optional[_Union[QuorumRequest, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., fault: _Optional[_Union[Fault, _Mapping]] = ..., pong: _Optional[_Union[Pong, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., probed: _Optional[_Union[Probed, _Mapping]] = ...) -> None: ...
+    prepared: Prepared
+    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., quorum_request: _Optional[_Union[QuorumRequest, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., fault: _Optional[_Union[Fault, _Mapping]] = ..., pong: _Optional[_Union[Pong, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., probed: _Optional[_Union[Probed, _Mapping]] = ..., prepared: _Optional[_Union[Prepared, _Mapping]] = ...) -> None: ...
 
 class Revoke(_message.Message):
     __slots__ = ("quorum_id", "now", "reason")
@@ -259,8 +271,16 @@ class Probe(_message.Message):
     members: _containers.RepeatedCompositeFieldContainer[Member]
     def __init__(self, members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ...) -> None: ...
 
+class Prepare(_message.Message):
+    __slots__ = ("id", "members")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    members: _containers.RepeatedCompositeFieldContainer[Member]
+    def __init__(self, id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ...) -> None: ...
+
 class SessionDown(_message.Message):
-    __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order", "probe")
+    __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order", "probe", "prepare")
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FORMED_FIELD_NUMBER: _ClassVar[int]
     RETIRED_FIELD_NUMBER: _ClassVar[int]
@@ -270,6 +290,7 @@ class SessionDown(_message.Message):
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
     PROBE_FIELD_NUMBER: _ClassVar[int]
+    PREPARE_FIELD_NUMBER: _ClassVar[int]
     revoke: Revoke
     quorum_formed: QuorumFormed
     retired: Retired
@@ -279,7 +300,8 @@ class SessionDown(_message.Message):
     limits: Limits
     order: Order
     probe: Probe
-    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., quorum_formed: _Optional[_Union[QuorumFormed, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., order: _Optional[_Union[Order, _Mapping]] = ..., probe: _Optional[_Union[Probe, _Mapping]] = ...) -> None: ...
+    prepare: Prepare
+    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., quorum_formed: _Optional[_Union[QuorumFormed, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., order: _Optional[_Union[Order, _Mapping]] = ..., probe: _Optional[_Union[Probe, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ("job_id",)

@@ -19,7 +19,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from lighthouse.common import wire
 from lighthouse.common.addresses import is_name, join_address, parse_address, route_to
 from lighthouse.common.events import EventLog
-from lighthouse.common.messages import Fault, Heartbeat, Probed, Process, QuorumRequest, Retired
+from lighthouse.common.messages import Fault, Heartbeat, Prepared, Probed, Process, QuorumRequest, Retired
 from lighthouse.common.security import TOKEN_VARIABLE, Security
 from lighthouse.common.strangers import descriptor_limit
 from lighthouse.common.versions import UNVERSIONED
@@ -472,7 +472,7 @@ class LighthouseDaemon:
                     self._handle(job, Received(process, number, heartbeat))
                     if not heartbeat.quiet:
                         job.answer(session)
-                case (QuorumRequest() | Fault() | Probed()) as message:
+                case (QuorumRequest() | Fault() | Probed() | Prepared()) as message:
                     self._handle(job, Received(process, number, message))
                 case wire.Pong():
                     self._handle(job, Ponged(process, number))

@@ -46,6 +46,8 @@ class CommunicatorSpec:
     """Called when the communicator has failed but cannot end its operations yet, so that the peers can abort theirs first."""
     contributors: int = 0
     """How many members hold the training state. 0 if unknown."""
+    ahead: bool = False
+    """True if the previous communicator stays in use during the build, which must then leave it alone."""
 
 
 class Operation(Protocol):
@@ -172,5 +174,5 @@ class Backend(Protocol):
         ...
 
     def release(self) -> None:
-        """Free what remains of retired communicators, in the background. Call it when no further build is expected."""
+        """Free what remains of retired communicators, in the background. Call it if no build follows that would free it."""
         ...

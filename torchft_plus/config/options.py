@@ -41,6 +41,8 @@ class Options(OldOptions):
     """Whether to evict a hung group at the learned limit, before ``timeout_ms``. "auto": if that cannot change the result."""
     build_timeout_ms: int | None = number(None, 1)
     """Time for building a quorum's communicators, if they need more than a quarter of ``timeout_ms``."""
+    build_ahead: bool = False
+    """Build the communicators for a join while the other groups keep training. It takes effect if all groups set it."""
     bucket_cap_mb: float = number(25.0, 0, above=True)
     """Size in MiB of the buckets in which gradients are sent."""
     gradient_codec: Literal["none", "bf16", "int8", "fp8"] = "none"

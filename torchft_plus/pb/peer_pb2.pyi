@@ -91,7 +91,7 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +102,7 @@ class PeerHello(_message.Message):
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     EXACT_RECOVERY_FIELD_NUMBER: _ClassVar[int]
     AWAITS_TRIAL_FIELD_NUMBER: _ClassVar[int]
+    PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     quorum_id: int
     replica_id: str
@@ -112,7 +113,8 @@ class PeerHello(_message.Message):
     weight: float
     exact_recovery: bool
     awaits_trial: bool
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ...) -> None: ...
+    prepared_id: int
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ...) -> None: ...
 
 class SliceDigest(_message.Message):
     __slots__ = ("step", "quorum_id", "slice", "slices", "layout", "digest", "filled")
@@ -706,7 +708,7 @@ class RankFinished(_message.Message):
     def __init__(self) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished", "overdue", "take_over")
+    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished", "overdue", "take_over", "prepare")
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
@@ -727,6 +729,7 @@ class Command(_message.Message):
     RANK_FINISHED_FIELD_NUMBER: _ClassVar[int]
     OVERDUE_FIELD_NUMBER: _ClassVar[int]
     TAKE_OVER_FIELD_NUMBER: _ClassVar[int]
+    PREPARE_FIELD_NUMBER: _ClassVar[int]
     configure: ConfigureCommand
     abort: AbortCommand
     retry: RetryCommand
@@ -747,7 +750,8 @@ class Command(_message.Message):
     rank_finished: RankFinishedCommand
     overdue: OverdueCommand
     take_over: TakeOverCommand
-    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ..., overdue: _Optional[_Union[OverdueCommand, _Mapping]] = ..., take_over: _Optional[_Union[TakeOverCommand, _Mapping]] = ...) -> None: ...
+    prepare: ConfigureCommand
+    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ..., overdue: _Optional[_Union[OverdueCommand, _Mapping]] = ..., take_over: _Optional[_Union[TakeOverCommand, _Mapping]] = ..., prepare: _Optional[_Union[ConfigureCommand, _Mapping]] = ...) -> None: ...
 
 class TakeOverCommand(_message.Message):
     __slots__ = ()
@@ -758,7 +762,7 @@ class SaveCommand(_message.Message):
     def __init__(self) -> None: ...
 
 class ConfigureCommand(_message.Message):
-    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor")
+    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     REPLICA_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -769,6 +773,7 @@ class ConfigureCommand(_message.Message):
     SCALE_EXPONENT_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
+    PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     replica_rank: int
     replica_world_size: int
@@ -779,7 +784,8 @@ class ConfigureCommand(_message.Message):
     scale_exponent: int
     shards: _containers.RepeatedScalarFieldContainer[int]
     successor: bool
-    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ...) -> None: ...
+    prepared_id: int
+    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ...) -> None: ...
 
 class AbortCommand(_message.Message):
     __slots__ = ("quorum_id", "reason")

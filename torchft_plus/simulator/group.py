@@ -141,6 +141,7 @@ class Group(Processes):
             canary=self.process in self.cluster.steps.canaries,
             on_spike="skip" if settings.spike_chance else "report",
             predecessor=self._predecessor,
+            build_ahead=settings.build_ahead,
         )
 
     def _meet(self, life: Life, name: str) -> None:

@@ -49,6 +49,8 @@ class Pace:
     """Each entry makes a group slower: its name, the first and the last step, and the factor."""
     clock_drift: float = 0.0
     """The fraction by which a clock may run fast or slow."""
+    build_ms: tuple[int, int] = (0, 10)
+    """How long a communicator's build takes once all members have begun it."""
     settle_ms: tuple[int, int] = (0, 0)
     """How long the Lighthouse collects messages before it processes them together."""
 
@@ -76,6 +78,7 @@ class Settings:
     standbys: bool = False
     canaries: bool = False
     """If True, a restarted group may be the canary of an update, whose code may compute other gradients."""
+    build_ahead: bool = False
     window: int = 0
     """Inner steps between two syncs (DiLoCo); 0: every step is a sync."""
     fragments: int = 1

@@ -116,6 +116,7 @@ CHOSEN = Options(
     on_spike="skip",
     spike_factor=4.5,
     build_timeout_ms=6_000,
+    build_ahead=True,
     bucket_cap_mb=0.5,
     gradient_codec="bf16",
     exact_sums=True,

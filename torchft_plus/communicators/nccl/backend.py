@@ -91,10 +91,10 @@ class NcclBackend:
         self._watchdog_warned = False
 
     def create(self, spec: CommunicatorSpec) -> Communicator:
-        """See ``Backend``. The caller must have retired the previous communicator."""
+        """See ``Backend``. Unless ``spec.ahead``, the caller must have retired the previous communicator."""
         if spec.world_size > 1:
             self._check_watchdog(spec)
-            return self._build(spec, self._claim_old())
+            return self._build(spec, [] if spec.ahead else self._claim_old())
         self.release()
         alone = replace(spec, store=dist.HashStore(), rendezvous=None)
         return LocalCommunicator(spec, lambda: self._build(alone, []).process_group())

@@ -35,6 +35,12 @@ _IN_FORCE = (Standing.READY, Standing.CONFIGURING, Standing.TOO_FEW)
 _NO_QUORUM = Quorum(0, (), Head())
 
 
+def _agreed_preparation(hellos: Mapping[int, pb.PeerHello]) -> int:
+    """Return the id of the communicators that all members have built ahead, or 0 (rule M24)."""
+    ids = {hello.prepared_id for hello in hellos.values()}
+    return ids.pop() if len(ids) == 1 else 0
+
+
 class Membership:
     """The last adopted quorum, and the promise not to act under older ones."""
 
@@ -129,6 +135,7 @@ class Membership:
             scale_exponent=scale_exponent,
             shards=assign(self.group.batch, dict.fromkeys(working, ())).get(self.rank),
             successor=self.succession.is_successor,
+            prepared_id=_agreed_preparation(hellos),
         )
         self._out.tell(pb.Command(configure=configure))
         if self._replica.base is not None:

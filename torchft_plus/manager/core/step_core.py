@@ -168,6 +168,10 @@ class StepCore:
         """True if there is a quorum under which this member may act."""
         return self._member.in_force()
 
+    def is_configuring(self) -> bool:
+        """True while the mesh or the communicators of the quorum in force are being built."""
+        return self._member.standing is Standing.CONFIGURING
+
     def story(self) -> list[str]:
         """Return the most recent decisions, one line each."""
         return list(self._out.story)
