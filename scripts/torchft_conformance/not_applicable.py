@@ -39,6 +39,7 @@ TESTS: dict[str, str] = {
     r"::test_reconfigure_baby_process_group": f"{INTERNAL} (the pipes and process of a Baby group: _future_pipe, _p)",
     r"::test_(rendezvous|manager_reconfigure_pg)$": f"{INTERNAL} (_rendezvous, _reconfigure_pg)",
     r"::test_order_and_timeout$": "replaces the store by a mock, and expects the exact calls that torchft makes on it",
+    r"::test_parses_addr_": f"{INTERNAL} (it replaces the TCPStore that the module imports)",
     r"::test_baby_gloo_apis": "counts what is in flight in torchft's child process (num_active_work), and expects its pipe's words",
     r"::test_managed_process_group": "mocks the Manager (with its private _pg), and expects that one of three reductions "
     "and all other collectives go past it: here what would bypass the vote is refused",
