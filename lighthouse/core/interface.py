@@ -12,7 +12,6 @@ from lighthouse.common.messages import (
     Heartbeat,
     Hello,
     Position,
-    Prepared,
     Probed,
     Process,
     Quorum,
@@ -101,7 +100,7 @@ class Received:
 
     process: Process
     session: int
-    message: QuorumRequest | Heartbeat | Fault | Probed | Prepared
+    message: QuorumRequest | Heartbeat | Fault | Probed
 
 
 @dataclass(frozen=True, slots=True)

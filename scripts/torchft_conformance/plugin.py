@@ -1,7 +1,4 @@
-"""Runs pytest with torchft_plus in place of torchft, and finds torchft's test modules in the checkout.
-
-It is the main module, so that processes which a test spawns import it too.
-"""
+"""A pytest plugin that substitutes torchft_plus for torchft, and finds torchft's test modules in the checkout."""
 
 from __future__ import annotations
 
@@ -54,7 +51,3 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         reason = reason_for(f"{os.environ['TORCHFT_FILE']}::{item.nodeid.partition('::')[2]}")
         if reason is not None:
             item.add_marker(pytest.mark.skip(reason=f"not applicable: {reason}"))
-
-
-if __name__ == "__main__":
-    sys.exit(pytest.main(plugins=[sys.modules[__name__]]))

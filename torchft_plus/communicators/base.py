@@ -46,8 +46,6 @@ class CommunicatorSpec:
     """Called when the communicator has failed but cannot end its operations yet, so that the peers can abort theirs first."""
     contributors: int = 0
     """How many members hold the training state. 0 if unknown."""
-    ahead: bool = False
-    """True if the previous communicator stays in use during the build, which must then leave it alone."""
 
 
 class Operation(Protocol):
@@ -83,12 +81,10 @@ class Communicator(ABC):
         self._order = PostingOrder()
 
     @abstractmethod
-    def allreduce(
-        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
-    ) -> Operation:
+    def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> Operation:
         """Start an in-place allreduce. Never blocks; a failure is reported through the returned operation.
 
-        The communicator keeps ``tensor`` alive until the operation has ended. ``place`` is a position from ``reserve``.
+        The communicator keeps ``tensor`` alive until the operation has ended.
 
         Raises:
             ValueError: The backend cannot reduce this ``tensor`` or does not support ``op``.
@@ -174,5 +170,5 @@ class Backend(Protocol):
         ...
 
     def release(self) -> None:
-        """Free what remains of retired communicators, in the background. Call it if no build follows that would free it."""
+        """Free what remains of retired communicators, in the background. Call it when no further build is expected."""
         ...

@@ -24,11 +24,7 @@ _REFRESH_S = 0.5
 _PLAIN_LINE_S = 5.0
 _MOST_NAMES = 4
 
-_STARTS = {
-    "standby": "is taken over by its standby",
-    "rank": "continues with one new rank",
-    "successor": "continues on its new hosts",
-}
+_STARTS = {"standby": "is taken over by its standby", "rank": "continues with one new rank"}
 _STYLES = {
     Activity.LOST: "red",
     Activity.FROZEN: "magenta",
@@ -69,9 +65,7 @@ def message_of(event: Event, unit: str = "step") -> str | None:
         case "host_check":
             outcome = "passed" if event.fields.get("passed") else "failed"
             return f"host {event.text('host')} has {outcome} its check{_because(event)}"
-        case "migration":
-            return event.text("text")
-        case "answer" if event.text("order") not in ("stacks", "drain"):
+        case "answer" if event.text("order") != "stacks":
             return f"{'not scaling, because ' if event.fields.get('refused') else ''}{event.text('text')}"
         case "stacks" if event.text("cause") != REQUESTED:
             return stacks_message(event)
@@ -98,7 +92,7 @@ def message_of(event: Event, unit: str = "step") -> str | None:
         case "nonfinite":
             step, times = event.integer("step"), event.integer("in_a_row")
             return f"{who}: gradients of {unit} {step} are not finite, so its batch is dropped ({times} in a row)"
-        case "warning" | "not_saved" | "spike":
+        case "warning" | "not_saved":
             return f"{who}: {event.text('text')}"
         case "fatal":
             return f"{who}.{event.group_rank} failed: {event.text('reason')}"

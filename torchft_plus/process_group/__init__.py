@@ -14,11 +14,9 @@ from torchft_plus.torchft_api.process_group import (
     ProcessGroupNCCL,
     ProcessGroupWrapper,
     ProcessGroupXCCL,
-    ReconfigureOptions,
     SwallowingWork,
     _ErrorSwallowingWork,
     create_store_client,
-    reconfigure_with_store,
     trigger_nccl_fr_trace_through_pipe,
 )
 
@@ -36,10 +34,8 @@ __all__ = [
     "ProcessGroupNCCL",
     "ProcessGroupWrapper",
     "ProcessGroupXCCL",
-    "ReconfigureOptions",
     "SwallowingWork",
     "_ErrorSwallowingWork",
     "create_store_client",
-    "reconfigure_with_store",
     "trigger_nccl_fr_trace_through_pipe",
 ]

@@ -42,8 +42,8 @@ _FIX_COUNTER = (
 )
 _FIX_WRITER = "The writer changes during a run, so ask each time whether this process is the main one."
 _FIX_CURVE = (
-    "A value that one group computes, such as its last loss or TRL's rewards, depends on who is the writer. Log the job's"
-    " value (step.add and step.sums, or manager.average_scalars), or leave it out with --ignore."
+    "A value that one group computes, such as its last loss or TRL's rewards, depends on who is the writer. Log the job's value (step.add"
+    " and step.sums, or manager.average_scalars), or leave it out with --ignore."
 )
 _FIX_ROUNDING = (
     "Set fault_tolerance.exact_sums = true, with which a safe run is equal bit for bit, or accept differences of this size"
@@ -382,10 +382,7 @@ def _not_covered(evidence: Evidence) -> list[str]:
         notes.append(
             f"{_some([name for name, why in comparison.unreadable.items() if why == reason])}: {reason}"
         )
-    if sets := sorted({one.key for one in comparison.differences if one.kind == "order"}):
-        notes.append(f"the order of the names in {_some(sets)}, which differs as that of a Python set does")
-    excused = [one for one in comparison.differences if one.tolerance == math.inf]
-    lacking = {one.file: one for one in excused if one.kind == "points"}
+    lacking = {one.file: one for one in comparison.differences if one.tolerance == math.inf}
     notes += [f"{_name(one)} {one.text}: lost with a killed writer" for one in lacking.values()]
     return notes
 
