@@ -15,7 +15,9 @@ def draw(curves):
     figure = Figure(figsize=(8, 4), dpi=110, layout="constrained")
     above, below = figure.subplots(2, 1, sharex=True, height_ratios=[4, 1])
     above.plot(*by_step(curves["stock"]), color="0.78", linewidth=5, label="torchrun, no failures")
-    above.plot(*by_step(curves["ours"]), "o-", linewidth=1.1, markersize=2.5, label="torchft_plus, with failures")
+    above.plot(
+        *by_step(curves["ours"]), "o-", linewidth=1.1, markersize=2.5, label="torchft_plus, with failures"
+    )
     below.step(*by_step(curves["groups"]), where="mid")
     for action, step in curves["faults"]:
         label, colour = ("group killed", "C3") if action == "kill" else (action.replace(" ", " to "), "C2")

@@ -37,7 +37,8 @@ class _Replicated(Convertible, FaultTolerant):
     def _class_for(cls, root: str) -> type:
         if root == ROOTS[root].fabric_root:
             return fabric.strategy_of(ROOTS[root])
-        return _strategy_of(ROOTS[root], _Replicated, "DDPStrategy", "FaultTolerantStrategy")
+        mixin: Any = _Replicated
+        return _strategy_of(ROOTS[root], mixin, "DDPStrategy", "FaultTolerantStrategy")
 
     def _setup_model(self, model: Any) -> Any:
         return self._job.wrap_model(model, **self._ddp_kwargs)
@@ -59,9 +60,8 @@ class _Sharded(Convertible, FaultTolerant):
             {"ModelParallelStrategy under Fabric": root == ROOTS[root].fabric_root},
             "Use FaultTolerantStrategy, or shard the model under Lightning's Trainer or in a plain loop",
         )
-        return _strategy_of(
-            ROOTS[root], _Sharded, "ModelParallelStrategy", "FaultTolerantModelParallelStrategy"
-        )
+        mixin: Any = _Sharded
+        return _strategy_of(ROOTS[root], mixin, "ModelParallelStrategy", "FaultTolerantModelParallelStrategy")
 
     def setup_optimizers(self, trainer: Any) -> None:
         refuse(

@@ -13,7 +13,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from torchft_plus.integrations.support import refuse
 
@@ -120,7 +120,7 @@ class Convertible(_Base):
                 {f"{name} under {root}": not type(self).__module__.startswith("torchft_plus.")},
                 f"It is a strategy of {root_of(self)}: {way}",
             )
-            vars(self).clear()
+            cast("dict[str, Any]", vars(self)).clear()
             self.__class__ = kind
             self.__init__(*args, **kwargs)
             self._arguments = args, kwargs

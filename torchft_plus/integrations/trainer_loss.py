@@ -20,7 +20,7 @@ class RunningLoss:
         """The committed step of the sums that this group has last received."""
         manager.state.register_values("running loss", self._get, self._set, shared=False)
 
-    def _get(self) -> dict[str, float]:
+    def _get(self) -> dict[str, Any]:
         trainer: Any = self._trainer()
         if not hasattr(trainer, "_tr_loss"):
             return {}

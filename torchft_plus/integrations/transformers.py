@@ -448,7 +448,8 @@ class FaultTolerantMixin(HubUploads):
             if best and self.args.load_best_model_at_end:
                 self._load_best_model()
             self.state.best_model_checkpoint = None
-        if "_initial_global_step" not in transformers.Trainer._finalize_training.__code__.co_names:
+        finalize = transformers.Trainer._finalize_training  # pyright: ignore[reportPrivateUsage]
+        if "_initial_global_step" not in finalize.__code__.co_names:
             self._extend_loss_to_all_steps()
         output = super()._finalize_training(*args, **kwargs)
         self.state.best_model_checkpoint = best

@@ -62,6 +62,7 @@ def connect(config: TitanConfig) -> Manager:
         lighthouse_address=config.lighthouse,
         replica_id=config.replica_name,
         security=config.security,
+        may_run_alone=False,
         **table.options() | dict.fromkeys(old),
     )
     try:

@@ -42,8 +42,8 @@ _FIX_COUNTER = (
 )
 _FIX_WRITER = "The writer changes during a run, so ask each time whether this process is the main one."
 _FIX_CURVE = (
-    "A value that one group computes, such as its last loss or TRL's rewards, depends on who is the writer. Log the job's value (step.add"
-    " and step.sums, or manager.average_scalars), or leave it out with --ignore."
+    "A value that one group computes, such as its last loss or TRL's rewards, depends on who is the writer."
+    " Log the job's value (step.add and step.sums, or manager.average_scalars), or leave it out with --ignore."
 )
 _FIX_ROUNDING = (
     "Set fault_tolerance.exact_sums = true, with which a safe run is equal bit for bit, or accept differences of this size"
