@@ -110,7 +110,7 @@ class StepLoader(EpochLoop):
         self._group: int | None = None
         """The shard that this group always computes. None if the quorum assigns the shards."""
         if self.batch == "constant":
-            self._groups = self._options.virtual_groups or group_in_run(0, groups, "")[1]
+            self._groups = self._options.virtual_groups or group_in_run(0, groups, manager.replica_id())[1]
         else:
             self._group, self._groups = group_in_run(group, groups, manager.replica_id())
             advice = 'use batch="constant" and loader.steps()'
