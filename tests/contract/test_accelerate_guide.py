@@ -8,7 +8,7 @@ import safetensors.torch
 import torch
 from contract_rig import ENVIRONMENT
 from ports import free_port
-from test_same_result import HERE, Run, run_python
+from same_result_rig import HERE, Run, run_python
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
