@@ -35,7 +35,9 @@ nav:
       - Workers: workers.md
       - Operations: operations.md
       - Hangs: hangs.md
+      - Gradient spikes: spikes.md
       - Scaling and slow groups: scaling.md
+      - Update the code: updates.md
       - Security: security.md
   - Observe:
       - Monitoring: monitoring.md

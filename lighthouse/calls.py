@@ -149,7 +149,7 @@ def give_order(
     """Send "drain" to one group or "stop" to all, and return the Lighthouse's confirmation message."""
     request = pb.ActRequest(job_id=job_id, action=order, replica_id=replica_id).SerializeToString()
     return pb.ActReply.FromString(
-        _call(address, ACT, request, 5.0, security or Security(), wait=False)
+        _call(address, ACT, request, 10.0, security or Security(), wait=False)
     ).sentence
 
 

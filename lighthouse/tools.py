@@ -227,7 +227,7 @@ def _gone(options: argparse.Namespace) -> int:
 
 _STACKS = "Print the Python stacks of all ranks. Equal stacks are grouped, and the odd one out comes first."
 _DRAIN = (
-    "Make a group leave after its current step. A launcher moves it to spare hosts, or continues without it."
+    "Take a group off its hosts. If the launcher has spares, it leaves once a successor there has caught up."
 )
 _SCALE = "Make the launcher start or remove groups until N are running, up to launch.max_replicas. Training continues."
 _STOP = "Stop all groups after their current step. TorchTitan first writes a checkpoint, if checkpoints are enabled."

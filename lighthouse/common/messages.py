@@ -11,6 +11,9 @@ from dataclasses import dataclass, field
 
 from lighthouse.common.versions import PROTOCOL
 
+SUCCESSOR_SUFFIX = "+"
+"""Follows the name of a successor while its predecessor is present. No replica_id of ours contains it."""
+
 
 @dataclass(frozen=True, slots=True, order=True)
 class Process:
@@ -57,6 +60,13 @@ class Member:
     address: str
     contributor: bool
     """True if it held the state of the base when the quorum was formed (a joiner is False)."""
+    successor: bool = False
+    """True if it will replace the member with the same replica_id, which is a holder in this quorum (rule L11)."""
+
+    @property
+    def name(self) -> str:
+        """A name that is unique within the quorum."""
+        return self.process.replica_id + SUCCESSOR_SUFFIX * self.successor
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +87,11 @@ class Quorum:
             if member.process == process:
                 return rank
         return None
+
+    @property
+    def groups(self) -> int:
+        """The number of members, in which a successor and its predecessor count as one."""
+        return sum(not member.successor for member in self.members)
 
 
 STANDBY = "standby"
@@ -135,6 +150,10 @@ class Hello:
     protocol: int = PROTOCOL
     timeout_ms: int = 0
     """The trainer's own setting, which the client fills in; 0 if unknown."""
+    predecessor: str = ""
+    """The running incarnation of its group that this process will replace (rule L11), or empty."""
+    build_ahead_ms: int = 0
+    """The time that the member may need to follow a ``Prepare``; 0 if it must not be sent one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +190,15 @@ class Probed:
     unreached: tuple[Process, ...] = ()
 
 
-Up = Hello | QuorumRequest | Heartbeat | Fault | Probed
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """The answer to a ``Prepare``. ``failure`` is empty if all ranks of the group have built their communicators."""
+
+    id: int
+    failure: str = ""
+
+
+Up = Hello | QuorumRequest | Heartbeat | Fault | Probed | Prepared
 
 
 # --- down: from the Lighthouse to a member's leader ---------------------------------------------------------
@@ -201,6 +228,8 @@ class Retired:
     left: bool = False
     refused: bool = False
     """A restart would be refused too, so the process exits with status 2."""
+    succeeded: bool = False
+    """Its successor has taken over (rule L11)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,4 +246,12 @@ class Probe:
     members: tuple[Member, ...]
 
 
-Down = Revoke | QuorumFormed | Retired | Announce | Probe
+@dataclass(frozen=True, slots=True)
+class Prepare:
+    """Asks the expected members of the next quorum to build its communicators while they keep training (rule L10)."""
+
+    id: int
+    members: tuple[Member, ...]
+
+
+Down = Revoke | QuorumFormed | Retired | Announce | Probe | Prepare

@@ -26,6 +26,8 @@ from lighthouse.common.messages import (
     Hello,
     Member,
     Position,
+    Prepare,
+    Prepared,
     Probe,
     Probed,
     Process,
@@ -107,7 +109,7 @@ class Order:
     stop: bool
 
 
-SessionUp = Open | QuorumRequest | Heartbeat | Fault | Probed | Pong | Events
+SessionUp = Open | QuorumRequest | Heartbeat | Fault | Probed | Prepared | Pong | Events
 SessionDown = Down | Ping | HeartbeatAnswer | Limits | Order
 
 # --- up -----------------------------------------------------------------------------------------------------
@@ -142,6 +144,8 @@ def encode_up(message: SessionUp) -> bytes:
         case Probed(reached, unreached):
             probed = pb.Probed(reached=map(process_out, reached), unreached=map(process_out, unreached))
             up = pb.SessionUp(probed=probed)
+        case Prepared():
+            up = pb.SessionUp(prepared=pb.Prepared(id=message.id, failure=shorten(message.failure)))
         case Pong():
             up = pb.SessionUp(pong=pb.Pong())
         case Events():
@@ -168,6 +172,10 @@ def decode_up(data: bytes) -> SessionUp:
             return Probed(
                 _processes_in(up.probed.reached, "probed.reached"),
                 _processes_in(up.probed.unreached, "probed.unreached"),
+            )
+        case "prepared":
+            return Prepared(
+                number_in(up.prepared.id, "prepared.id"), _text(up.prepared.failure, "prepared.failure")
             )
         case "pong":
             return Pong()
@@ -213,12 +221,21 @@ def encode_down(message: SessionDown) -> bytes:
         case QuorumFormed():
             down = pb.SessionDown(quorum_formed=pb.QuorumFormed(quorum=quorum_out(message.quorum)))
         case Retired():
-            retired = pb.Retired(reason=shorten(message.reason), left=message.left, refused=message.refused)
+            retired = pb.Retired(
+                reason=shorten(message.reason),
+                left=message.left,
+                refused=message.refused,
+                succeeded=message.succeeded,
+            )
             down = pb.SessionDown(retired=retired)
         case Announce():
             down = pb.SessionDown(announce=pb.Announce(text=shorten(message.text)))
         case Probe():
             down = pb.SessionDown(probe=pb.Probe(members=map(_member_out, message.members)))
+        case Prepare():
+            down = pb.SessionDown(
+                prepare=pb.Prepare(id=message.id, members=map(_member_out, message.members))
+            )
         case Order():
             down = pb.SessionDown(order=pb.Order(stop=message.stop))
         case Ping():
@@ -249,12 +266,20 @@ def decode_down(data: bytes) -> SessionDown:
             return QuorumFormed(quorum_in(down.quorum_formed.quorum, "quorum_formed.quorum"))
         case "retired":
             return Retired(
-                _text(down.retired.reason, "retired.reason"), down.retired.left, down.retired.refused
+                _text(down.retired.reason, "retired.reason"),
+                down.retired.left,
+                down.retired.refused,
+                down.retired.succeeded,
             )
         case "announce":
             return Announce(_text(down.announce.text, "announce.text"))
         case "probe":
             return Probe(_members_in(down.probe.members, "probe.members"))
+        case "prepare":
+            return Prepare(
+                number_in(down.prepare.id, "prepare.id", least=1),
+                _members_in(down.prepare.members, "prepare.members"),
+            )
         case "order":
             return Order(down.order.stop)
         case "ping":
@@ -284,8 +309,11 @@ def quorum_out(quorum: Quorum) -> pb.Quorum:
 def quorum_in(quorum: pb.Quorum, field: str = "quorum") -> Quorum:
     """Convert and validate a quorum from protobuf. Raises WireError."""
     members = _members_in(quorum.members, f"{field}.members")
-    if len({m.process.replica_id for m in members}) != len(members):
+    if len({m.name for m in members}) != len(members):
         raise WireError(f"{field}.members names a replica_id twice: every member needs its own")
+    successors = {m.process.replica_id for m in members if m.successor}
+    if successors and not successors <= {m.name for m in members if m.contributor}:
+        raise WireError(f"{field}.members has a successor whose predecessor is not a holder")
     return Quorum(
         number_in(quorum.id, f"{field}.id", least=1),
         members,
@@ -342,7 +370,10 @@ def _processes_in(processes: Sequence[pb.Process], field: str) -> tuple[Process,
 
 def _member_out(member: Member) -> pb.Member:
     return pb.Member(
-        process=process_out(member.process), address=member.address, contributor=member.contributor
+        process=process_out(member.process),
+        address=member.address,
+        contributor=member.contributor,
+        successor=member.successor,
     )
 
 
@@ -354,6 +385,7 @@ def _members_in(members: Sequence[pb.Member], field: str) -> tuple[Member, ...]:
             process_in(m.process, f"{field}[{i}].process"),
             _address(m.address, f"{field}[{i}].address"),
             m.contributor,
+            m.successor,
         )
         for i, m in enumerate(members)
     )
@@ -394,6 +426,8 @@ def _hello_out(hello: Hello) -> pb.Hello:
         quorum=quorum_out(hello.quorum) if hello.quorum is not None else None,
         protocol=hello.protocol,
         timeout_ms=hello.timeout_ms,
+        predecessor=hello.predecessor,
+        build_ahead_ms=hello.build_ahead_ms,
     )
 
 
@@ -424,6 +458,8 @@ def _open_in(message: pb.Open) -> Open:
             quorum_in(hello.quorum, "hello.quorum") if hello.HasField("quorum") else None,
             hello.protocol,
             number_in(hello.timeout_ms, "hello.timeout_ms"),
+            hello.predecessor and name_in(hello.predecessor, "hello.predecessor"),
+            number_in(hello.build_ahead_ms, "hello.build_ahead_ms"),
         ),
     )
 

@@ -1,4 +1,4 @@
-"""Admission control: one process per name, one session per process, one protocol per job (rules L7, L9)."""
+"""Admission control: one process per name, one session per process, one protocol per job (rules L7, L9, L11)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Admission:
     def on_hello(self, new: Pending) -> Peer | None:
         """Handle the hello of a new stream. Return the peer if it is accepted immediately."""
         roster, name = self._roster, new.process.replica_id
-        sessions = (roster.peers.get(name), roster.pending.get(name), roster.standbys.get(new.process))
+        sessions = (roster.peer(new.process), roster.pending.get(name), roster.standbys.get(new.process))
         if any(_is_stale(new, known) for known in sessions):
             roster.close(new, "a newer session of this process is open")
         elif new.hello.position.progress.phase == STANDBY:
@@ -42,7 +42,7 @@ class Admission:
             roster.turn_away(new, gone_message(roster.gone[new.process]))
         elif reason := self.version_conflict(new.process, new.hello):
             roster.turn_away(new, reason, refused=True)
-        elif current is None or current.process == new.process or self._has_replaced(new, current):
+        elif current is None or self._has_place(new) or self._has_replaced(new, current):
             return self._accept(new)
         elif waiting is not None and waiting.process != new.process:
             roster.turn_away(
@@ -113,42 +113,61 @@ class Admission:
     def resolve(self, pending: Pending) -> Peer | None:
         """Check whether the predecessor of ``pending`` is alive. If it is not, accept and return the new peer."""
         roster = self._roster
-        current = roster.peers.get(pending.process.replica_id)
-        if current is None or current.lost:
+        name = pending.process.replica_id
+        current = roster.successors.get(name) or roster.peers.get(name)
+        if current is None or self._has_place(pending):
             return self._accept(pending)
+        if current.lost:
+            return self._replace(current, pending)
         if current.connected:
             if pending.ping_ms is None:
                 pending.ping_ms = roster.timer.now_ms
                 roster.effects.append(SendPing(current.process, current.session))
             if roster.timer.poll(pending.ping_ms + roster.config.timeouts.heartbeat_timeout_ms):
-                return self._accept(pending)
+                return self._replace(current, pending)
         elif current.liveness is Liveness.UNHEARD:
             # The newcomer proves nothing about the old process, but its wait needs a deadline.
             self._detector.excuse(current)
         return None
 
+    def _has_place(self, new: Pending) -> bool:
+        return self._roster.peer(new.process) is not None or self._roster.fits(
+            new.process, new.hello.predecessor
+        )
+
+    def _replace(self, current: Peer, pending: Pending) -> Peer | None:
+        """Give up on ``current``. If it was a successor, its predecessor is checked next."""
+        if current.replica_id not in self._roster.successors:
+            return self._accept(pending)
+        self._roster.retire(current.process, f"replaced by {pending.process}")
+        pending.ping_ms = None
+        return self.resolve(pending)
+
     def _accept(self, new: Pending) -> Peer:
         roster, process, hello = self._roster, new.process, new.hello
         name, now_ms = process.replica_id, roster.timer.now_ms
-        if (current := roster.peers.get(name)) and current.process != process:
-            roster.retire(current.process, f"replaced by {process}")
+        while not self._has_place(new):
+            roster.retire(roster.peers[name].process, f"replaced by {process}")
         self._refuse_other_protocols(hello.protocol)
         if waiting := roster.pending.get(name):
             waiting.ping_ms = None  # The ping was lost with the old session.
             if waiting.process == process:
                 del roster.pending[name]
-        is_unknown = name not in roster.peers
-        peer = roster.peers.setdefault(name, Peer(process, hello.address, now_ms, now_ms))
+        known = roster.peer(process)
+        peer = known or Peer(process, hello.address, now_ms, now_ms, predecessor=hello.predecessor)
+        if known is None:
+            roster.add(peer)
         if peer.connected:
             roster.close(peer, "the process opened a newer session")
         peer.liveness, peer.session, peer.address = new.liveness, new.session, hello.address
         peer.adopted, peer.offered, peer.revoked, peer.request = hello.quorum, None, None, None
         peer.protocol, peer.timeout_ms, peer.probe_ms = hello.protocol, hello.timeout_ms, 0
+        peer.build_ahead_ms = hello.build_ahead_ms
         peer.had_quorum |= bool(hello.quorum or hello.position.fenced_id)
         self._detector.on_position(peer, hello.position)
-        if is_unknown:
+        if known is None:
             self._detector.on_first_hello(peer)
-        fields = {"replica_id": name, "incarnation": process.incarnation}
+        fields = {"replica_id": roster.name_of(process), "incarnation": process.incarnation}
         roster.effects.append(Emit(f"{process} connected (session {new.session})", "connected", fields))
         return peer
 

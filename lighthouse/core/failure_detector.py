@@ -82,7 +82,10 @@ class FailureDetector:
             peer.moved_ms, peer.waiting_since_ms = self._timer.now_ms, None
             if peer.overdue:
                 peer.overdue = False
-                fields = {"replica_id": peer.replica_id, "incarnation": peer.process.incarnation}
+                fields = {
+                    "replica_id": self._roster.name_of(peer.process),
+                    "incarnation": peer.process.incarnation,
+                }
                 text = f"{peer.process} is making progress again and may rejoin"
                 self._roster.effects.append(Emit(text, "resumed", fields))
         peer.position = position

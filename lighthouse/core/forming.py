@@ -76,6 +76,11 @@ def admissible(peer: Peer, blame: Blame, roster: Roster) -> bool:
     return not peer.is_absent and not blame.is_out(peer.replica_id, roster.timer.now_ms)
 
 
+def count_groups(peers: Iterable[Peer]) -> int:
+    """Return the number of ``peers``, in which a successor and its predecessor count as one."""
+    return len({peer.replica_id for peer in peers})
+
+
 def decide(view: View, roster: Roster, blame: Blame) -> Plan | Wait:
     """Return the plan for the next quorum, or the reason to wait."""
     asking = sorted((p for p in roster.peers.values() if roster.counts(p)), key=lambda p: _order(p, roster))
@@ -116,8 +121,8 @@ def _taking_over(roster: Roster) -> list[str]:
 def _first(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:
     """Plan the first quorum, when none is stored or reported (rule R3)."""
     config = view.config
-    if len(stayers) < config.min_replicas:
-        return Wait(f"for {config.min_replicas} replicas (min_replicas), {len(stayers)} ready")
+    if (ready := count_groups(stayers)) < config.min_replicas:
+        return Wait(f"for {config.min_replicas} replicas (min_replicas), {ready} ready")
     if config.expected_replicas is not None:
         complete = len(stayers) >= config.expected_replicas
         missing = f"for {config.expected_replicas} replicas (expected_replicas), {len(stayers)} ready"
@@ -153,9 +158,9 @@ def _next(view: View, q_last: Quorum, roster: Roster, blame: Blame, asking: list
     if not holders:
         return _total_loss(view, q_last, roster, stayers, base.head)
     least = view.config.min_replicas
-    if len(stayers) < least:
+    if (ready := count_groups(stayers)) < least:
         held = any(not p.leaving for p in holders)
-        return Wait(f"for {least} replicas (min_replicas), {len(stayers)} ready", release_leavers=held)
+        return Wait(f"for {least} replicas (min_replicas), {ready} ready", release_leavers=held)
     what = f"step {base.head.step} is committed, because all remaining groups had voted for it"
     if not base.rolled_forward:
         what = f"continuing from step {base.head.step}"
@@ -189,8 +194,8 @@ def _total_loss(
         text = f"for {', '.join(absent)} to restart, at most restart_timeout_ms"
         text = f"{text} ({view.config.restart_timeout_ms})"
         return Wait(text, until_ms, total_loss=True, release_leavers=True)
-    if len(stayers) < view.config.min_replicas:
-        text = f"for {view.config.min_replicas} replicas (min_replicas), {len(stayers)} ready"
+    if (ready := count_groups(stayers)) < view.config.min_replicas:
+        text = f"for {view.config.min_replicas} replicas (min_replicas), {ready} ready"
         return Wait(text, total_loss=True, release_leavers=True)
     plan = _restart(stayers, "total loss")
     base_here = plan.base if plan is not None else None

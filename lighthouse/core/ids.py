@@ -28,6 +28,11 @@ def quorum_number(quorum_id: int) -> int:
     return quorum_id % (1 << COUNTER_BITS)
 
 
+def preparation_id(epoch: int, count: int) -> int:
+    """Return the id of an epoch's preparation number ``count``. These count down, so that they differ from quorum ids."""
+    return ((epoch + 1) << COUNTER_BITS) - 1 - count % (1 << (COUNTER_BITS - 1))
+
+
 class QuorumIds:
     """Issues ids above every id seen so far, in an epoch above both the stored epoch and the clock's."""
 

@@ -12,6 +12,7 @@ from lighthouse.common.messages import (
     Heartbeat,
     Hello,
     Position,
+    Prepared,
     Probed,
     Process,
     Quorum,
@@ -100,7 +101,7 @@ class Received:
 
     process: Process
     session: int
-    message: QuorumRequest | Heartbeat | Fault | Probed
+    message: QuorumRequest | Heartbeat | Fault | Probed | Prepared
 
 
 @dataclass(frozen=True, slots=True)

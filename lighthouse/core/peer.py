@@ -71,6 +71,10 @@ class Peer:
     """The peer's protocol version; None until its hello arrives."""
     timeout_ms: int = 0
     """The peer's own ``timeout_ms`` setting; see ``Timeouts.for_trainer``."""
+    predecessor: str = ""
+    """The incarnation that it was started to replace (rule L11), or empty."""
+    build_ahead_ms: int = 0
+    """See ``Hello``."""
     reached: frozenset[Process] = frozenset()
     """While it is evicted: the members that its last probe reached (rule L8)."""
     unreached: tuple[Member, ...] = ()

@@ -1,4 +1,4 @@
-"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L9, R1-R4).
+"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L11, R1-R4).
 
 ``now_ms`` is the Lighthouse's running time (``RunningClock``), so a pause of the Lighthouse does not count as silence
 of its peers.
@@ -14,14 +14,14 @@ from lighthouse.common.messages import (
     Fault,
     Heartbeat,
     Hello,
-    Member,
+    Prepared,
     Probed,
     Process,
     Quorum,
     QuorumFormed,
     QuorumRequest,
 )
-from lighthouse.core import forming, readmission, rounds
+from lighthouse.core import forming, readmission, rounds, succession
 from lighthouse.core.admission import Admission
 from lighthouse.core.blame import EVERYBODY, Blame
 from lighthouse.core.clock import NEVER_MS, Timer
@@ -45,6 +45,7 @@ from lighthouse.core.interface import (
     Store,
 )
 from lighthouse.core.peer import NOWHERE, Liveness, Peer, Pending
+from lighthouse.core.preparation import Preparation
 from lighthouse.core.roster import LEFT, Roster
 from lighthouse.core.rounds import Round
 
@@ -71,6 +72,7 @@ class QuorumCore:
         self._admission = Admission(self._roster, self._detector)
         self._decisions = DecisionLog(self._roster)
         self._blame = Blame(config.timeouts.heartbeat_timeout_ms)
+        self._preparation = Preparation(self._roster, self._blame)
         self._round: Round | None = None
         self._fault: str | None = None
         self._highest_step = 0
@@ -158,8 +160,8 @@ class QuorumCore:
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
         roster = self._roster
-        for replica_id, peer in roster.peers.items():
-            assert peer.replica_id == replica_id
+        for name, peer in roster.peers.items():
+            assert name == roster.name_of(peer.process)
             assert peer.process not in roster.gone, f"{peer.process} is both gone and in the roster"
             assert peer.request is None or peer.connected, "a quorum request needs an open session"
         assert len({p.protocol for p in roster.peers.values() if p.connected}) <= 1, "a job has one protocol"
@@ -215,6 +217,9 @@ class QuorumCore:
                 if text := readmission.on_probed(self._roster, peer, probed):
                     self._decisions.announce(text)
                 return True
+            case Peer() as peer, Prepared() as prepared:
+                self._preparation.on_prepared(peer, prepared)
+                return True
             case Pending() as pending, Heartbeat():
                 pending.liveness = Liveness.PRESENT
             case Pending() as pending, QuorumRequest() as request:
@@ -245,17 +250,20 @@ class QuorumCore:
 
     def _on_fault(self, peer: Peer, fault: Fault) -> None:
         self._detector.on_message(peer)
+        reporter = self._roster.name_of(peer.process)
         if self.q_last is not None and fault.quorum_id == self.q_last.id and self._roster.is_member(peer):
-            named = self._roster.peers.get(fault.peer or peer.replica_id, peer)
+            named = self._roster.peers.get(fault.peer or "", peer)
             if named is not peer and self._roster.is_member(named):
                 named.suspected = True
-                self._blame.fault(fault.quorum_id, peer.replica_id, named.replica_id, fault.reason)
+                self._blame.fault(
+                    fault.quorum_id, reporter, self._roster.name_of(named.process), fault.reason
+                )
             about = f" with {fault.peer}" if fault.peer else ""
-            self._fault = f"{peer.replica_id} reported a fault{about}: {fault.reason}"
+            self._fault = f"{reporter} reported a fault{about}: {fault.reason}"
         # The other end of a broken link may report after the next quorum has formed. It still counts for rule L8.
         names = self._previous.get(fault.quorum_id, set[str]())
-        if peer.replica_id in names and fault.peer in names and fault.peer != peer.replica_id:
-            self._blame.fault(fault.quorum_id, peer.replica_id, fault.peer, fault.reason)
+        if reporter in names and fault.peer in names and fault.peer != reporter:
+            self._blame.fault(fault.quorum_id, reporter, fault.peer, fault.reason)
 
     def _on_exit(self, process: Process) -> None:
         exited = process if process.incarnation else self._find(process)
@@ -402,6 +410,9 @@ class QuorumCore:
             # A fence is urgent only outside a round. Within one, members were asked to fence at the step boundary.
             urgent = urgent or rounds.fenced_member(roster)
             reason = urgent or rounds.wanted_change(roster, self._blame)
+            if reason is not None and urgent is None and self._preparation.delays_round(self.epoch):
+                return
+            self._preparation.end()
             if reason is None:
                 return
             self._round = Round(reason, now=urgent is not None)
@@ -436,7 +447,7 @@ class QuorumCore:
             if plan.start_over:
                 self._start_over()
             self._decisions.wait(plan.text)
-        elif (thinned := self._apply_blame(plan)) is not None:
+        elif (thinned := self._apply_blame(succession.without_replaced(plan, self._roster))) is not None:
             self._install(thinned, round_)
 
     def _apply_blame(self, plan: Plan) -> Plan | None:
@@ -446,6 +457,8 @@ class QuorumCore:
         members = [peer.process for peer in plan.members]
         if not (candidates := self._blame.candidates(members, plan.holders)):
             return plan
+        if (thinned := succession.without_successors(plan, self._roster)) is not None:
+            return thinned
         # A holder that was not in the last quorum counts as the newest member.
         candidates.sort(key=lambda process: self._seniority.get(process, math.inf))
         blamed = self._blame.most_blamed(members, candidates)
@@ -476,7 +489,7 @@ class QuorumCore:
 
     def _install(self, plan: Plan, round_: Round) -> None:
         """Store the new quorum, and only then send it to the members (rule L1)."""
-        members = tuple(Member(p.process, p.address, p.process in plan.holders) for p in plan.members)
+        members = succession.members_of(plan, self._roster)
         before, known_id, reason = self.q_last, self._ids.highest, plan.reason
         if before is not None:
             reason = f"{round_.reason}; {reason}"
@@ -494,12 +507,13 @@ class QuorumCore:
         for peer in plan.members:
             self._roster.send(peer, formed)
             peer.had_quorum, peer.offered, peer.request, peer.suspected = True, quorum, None, False
+        succession.retire_predecessors(quorum, self._roster)
         self._release_leavers(())
-        names = ", ".join(m.process.replica_id + ("" if m.contributor else " (joining)") for m in members)
+        names = ", ".join(m.name + ("" if m.contributor else " (joining)") for m in members)
         text = f"quorum {quorum_number(quorum.id)} formed with {names}: {reason}"
         fields = {
             "quorum_id": quorum.id,
-            "members": [m.process.replica_id for m in members],
+            "members": [m.name for m in members],
             "base_step": quorum.base.step,
             "reason": reason,
         }
@@ -570,6 +584,8 @@ def _peer_view(peer: Peer, roster: Roster, blame: Blame, now_ms: int) -> PeerVie
         state = "overdue"
     elif blame.is_out(peer.replica_id, now_ms):
         state = "excluded"
+    elif roster.successors.get(peer.replica_id) is peer:
+        state = "successor"
     else:
         state = "member" if roster.is_member(peer) else "joiner"
     asked, silent_ms = peer.request is not None, now_ms - peer.heard_ms

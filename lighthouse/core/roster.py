@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lighthouse.common.messages import Down, Process, Quorum, Retired
+from lighthouse.common.messages import SUCCESSOR_SUFFIX, Down, Process, Quorum, Retired
 from lighthouse.core.clock import Timer
 from lighthouse.core.interface import Close, CoreConfig, Effect, Emit, Send
 from lighthouse.core.peer import Peer, Pending
@@ -25,6 +25,9 @@ class Roster:
         self.timer = timer
         self.effects: list[Effect] = []
         self.peers: dict[str, Peer] = {}
+        """By ``name_of``."""
+        self.successors: dict[str, Peer] = {}
+        """By replica_id, those of ``peers`` whose predecessor is one of ``peers`` too (rule L11)."""
         self.pending: dict[str, Pending] = {}
         self.standbys: dict[Process, Pending] = {}
         """Processes that have an open session and claim no name yet (rule L9)."""
@@ -40,7 +43,48 @@ class Roster:
     def peer(self, process: Process) -> Peer | None:
         """The peer of exactly this incarnation."""
         peer = self.peers.get(process.replica_id)
+        if peer is not None and peer.process != process:
+            peer = self.successors.get(process.replica_id)
         return peer if peer is not None and peer.process == process else None
+
+    def name_of(self, process: Process) -> str:
+        """Return the replica_id of ``process``, with a suffix if it is a successor."""
+        successor = self.successors.get(process.replica_id)
+        return process.replica_id + SUCCESSOR_SUFFIX * (
+            successor is not None and successor.process == process
+        )
+
+    def fits(self, process: Process, predecessor: str) -> bool:
+        """Return True if ``process`` may be added: its name is free, or only its predecessor or successor has it."""
+        current = self.peers.get(process.replica_id)
+        if current is None or process.replica_id in self.successors:
+            return current is None
+        rank = self.ranks.get(current.process)
+        has_taken_over = (
+            self.q_last is not None and rank is not None and not self.q_last.members[rank].successor
+        )
+        return predecessor == current.process.incarnation or (
+            current.predecessor == process.incarnation and not has_taken_over
+        )
+
+    def add(self, peer: Peer) -> None:
+        """Add a peer that ``fits``."""
+        name = peer.replica_id
+        if (current := self.peers.get(name)) is not None:
+            peer, successor = (
+                (current, peer) if peer.predecessor == current.process.incarnation else (peer, current)
+            )
+            self.peers[name + SUCCESSOR_SUFFIX] = self.successors[name] = successor
+        self.peers[name] = peer
+
+    def _remove(self, peer: Peer) -> None:
+        name = peer.replica_id
+        if (successor := self.successors.pop(name, None)) is None:
+            del self.peers[name]
+            return
+        del self.peers[name + SUCCESSOR_SUFFIX]
+        if successor is not peer:
+            self.peers[name] = successor
 
     def on_session(self, process: Process, session: int) -> Peer | None:
         """The peer if this is its current session. Messages of older sessions are ignored."""
@@ -89,13 +133,25 @@ class Roster:
     def expect(self, quorum: Quorum) -> None:
         """Add the members of ``quorum`` that have not connected yet, and give them time to do so."""
         now_ms = self.timer.now_ms
+        incarnations = {member.name: member.process.incarnation for member in quorum.members}
         for member in quorum.members:
-            if member.process not in self.gone:
-                peer = Peer(member.process, member.address, now_ms, now_ms, had_quorum=True)
-                self.peers.setdefault(peer.replica_id, peer)
+            process = member.process
+            predecessor = incarnations[process.replica_id] if member.successor else ""
+            if process not in self.gone and self.fits(process, predecessor):
+                self.add(
+                    Peer(process, member.address, now_ms, now_ms, had_quorum=True, predecessor=predecessor)
+                )
 
-    def retire(self, process: Process, reason: str, *, left: bool = False, refused: bool = False) -> None:
-        """Remove ``process`` permanently, and notify it if it is connected."""
+    def retire(
+        self,
+        process: Process,
+        reason: str,
+        *,
+        left: bool = False,
+        refused: bool = False,
+        succeeded: bool = False,
+    ) -> None:
+        """Remove ``process`` permanently, and notify it if it is connected. The other arguments are as in ``Retired``."""
         self.gone[process], reason = reason, gone_message(reason)
         if len(self.gone) > MAX_REMEMBERED:
             del self.gone[next(iter(self.gone))]
@@ -106,19 +162,21 @@ class Roster:
         peer = self.peer(process)
         if peer is None:
             return
-        del self.peers[process.replica_id]
         if peer.connected:
-            self.send(peer, Retired(reason, left, refused))
+            self.send(peer, Retired(reason, left, refused, succeeded))
             self.close(peer, reason)
-        if not peer.lost:
+        if succeeded:
+            self.effects.append(Emit(f"{process} has handed over to its successor"))
+        elif not peer.lost:
             self.emit_lost(process, reason, left)
+        self._remove(peer)
 
     def forget_lost(self, reported: Quorum | None) -> None:
         """Drop the lost processes that are neither in the last quorum nor in the ``reported`` one."""
         wanted = {member.process for member in reported.members} if reported else ()
         for peer in list(self.peers.values()):
             if peer.lost and not self.is_member(peer) and peer.process not in wanted:
-                del self.peers[peer.replica_id]
+                self._remove(peer)
 
     def send(self, to: Peer | Pending, message: Down) -> None:
         """Send a message on the current session."""
@@ -136,6 +194,6 @@ class Roster:
 
     def emit_lost(self, process: Process, reason: str, left: bool = False, **more: object) -> None:
         """Log that rounds no longer wait for ``process``. ``left`` means that it asked to leave."""
-        fields = {"replica_id": process.replica_id, "incarnation": process.incarnation, "reason": reason}
+        fields = {"replica_id": self.name_of(process), "incarnation": process.incarnation, "reason": reason}
         text = f"{process} left the run ({reason})" if left else f"{process} was evicted: {reason}"
         self.effects.append(Emit(text, "lost", {**fields, "left": left, **more}))

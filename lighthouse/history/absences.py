@@ -14,6 +14,13 @@ KEPT = 1_000
 """The summary keeps this many recent entries of each kind, and the total count."""
 
 
+def _plans_restart(event: Event) -> bool:
+    """Return whether the launcher makes a group leave, to restart it elsewhere or on other code."""
+    if event.kind == "migration":
+        return event.text("state") == "leaving"
+    return event.kind == "retired" or (event.kind == "slow" and event.text("action") == "replaced")
+
+
 class Absences:
     """Derives failures and their timelines from events. ``unit`` names a committed step: "step" or "sync"."""
 
@@ -95,7 +102,7 @@ class Absences:
             self._quorum(event)
         elif event.kind == "scale":
             self._scale(set(event.texts("groups")))
-        elif event.kind == "slow" and event.text("action") == "replaced":
+        elif _plans_restart(event):
             self._planned.add(group)
         elif group != "lighthouse" and not self._track_orders(event, group):
             self._detect_absence(event, group)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from lighthouse.history.event import Event
 from lighthouse.history.faults import crash_message
+from lighthouse.history.marks import KEPT, Mark, mark_of
 from lighthouse.history.phases import Phases
 from lighthouse.history.progress import Activity, RunProgress, loss_of
 from lighthouse.history.stragglers import SLOW_SHARE, Stragglers
@@ -88,6 +89,7 @@ class Charts:
         self.host_delays_s: defaultdict[str, float] = defaultdict(float)
         self.decisions: deque[tuple[float, str]] = deque(maxlen=_DECISIONS)
         """The Lighthouse's recent decisions, with their times."""
+        self.marks: deque[Mark] = deque(maxlen=KEPT)
         self.stragglers = Stragglers()
         self._progress = progress
         self._phases = Phases()
@@ -117,6 +119,8 @@ class Charts:
             self._has_begun = event.replica_id != "lighthouse"
         self.latest = max(self.latest, event.time)
         self._phases.add(event)
+        if (mark := mark_of(event, self._step)) is not None:
+            self.marks.append(mark)
         if event.replica_id == "lighthouse" and (message := event.text("sentence")):
             self.decisions.append((event.time, message))
             if event.kind == "lost" and event.fields.get("left") and event.subject in self.groups:

@@ -25,6 +25,7 @@ FAULTS = {
     "stop": FaultKind("frozen", "freezes"),
     "terminate": FaultKind("asked to leave", "ends"),
     "kill_host": FaultKind("lost its host", "ends"),
+    "notice": FaultKind("got a preemption notice"),
     "out_of_memory": FaultKind("ran out of memory", "ends"),
     "hang": FaultKind("hung", "ends"),
     "hang_gil": FaultKind("hung with the GIL held", "ends"),
@@ -39,6 +40,7 @@ FAULTS = {
     "corrupt": FaultKind("sent corrupted state"),
     "clock": FaultKind("had a wrong clock"),
     "nan": FaultKind("computed NaN"),
+    "spike": FaultKind("computed a huge gradient"),
     "flip": FaultKind("had a bit flipped"),
 }
 

@@ -17,6 +17,7 @@ from lighthouse.history.stragglers import slow_message
 from lighthouse.history.workers import WorkerRecords
 
 _KEPT_STACKS = 5
+_NAMED_SPIKES = 10
 _INCIDENTS = {
     "skip": "skipped: {reason}",
     "nonfinite": "{group} had non-finite gradients and dropped its batch",
@@ -77,6 +78,8 @@ class RunRecord:
         """How often each ``[[chaos]]`` entry has fired, by its index."""
         self.fatal_messages: dict[int, str] = {}
         """The last error message that a trainer logged for each exit status."""
+        self.spikes: Counter[str] = Counter()
+        """The number of gradient spikes by their ``action``."""
         self.unseen_events = 0
         self.skipped_samples = 0
         """The samples in the batches of absent groups, as far as their loaders know the size of a batch."""
@@ -166,15 +169,21 @@ class RunRecord:
                 self._count(event, f"worker {event.subject} was frozen")
             case "worker" if event.text("failure"):
                 self._count(event, f"worker {event.text('name')} {event.text('failure')}")
+            case "migration" if event.text("state") not in ("notice", "started"):
+                self._count(event, event.text("text"))
             case "ordered" if event.text("order") == "drain":
                 self._count(event, f"{event.replica_id} was drained by an operator")
             case "scale" if set(event.texts("groups")) != self._wanted:  # A launcher repeats the event.
                 self._wanted = set(event.texts("groups"))
                 groups = f"{len(self._wanted)} group{'s' * (len(self._wanted) != 1)}"
                 self._count(event, f"the run was scaled to {groups} {event.text('reason')}")
+            case "update" if event.text("state") in ("completed", "reverted", "failed"):
+                self._count(event, event.text("text").rstrip("."))
             case "stacks":
                 self.recent_stacks.append(event)
                 self.hangs.extend([finding_of(event)] * (event.text("cause") != REQUESTED))
+            case "spike":
+                self._spike(event)
             case "slow":
                 self._count(event, slow_message(event))
             case "host_check" if not event.fields.get("passed"):
@@ -197,6 +206,16 @@ class RunRecord:
         if event.kind in _INCIDENTS and event.fields.get("activity") != "":
             fields = {name: event.text(name) for name in ("reason", "activity", "text")}
             self._count(event, _INCIDENTS[event.kind].format(group=event.replica_id, **fields))
+
+    def _spike(self, event: Event) -> None:
+        action = event.text("action")
+        self.spikes[action] += 1
+        is_named = self.spikes.total() <= _NAMED_SPIKES
+        self._count(
+            event, f"{event.replica_id}: {event.text('text')}" if is_named else "a further gradient spike"
+        )
+        if action != "applied":
+            self._surviving.discard(event.subject)
 
     def _total_loss(self, text: str, lost_steps: int) -> None:
         self.total_losses.append(text)

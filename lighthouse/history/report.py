@@ -93,6 +93,7 @@ def report_of(
         "divergence_count": len(summary.divergences),
         "unseen_event_count": history.record.unseen_events,
         "points": [_point(point) for point in charts.points],
+        "marks": [asdict(mark) for mark in charts.marks],
         "decisions": [{"time": moment, "text": text} for moment, text in charts.decisions],
         "reservations": summary.reservations if is_over else [],
         "summary": summary_lines(summary, is_over),

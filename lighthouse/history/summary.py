@@ -195,6 +195,7 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
         for one in summary.incidents
         if one.kind == "batches_skipped"
     ]
+    found += ["batches were dropped for gradient spikes"] * ("dropped" in record.spikes)
     found += record.output.reservations()
     if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
         found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was detected")

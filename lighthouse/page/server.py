@@ -142,7 +142,7 @@ class _Page:
             if action == "scale":
                 message = await self._source.scale(job_id, body.get("replicas"))
             else:
-                message = self._source.act(job_id, action, replica_id)
+                message = await self._source.act(job_id, action, replica_id)
         except (ValueError, AttributeError) as error:
             raise web.HTTPBadRequest(text=str(error)) from error
         return web.Response(text=message, headers=_HEADERS)

@@ -21,7 +21,7 @@ class Source(Protocol):
         """Return whether the dashboard should offer the actions of ``act``."""
         ...
 
-    def act(self, job_id: str, action: str, replica_id: str) -> str:
+    async def act(self, job_id: str, action: str, replica_id: str) -> str:
         """Perform "drain", "gone" or "stop" and return a message. Raise ValueError if the action is rejected."""
         ...
 

@@ -44,14 +44,16 @@ class Vote(_message.Message):
     def __init__(self, step: _Optional[int] = ..., quorum_id: _Optional[int] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("process", "address", "contributor")
+    __slots__ = ("process", "address", "contributor", "successor")
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTOR_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     process: Process
     address: str
     contributor: bool
-    def __init__(self, process: _Optional[_Union[Process, _Mapping]] = ..., address: _Optional[str] = ..., contributor: bool = ...) -> None: ...
+    successor: bool
+    def __init__(self, process: _Optional[_Union[Process, _Mapping]] = ..., address: _Optional[str] = ..., contributor: bool = ..., successor: bool = ...) -> None: ...
 
 class Quorum(_message.Message):
     __slots__ = ("id", "members", "base", "reload", "reason")
@@ -98,20 +100,24 @@ class Position(_message.Message):
     def __init__(self, fenced_id: _Optional[int] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., voted: _Optional[_Union[Vote, _Mapping]] = ..., in_sync: bool = ..., disk_head: _Optional[_Union[Head, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms")
+    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor", "build_ahead_ms")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     GROUP_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    PREDECESSOR_FIELD_NUMBER: _ClassVar[int]
+    BUILD_AHEAD_MS_FIELD_NUMBER: _ClassVar[int]
     position: Position
     address: str
     group_world_size: int
     quorum: Quorum
     protocol: int
     timeout_ms: int
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    predecessor: str
+    build_ahead_ms: int
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., predecessor: _Optional[str] = ..., build_ahead_ms: _Optional[int] = ...) -> None: ...
 
 class QuorumRequest(_message.Message):
     __slots__ = ("position", "leaving")
@@ -175,8 +181,16 @@ class Probed(_message.Message):
     unreached: _containers.RepeatedCompositeFieldContainer[Process]
     def __init__(self, reached: _Optional[_Iterable[_Union[Process, _Mapping]]] = ..., unreached: _Optional[_Iterable[_Union[Process, _Mapping]]] = ...) -> None: ...
 
+class Prepared(_message.Message):
+    __slots__ = ("id", "failure")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    failure: str
+    def __init__(self, id: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
+
 class SessionUp(_message.Message):
-    __slots__ = ("open", "quorum_request", "heartbeat", "fault", "pong", "events", "probed")
+    __slots__ = ("open", "quorum_request", "heartbeat", "fault", "pong", "events", "probed", "prepared")
     OPEN_FIELD_NUMBER: _ClassVar[int]
     QUORUM_REQUEST_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
@@ -184,6 +198,7 @@ class SessionUp(_message.Message):
     PONG_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     PROBED_FIELD_NUMBER: _ClassVar[int]
+    PREPARED_FIELD_NUMBER: _ClassVar[int]
     open: Open
     quorum_request: QuorumRequest
     heartbeat: Heartbeat
@@ -191,7 +206,8 @@ class SessionUp(_message.Message):
     pong: Pong
     events: Events
     probed: Probed
-    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., quorum_request: _Optional[_Union[QuorumRequest, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., fault: _Optional[_Union[Fault, _Mapping]] = ..., pong: _Optional[_Union[Pong, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., probed: _Optional[_Union[Probed, _Mapping]] = ...) -> None: ...
+    prepared: Prepared
+    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., quorum_request: _Optional[_Union[QuorumRequest, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., fault: _Optional[_Union[Fault, _Mapping]] = ..., pong: _Optional[_Union[Pong, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., probed: _Optional[_Union[Probed, _Mapping]] = ..., prepared: _Optional[_Union[Prepared, _Mapping]] = ...) -> None: ...
 
 class Revoke(_message.Message):
     __slots__ = ("quorum_id", "now", "reason")
@@ -210,14 +226,16 @@ class QuorumFormed(_message.Message):
     def __init__(self, quorum: _Optional[_Union[Quorum, _Mapping]] = ...) -> None: ...
 
 class Retired(_message.Message):
-    __slots__ = ("reason", "left", "refused")
+    __slots__ = ("reason", "left", "refused", "succeeded")
     REASON_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     reason: str
     left: bool
     refused: bool
-    def __init__(self, reason: _Optional[str] = ..., left: bool = ..., refused: bool = ...) -> None: ...
+    succeeded: bool
+    def __init__(self, reason: _Optional[str] = ..., left: bool = ..., refused: bool = ..., succeeded: bool = ...) -> None: ...
 
 class Announce(_message.Message):
     __slots__ = ("text",)
@@ -253,8 +271,16 @@ class Probe(_message.Message):
     members: _containers.RepeatedCompositeFieldContainer[Member]
     def __init__(self, members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ...) -> None: ...
 
+class Prepare(_message.Message):
+    __slots__ = ("id", "members")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    members: _containers.RepeatedCompositeFieldContainer[Member]
+    def __init__(self, id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ...) -> None: ...
+
 class SessionDown(_message.Message):
-    __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order", "probe")
+    __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order", "probe", "prepare")
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FORMED_FIELD_NUMBER: _ClassVar[int]
     RETIRED_FIELD_NUMBER: _ClassVar[int]
@@ -264,6 +290,7 @@ class SessionDown(_message.Message):
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
     PROBE_FIELD_NUMBER: _ClassVar[int]
+    PREPARE_FIELD_NUMBER: _ClassVar[int]
     revoke: Revoke
     quorum_formed: QuorumFormed
     retired: Retired
@@ -273,7 +300,8 @@ class SessionDown(_message.Message):
     limits: Limits
     order: Order
     probe: Probe
-    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., quorum_formed: _Optional[_Union[QuorumFormed, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., order: _Optional[_Union[Order, _Mapping]] = ..., probe: _Optional[_Union[Probe, _Mapping]] = ...) -> None: ...
+    prepare: Prepare
+    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., quorum_formed: _Optional[_Union[QuorumFormed, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., order: _Optional[_Union[Order, _Mapping]] = ..., probe: _Optional[_Union[Probe, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ("job_id",)
@@ -354,14 +382,16 @@ class TellRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., takes_orders: bool = ...) -> None: ...
 
 class ScaleOrder(_message.Message):
-    __slots__ = ("id", "replicas", "stacks")
+    __slots__ = ("id", "replicas", "stacks", "drain")
     ID_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     STACKS_FIELD_NUMBER: _ClassVar[int]
+    DRAIN_FIELD_NUMBER: _ClassVar[int]
     id: str
     replicas: int
     stacks: bool
-    def __init__(self, id: _Optional[str] = ..., replicas: _Optional[int] = ..., stacks: bool = ...) -> None: ...
+    drain: str
+    def __init__(self, id: _Optional[str] = ..., replicas: _Optional[int] = ..., stacks: bool = ..., drain: _Optional[str] = ...) -> None: ...
 
 class TellReply(_message.Message):
     __slots__ = ("orders",)

@@ -17,9 +17,9 @@ import grpc.aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from lighthouse.common import wire
-from lighthouse.common.addresses import join_address, parse_address, route_to
+from lighthouse.common.addresses import is_name, join_address, parse_address, route_to
 from lighthouse.common.events import EventLog
-from lighthouse.common.messages import Fault, Heartbeat, Probed, Process, QuorumRequest, Retired
+from lighthouse.common.messages import Fault, Heartbeat, Prepared, Probed, Process, QuorumRequest, Retired
 from lighthouse.common.security import TOKEN_VARIABLE, Security
 from lighthouse.common.strangers import descriptor_limit
 from lighthouse.common.versions import UNVERSIONED
@@ -221,11 +221,21 @@ class LighthouseDaemon:
         """See ``Source``."""
         return True
 
-    def act(self, job_id: str, action: str, replica_id: str) -> str:
-        """See ``Source``."""
+    async def act(self, job_id: str, action: str, replica_id: str) -> str:
+        """See ``Source``. The launcher also sends "leave", which is a drain for which it starts no successor."""
         job = self._named(job_id)
+        is_drain = action == "drain" and is_name(replica_id)
+        if is_drain and (message := await job.history.scale_orders.ask_for_successor(replica_id)):
+            job.log("decided", message := f"an operator is draining {replica_id}: {message}", {})
+            return message
         if action != "gone":
-            return give_order(job, action, replica_id, self._now_ms(), self._config.min_replicas)
+            return give_order(
+                job,
+                "drain" if action == "leave" else action,
+                replica_id,
+                self._now_ms(),
+                self._config.min_replicas,
+            )
         process = Process(wire.name_in(replica_id, "replica_id"), "")
         if not job.core.knows(process):
             raise ValueError(
@@ -462,7 +472,7 @@ class LighthouseDaemon:
                     self._handle(job, Received(process, number, heartbeat))
                     if not heartbeat.quiet:
                         job.answer(session)
-                case (QuorumRequest() | Fault() | Probed()) as message:
+                case (QuorumRequest() | Fault() | Probed() | Prepared()) as message:
                     self._handle(job, Received(process, number, message))
                 case wire.Pong():
                     self._handle(job, Ponged(process, number))
@@ -536,7 +546,7 @@ class LighthouseDaemon:
             elif request.action == "stacks":
                 message = await self._named(request.job_id).history.scale_orders.ask_for_stacks()
             else:
-                message = self.act(request.job_id, request.action, request.replica_id)
+                message = await self.act(request.job_id, request.action, request.replica_id)
             return pb.ActReply(sentence=message).SerializeToString()
         except ValueError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))

@@ -21,7 +21,9 @@ def give_order(job: Job, order: str, replica_id: str, now_ms: int, min_replicas:
         raise ValueError(f"{order[:40]!r} is not an order: use drain, scale or stop")
     view = job.core.view(now_ms)
     present = {peer.process for peer in view.peers if peer.connected and peer.state != "standby"}
-    targets = {process for process in present if order == "stop" or process.replica_id == replica_id}
+    successors = {peer.process for peer in view.peers if peer.state == "successor"}
+    drained = {process for process in present - successors if process.replica_id == replica_id}
+    targets = present if order == "stop" else drained
     sessions = [session for session in job.sessions.values() if session.process in targets]
     if not sessions:
         subject = "no group" if order == "stop" else f"no group {replica_id[:128]!r}"
@@ -33,7 +35,7 @@ def give_order(job: Job, order: str, replica_id: str, now_ms: int, min_replicas:
             f"the trainers speak {describe_protocol(1)}, which has no {order} order: send them SIGTERM instead"
         )
     members = {member.process for member in view.quorum.members} if view.quorum is not None else set()
-    if order == "drain" and len((members & present) - targets) < min_replicas:
+    if order == "drain" and len((members & present) - targets - successors) < min_replicas:
         raise ValueError(
             f"without {replica_id} fewer than min_replicas ({min_replicas}) groups would train: stop the run instead"
         )
@@ -43,4 +45,5 @@ def give_order(job: Job, order: str, replica_id: str, now_ms: int, min_replicas:
         "an operator is stopping the run" if order == "stop" else f"an operator is draining {replica_id}"
     )
     job.log("decided", message, {})
-    return f"{message}: {len(targets)} {'group' if len(targets) == 1 else 'groups'} will leave after the current step"
+    count = len(targets - successors)
+    return f"{message}: {count} {'group' if count == 1 else 'groups'} will leave after the current step"

@@ -1,8 +1,10 @@
-"""Passes an operator's scale orders and requests for stacks to the job's launcher, which asks every second."""
+"""Passes an operator's scale orders, drains and requests for stacks to the job's launcher, which asks every second."""
 
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 import uuid
 
 from lighthouse.history.event import Event
@@ -23,6 +25,7 @@ class ScaleOrders:
         self._sent: set[str] = set()
         self._answers: dict[str, asyncio.Future[Event]] = {}
         self._has_launcher = False
+        self._asked_s = -math.inf
 
     async def give(self, replicas: object) -> str:
         """Ask the launcher for ``replicas`` groups, and return its confirmation.
@@ -50,7 +53,17 @@ class ScaleOrders:
             raise ValueError("the job's launcher is too old to collect stacks: upgrade it")
         return event.text("text")
 
-    async def _ask(self, order: pb.ScaleOrder, without_launcher: str) -> Event:
+    async def ask_for_successor(self, replica_id: str) -> str | None:
+        """Ask the launcher to move a group to spare hosts. Return its confirmation, or None if it has not agreed."""
+        if time.monotonic() - self._asked_s > FIRST_CONTACT_S:
+            return None
+        try:
+            event = await self._ask(pb.ScaleOrder(drain=replica_id), "", FIRST_CONTACT_S)
+        except ValueError:
+            return None
+        return None if event.fields.get("refused") else event.text("text")
+
+    async def _ask(self, order: pb.ScaleOrder, without_launcher: str, limit_s: float | None = None) -> Event:
         if len(self._answers) >= _MOST_OPEN:
             raise ValueError("too many orders are waiting for the launcher: try again later")
         name, answer = uuid.uuid4().hex, asyncio.get_running_loop().create_future()
@@ -59,7 +72,7 @@ class ScaleOrders:
         try:
             await asyncio.wait([answer], timeout=FIRST_CONTACT_S)
             if self._has_launcher:
-                await asyncio.wait([answer], timeout=ANSWER_S - FIRST_CONTACT_S)
+                await asyncio.wait([answer], timeout=(limit_s or ANSWER_S) - FIRST_CONTACT_S)
         finally:
             was_taken = name in self._sent
             del self._orders[name], self._answers[name]
@@ -74,7 +87,7 @@ class ScaleOrders:
     def take(self) -> list[pb.ScaleOrder]:
         """Return the unanswered orders, oldest first. They are repeated, because a reply may miss the launcher's deadline."""
         unanswered = {name: order for name, order in self._orders.items() if not self._answers[name].done()}
-        self._sent, self._has_launcher = set(unanswered), True
+        self._sent, self._has_launcher, self._asked_s = set(unanswered), True, time.monotonic()
         return list(unanswered.values())
 
     def answered(self, event: Event) -> None:

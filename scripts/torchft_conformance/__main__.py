@@ -46,7 +46,7 @@ def run_file(checkout: Path, file: str, folder: Path, timeout_s: int) -> Outcome
     entry, report = folder / f"test_{module.replace('.', '_')}.py", folder / f"{module}.xml"
     entry.write_text(f"from {module} import *\n")
     command = [
-        sys.executable, "-m", "pytest", "-q", "-p", "torchft_conformance.plugin", "-p", "no:cacheprovider", "-c", os.devnull,
+        sys.executable, "-m", "torchft_conformance.plugin", "-q", "-p", "no:cacheprovider", "-c", os.devnull,
         "--rootdir", str(folder), f"--timeout={timeout_s}", f"--junitxml={report}", str(entry),
     ]  # fmt: skip
     environment = {
@@ -112,7 +112,11 @@ def main() -> int:
         epilog=_ADDED,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("checkout", type=Path, help="a checkout of github.com/meta-pytorch/torchft")
+    parser.add_argument(
+        "checkout",
+        type=Path,
+        help="a checkout of github.com/meta-pytorch/torchft, or a folder with its unpacked wheel",
+    )
     parser.add_argument(
         "--file", action="append", help="only this file, for example lighthouse_test.py; repeatable"
     )

@@ -21,6 +21,7 @@ FILES: dict[str, str] = {
     "optim_test.py": f"mocks the Manager ({INTERNAL}: the calls between the two)",
     "quantization_test.py": "needs GPUs",
     "torchcomms_test.py": "needs torchcomms",
+    "utils_test.py": f"{INTERNAL} (utils)",
 }
 """Whole files, by their path in the package."""
 
@@ -36,6 +37,9 @@ TESTS: dict[str, str] = {
     "exchange of the others, or is done with it before them, and closes its connections at once; gloo then fails what they still "
     "have in flight. It passes where closing takes longer than their exchange",
     r"::test_reconfigure_baby_process_group": f"{INTERNAL} (the pipes and process of a Baby group: _future_pipe, _p)",
+    r"::test_(rendezvous|manager_reconfigure_pg)$": f"{INTERNAL} (_rendezvous, _reconfigure_pg)",
+    r"::test_order_and_timeout$": "replaces the store by a mock, and expects the exact calls that torchft makes on it",
+    r"::test_parses_addr_": f"{INTERNAL} (it replaces the TCPStore that the module imports)",
     r"::test_baby_gloo_apis": "counts what is in flight in torchft's child process (num_active_work), and expects its pipe's words",
     r"::test_managed_process_group": "mocks the Manager (with its private _pg), and expects that one of three reductions "
     "and all other collectives go past it: here what would bypass the vote is refused",

@@ -1,4 +1,7 @@
-"""A pytest plugin that substitutes torchft_plus for torchft, and finds torchft's test modules in the checkout."""
+"""Runs pytest with torchft_plus in place of torchft, and finds torchft's test modules in the checkout.
+
+It is the main module, so that processes which a test spawns import it too.
+"""
 
 from __future__ import annotations
 
@@ -51,3 +54,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         reason = reason_for(f"{os.environ['TORCHFT_FILE']}::{item.nodeid.partition('::')[2]}")
         if reason is not None:
             item.add_marker(pytest.mark.skip(reason=f"not applicable: {reason}"))
+
+
+if __name__ == "__main__":
+    sys.exit(pytest.main(plugins=[sys.modules[__name__]]))

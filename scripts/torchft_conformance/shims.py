@@ -13,6 +13,7 @@ SHIMS = (
     "`Manager._manager_state_dict` with its entries `StreamingDiLoCoFragment_N`: a private name, through which all tests of DiLoCo "
     "look at the outcome",
     "`http_transport._time`: a private name, with which the transport's benchmark takes the time",
+    "`process_group._rendezvous`: a private name that reconfigure_test imports. The one test that calls it does not apply",
     f"an inner step of DiLoCo takes {INNER_STEP_S} s: torchft's members wait for a joiner, ours do not, and a run of 16 steps of "
     "a millisecond is over before it has come",
     "`should_commit` without a `start_quorum` before it is a step of its own, in which nothing is reduced: diloco_regression_test "
@@ -23,10 +24,12 @@ SHIMS = (
 
 def give() -> None:
     """Install the shims in this process."""
+    from torchft_plus import process_group
     from torchft_plus.torchft_api.checkpointing import http_transport
     from torchft_plus.torchft_api.local_sgd import DiLoCo
     from torchft_plus.torchft_api.manager import Manager
 
+    setattr(process_group, "_rendezvous", None)  # noqa: B010
     setattr(http_transport, "_time", _time)  # noqa: B010
     setattr(Manager, "_manager_state_dict", _manager_state_dict)  # noqa: B010
     setattr(Manager, "should_commit", _commit_again(Manager.should_commit))  # noqa: B010

@@ -153,7 +153,7 @@ def test_catch_up_records_max_steps_and_no_more(monkeypatch):
     parameter.grad = torch.ones(2)
     for step in (1, 2):
         catch_up.record([optimizer], Head(step, 1))
-    assert catch_up.recorded_steps == catch_up.max_steps == 2
+    assert catch_up.recorded_steps == catch_up.max_steps == 2 and catch_up.is_full()
     with pytest.raises(StateError, match="more than 2 steps"):
         catch_up.record([optimizer], Head(3, 1))
     with pytest.raises(StateError, match="max_steps is 0"):

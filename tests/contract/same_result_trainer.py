@@ -1,5 +1,7 @@
 """Hugging Face's Trainer on a tiny Llama, with accumulation, clipping, a schedule and a loss that is weighted by tokens."""
 
+import os
+
 import same_result_data as data
 import torch
 import torch.distributed as dist
@@ -94,6 +96,8 @@ def train(probe):
     if options.get("fsdp"):
         shard_on_cpus()
     loader, counter, losses = data.make_loader(kind), Counter(), {}
+    is_misestimated = options.get("misestimate") == "start" and os.environ["REPLICA_ID"] == "replica_1"
+    is_misestimated |= options.get("misestimate") == "restart" and any(probe.folder.glob("fault-*"))
     arguments = transformers.TrainingArguments(
         str(probe.folder / "checkpoints"),
         use_cpu=True,
@@ -103,7 +107,7 @@ def train(probe):
         adam_epsilon=1e-3,  # Otherwise rounding errors in gradients near zero become whole updates.
         warmup_steps=5,
         max_grad_norm=0.5,
-        max_steps=33,
+        max_steps=34 if is_misestimated else 33,
         logging_steps=1,
         save_strategy="no",
         disable_tqdm=True,

@@ -124,11 +124,13 @@ def test_a_failed_last_save_gives_status_8(job):
 
 
 @pytest.mark.feature("Another group takes over the final save")
-def test_another_group_takes_over_if_the_writer_dies_in_the_final_save(job):
+def test_another_group_takes_over_if_the_writer_dies_in_the_final_save(job, tmp_path):
     run = job.launch(Fault("kill", "write", STEPS))
     assert run.status == 0, run
     job.assert_right_output()
     assert STEPS in job.checkpoints() or NOT_WRITTEN in run.verdict, run
+    for state in tmp_path.rglob("trainer_state.json"):
+        assert '"is_world_process_zero": false' not in state.read_text(), state
 
 
 def test_a_writer_that_dies_in_the_scripts_own_code_is_reported(job):

@@ -101,6 +101,19 @@ def test_one_group_trains_as_three_ranks(tmp_path, stock, framework, options):
     assert_equals(run, stock, world_size=3)
 
 
+@long
+def test_trainer_refuses_groups_that_start_with_different_max_steps(tmp_path):
+    run = launch(tmp_path, "trainer", groups=2, misestimate="start")
+    assert run.status == 2 and "in another, so their learning rates would differ" in run.console, run
+
+
+@long
+def test_trainer_refuses_a_group_that_restarts_with_other_max_steps(tmp_path):
+    run = launch(tmp_path, "trainer", groups=2, misestimate="restart", faults=[("kill", 0, 4, 2)])
+    assert "max_steps is 34 in this group and 33 in another" in run.logs, run
+    assert all(row["group"] == 1 for row in run.steps if row["step"] > 6 and row["contributed"]), run
+
+
 @pytest.mark.feature("FSDP2", *FRAMEWORKS)
 @long
 @each_framework

@@ -5,7 +5,8 @@ TRAINER_WIDTH (of the model), TRAINER_STATE_MB (ballast in the state), TRAINER_S
 does not fetch it), TRAINER_TIMEOUT_MS, TRAINER_FSDP (1: FSDP2 inside the group), TRAINER_CHECKPOINT_EVERY (every N
 steps a checkpoint is written to the folder TRAINER_CHECKPOINTS, and loaded at the start; 0: never),
 TRAINER_LEAVE_PATIENCE_MS (how long a group that is asked to leave waits for the others),
-TRAINER_GIL_DEADLOCK_AFTER (after contributing to N steps this process holds the GIL forever; 0: never).
+TRAINER_GIL_DEADLOCK_AFTER (after contributing to N steps this process holds the GIL forever; 0: never),
+TRAINER_PROCESS_GROUP (the backend between groups).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import torch.distributed as dist
 from torch import nn
 
 from lighthouse.common.messages import Head
-from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroup
 from torchft_plus.manager.agent.system import SYSTEM
 from torchft_plus.manager.core import step_core
 
@@ -97,7 +98,7 @@ def main() -> None:
     step_core.LEAVE_PATIENCE_MS = setting("LEAVE_PATIENCE_MS", step_core.LEAVE_PATIENCE_MS)
     timeout_ms = setting("TIMEOUT_MS", 20_000)
     manager = Manager(
-        ProcessGroupGloo(),
+        ProcessGroup(backend_name=os.environ.get("TRAINER_PROCESS_GROUP", "gloo")),
         min_replica_size=setting("MIN_REPLICAS", 1),
         timeout=timedelta(milliseconds=timeout_ms),
         digest_every=1,

@@ -31,8 +31,10 @@ NVIDIA = (
 NCCL_LACKS = {
     "new": (),
     "rccl": ("ncclCommRevoke", "ncclCommGrow", "ncclCommGetUniqueId"),  # As RCCL 2.27 of ROCm 7.2.
+    "rccl-2.30": ("ncclCommGrow", "ncclCommGetUniqueId"),
     "old": ("ncclCommRevoke", "ncclCommGrow", "ncclCommGetUniqueId", "ncclCommShrink"),
 }
+RCCL_VERSIONS = {"rccl": 22707, "rccl-2.30": 23004}
 _NVIDIAS = re.compile(r"__cuda|nccl|cu(da|[A-Z]|blas|dnn|fft|sparse|solver|rand|pti)|nv(rtc|ml|shmem)")
 _CUDART = "libcudart.so.13"
 
@@ -49,7 +51,7 @@ def real_libraries() -> Path:
 @functools.cache
 def fake_libraries() -> Path:
     """The fake runtime, and in a folder for each of ``NCCL_LACKS`` a fake NCCL. They need no CUDA build of torch."""
-    sources = [HERE / "src" / name for name in ("fake.h", "wire.h", "runtime.cpp", "nccl.cpp")]
+    sources = [HERE / "src" / name for name in ("fake.h", "costs.h", "wire.h", "runtime.cpp", "nccl.cpp")]
     return _cached(
         "fakes",
         [*NVIDIA, str(NCCL_LACKS), inspect.getsource(_compile_fakes), *map(Path.read_text, sources)],
@@ -57,12 +59,13 @@ def fake_libraries() -> Path:
     )
 
 
-def environment(folder: Path, rocm: bool = False) -> dict[str, str]:
+def environment(folder: Path, rocm: bool = False, rccl: str = "rccl") -> dict[str, str]:
     """The environment of a process whose ``import torch`` gives the CUDA build, with eight devices that compute.
 
     Args:
         folder: where the ranks of a communicator meet.
         rocm: the devices act as AMD's, and torch claims to be a ROCm build.
+        rccl: the key of ``RCCL_VERSIONS`` that ``rocm`` uses.
 
     Raises:
         Unavailable: with the reason.
@@ -78,18 +81,19 @@ def environment(folder: Path, rocm: bool = False) -> dict[str, str]:
     stop.touch()
     inherited = {name: value for name, value in os.environ.items() if not name.endswith("_VISIBLE_DEVICES")}
     inherited.pop("PYTHONDONTWRITEBYTECODE", None)  # The wheel is compiled as it is used.
+    settings = f"rocm={int(rocm)},rccl_version={RCCL_VERSIONS[rccl]}"
     return inherited | {
-        "LD_LIBRARY_PATH": f"{stubs}:{fakes / 'new'}:{fakes / 'rccl'}:{kernels}:{os.environ.get('LD_LIBRARY_PATH', stubs)}",
+        "LD_LIBRARY_PATH": f"{stubs}:{fakes / 'new'}:{fakes / rccl}:{kernels}:{os.environ.get('LD_LIBRARY_PATH', stubs)}",
         "PYTHONPATH": f"{site}:{HERE / 'autoload'}:{CHECKOUT}:{HERE.parent}",
         "FAKE_NCCL_FOLDER": str(folder),
-        "FAKE_CUDA": ",".join(filter(None, [os.environ.get("FAKE_CUDA"), f"rocm={int(rocm)}"])),
+        "FAKE_CUDA": ",".join(filter(None, [os.environ.get("FAKE_CUDA"), settings])),
         "OMP_NUM_THREADS": "1",
     }
 
 
 def _torch() -> Path:
     """Return a CUDA build of the installed torch version, in a folder without NVIDIA's libraries beside it."""
-    installed = Path(str(TORCH.locate_file("torch")))
+    installed = Path(str(TORCH.locate_file("torch"))).resolve()
     if (installed / "lib" / "libtorch_cuda.so").exists() and "'13." in (installed / "version.py").read_text():
         return (
             _cached("torch", [TORCH.version, str(installed)], functools.partial(_mirror, installed)) / "torch"
@@ -179,7 +183,7 @@ def _compile_fakes(folder: Path) -> None:
         hidden = "".join(f"{function}; " for function in ("nothing", *lacks))
         script = f"{{ global: *; local: {hidden}}};"
         # torch itself always gets the complete library, whose every function it imports.
-        soname = "librccl.so.1" if name == "rccl" else "libnccl.so.2"
+        soname = "librccl.so.1" if name in RCCL_VERSIONS else "libnccl.so.2"
         _link(folder / name / soname, "-Wl,-Bsymbolic", nccl, folder / _CUDART, script=script)
         _link(folder / name / "both.so", "-Wl,-Bsymbolic", nccl, folder / "runtime.o", script=script)
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.distributed import HashStore
 
-from fake_cuda.build import fake_libraries
+from fake_cuda.build import RCCL_VERSIONS, fake_libraries
 from fake_cuda.control import Fake, eventually
 from torchft_plus.communicators.base import CommunicatorSpec, Operation
 from torchft_plus.communicators.errors import CommunicatorError
@@ -30,10 +30,11 @@ class Member:
             shutil.copy(fake_libraries() / nccl / "both.so", str(folder / f"{next(_numbers)}.so"))
         )
         self.device = device
-        self.fake["rocm"] = nccl == "rccl"
+        self.fake["rocm"] = rocm = nccl in RCCL_VERSIONS
+        self.fake["rccl_version"] = RCCL_VERSIONS.get(nccl, 0)
         library, runtime = (
             Nccl(self.fake.library),
-            Runtime(self.fake.library, "hip" if nccl == "rccl" else "cuda"),
+            Runtime(self.fake.library, "hip" if rocm else "cuda"),
         )
         runtime.enter_thread(device)
         self.settings = NcclSettings(

@@ -16,7 +16,7 @@ import pytest
 import torch
 from torch.distributed import ReduceOp
 
-from fake_cuda.build import NCCL_LACKS, Unavailable
+from fake_cuda.build import NCCL_LACKS, RCCL_VERSIONS, Unavailable
 from fake_cuda.control import eventually
 from fake_cuda.members import Member, begin_build, build, outcome
 from torchft_plus.communicators.errors import CommunicatorError, CommunicatorTimeout
@@ -174,8 +174,11 @@ def _abandon_build(members: list[Member], way: str, **options: object) -> None:
 
 @pytest.mark.parametrize("ending", ["deadline", "cancel"])
 @pytest.mark.parametrize("way", ["init", "shrink"])
-def test_nothing_is_aborted_under_a_build_that_blocks_in_rccl(make: Make, way: str, ending: str) -> None:
-    members = make(4, "rccl", grace_ms=50)
+@pytest.mark.parametrize("rccl", RCCL_VERSIONS)
+def test_nothing_is_aborted_under_a_build_that_blocks_in_rccl(
+    make: Make, rccl: str, way: str, ending: str
+) -> None:
+    members = make(4, rccl, grace_ms=50)
     build(members if way == "shrink" else members[:3])
     if ending == "cancel":
         _abandon_build(members[:3], way)
@@ -256,7 +259,7 @@ def test_operations_end_when_their_peer_is_gone(make: Make, nccl: str, size: int
     for operation in operations:
         assert ("the mesh says so" if told else "1500 ms") in str(outcome(operation))
     assert not any(one.fake["kernels_running"] for one in survivors)
-    assert build(survivors) == ("shrink" if (nccl, size) == ("new", 4) else "init")
+    assert build(survivors) == ("shrink" if (nccl, size) == ("new", 4) or nccl == "rccl-2.30" else "init")
 
 
 def test_an_abort_ends_a_call_that_is_stuck_in_the_library(make: Make) -> None:
@@ -330,7 +333,7 @@ def test_a_deadline_holds_while_the_context_is_locked(
     eventually(arrived.is_set)
     assert fake.library.cudaDeviceSynchronize() == 0
     assert all(map(outcome, operations))
-    if (nccl, blocked) == ("rccl", "in the call"):
+    if nccl in RCCL_VERSIONS and blocked == "in the call":
         # RCCL launches on the caller's thread, so only the last resort ends the deadlock: an abort under the call.
         eventually(lambda: fake["violations"] == 2)
         fake["violations"] = 0
@@ -458,3 +461,30 @@ def test_an_operation_that_still_waits_for_its_inputs_ends_no_process(make: Make
         eventually(lambda: members[0].communicator._running)
         members[0].communicator.abort("now")
         assert outcome(operation) and not members[0].communicator.quiet.wait(1.5)
+
+
+def test_the_fake_counts_and_charges_the_bytes_of_a_ring_by_link(make: Make) -> None:
+    members = make(3)  # On GPUs 1, 2 and 3, of which the last two share a node.
+    for one in members:
+        one.fake["gpus_per_node"], one.fake["network_bytes_per_s"] = 2, 1_000_000
+    build(members)
+    for one in members:
+        one.fake["network_bytes"] = one.fake["nvlink_bytes"] = one.fake["network_charged_us"] = 0
+    assert not any([*map(outcome, [one.communicator.allreduce(torch.ones(300)) for one in members])])
+    names = ("builds", "network_bytes", "network_charged_us", "nvlink_bytes")
+    assert [[one.fake[name] for name in names] for one in members] == [
+        [1, 1600, 1600, 0],
+        [1, 0, 0, 1600],
+        [1, 1600, 1600, 0],
+    ]
+
+
+def test_the_charge_for_a_build_ends_with_its_quorum(make: Make) -> None:
+    members, cancelled = make(2), threading.Event()
+    for one in members:
+        one.fake["build_ms"] = FOR_EVER_MS
+    builds = begin_build(members, cancelled=cancelled, build_timeout_ms=FOR_EVER_MS)
+    eventually(lambda: all(one.fake["builds"] for one in members))
+    assert not any(future.done() for future in builds)
+    cancelled.set()
+    assert all(isinstance(future.exception(20), CommunicatorError) for future in builds)

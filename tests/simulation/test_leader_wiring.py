@@ -29,6 +29,8 @@ def test_the_limits_in_the_settings_reach_the_core(monkeypatch: pytest.MonkeyPat
         "max_nonfinite_steps": 73,
         "early_eviction": "never",
         "exact_sums": True,
+        "on_spike": "skip",
+        "spike_factor": 7.5,
     }
     _give_settings(monkeypatch, **limits)
     run = Scripted(timeouts=SHORT)

@@ -49,13 +49,17 @@ def test_a_stalled_reduction_is_aborted_in_time(monkeypatch: pytest.MonkeyPatch)
 
 @TREES
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_after_an_overflow_all_wait_for_a_download_of_five_timeouts(tree: TreeShape, ranks: int) -> None:
+@pytest.mark.parametrize("steps", [0, 1, 3])
+def test_with_a_full_record_all_wait_for_a_download_of_five_timeouts(
+    tree: TreeShape, ranks: int, steps: int
+) -> None:
     run = quiet(
-        3, ranks=ranks, tree=tree, equal_start=False, transfer_ms=(5_000, 5_000), max_recorded_steps=3
+        3, ranks=ranks, tree=tree, equal_start=False, transfer_ms=(5_000, 5_000), max_recorded_steps=steps
     )
     report = run.run()
     assert (report.quorums, report.incarnations, report.lost_gradients) == (1, 3, 0)
-    assert 2 <= run.world.hits["a record overflows"] <= 2 * ranks
+    overflows = run.world.hits["a record overflows"]
+    assert overflows == 0 if steps else 2 <= overflows <= 2 * ranks
 
 
 def test_a_joiner_whose_download_stalls_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -245,6 +246,33 @@ def served(history: RunHistory) -> Iterator[tuple[str, LauncherPage]]:
         assert ask(link, "") == 200
         assert ask(link, "api/report", Host="foreign.example") == 403
         yield link, server
+
+
+def test_the_timeline_marks_versions_migrations_and_spikes_and_shows_their_text_as_text(browser: Any) -> None:
+    names, markup = ["replica_0", "replica_1", "replica_2"], "<img src=x onerror=alert(1)>"
+    changes = {
+        3: [
+            event(
+                "launcher", 5.5, "update", version=2, state="started", step=3, text="the update has started"
+            )
+        ],
+        6: [
+            event(
+                "launcher", 8.5, "migration", replica_id="replica_1", state="done", text="replica_1 has moved"
+            )
+        ],
+        9: [event("replica_2", 11.5, "spike", step=10, text=markup)],
+    }
+    steps = ([*step(names, n, 2 + n), *changes.get(n, ())] for n in range(1, 13))
+    with served(history_of(begin(names, 99), *steps)) as (link, _):
+        page, wrong = visit(browser, link)
+        page.wait_for_selector("#marks li")
+        assert [re.split("[◆▶▲] ", text)[1] for text in page.locator("#marks li").all_inner_texts()] == [
+            f"spike at step 10: replica_2: {markup}",
+            "migration at step 6: replica_1 has moved",
+            "version at step 3: the update has started",
+        ]
+        assert page.locator("#marks img").count() == 0 and not wrong
 
 
 def test_a_thousand_groups_render_quickly_and_markup_in_names_is_escaped(browser: Any) -> None:

@@ -240,7 +240,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         "queue",
         "topology",
     )
-    vendor = "amd" if run.fault_tolerance.process_group == "rccl" else "nvidia"
+    vendor = "amd" if run.fault_tolerance.process_group.endswith("rccl") else "nvidia"
     layout = run.worker_layout
     values = kubernetes.Values(
         name=name,

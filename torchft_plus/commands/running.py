@@ -22,6 +22,7 @@ from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.launch.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPlan, PlanOptions, Trial
 from torchft_plus.launch.check import check
 from torchft_plus.launch.host.main import serve
+from torchft_plus.launch.recovery_needs import describe_recovery
 from torchft_plus.launch.run import load_for_launch, run, supervise
 from torchft_plus.launch.run_paths import for_host, for_launcher
 from torchft_plus.launch.view import standard_console
@@ -82,6 +83,12 @@ def _check_parser() -> Parser:
         action="store_true",
         help="for a cluster run, make a missing tokenizer or dataset an error instead of a warning",
     )
+    parser.add_argument(
+        "--parameters-per-rank",
+        type=whole,
+        metavar="N",
+        help="also estimate the memory and the download rate that a recovery needs, if a rank holds N parameters",
+    )
     return parser
 
 
@@ -91,16 +98,15 @@ def _check(options: argparse.Namespace) -> int:
         checked = for_launcher(checked, os.environ)
     unchecked = check(checked, thorough=True, require_files=options.require_files)
     groups = checked.launch.replicas if checked.has_launch else checked.fault_tolerance.group_size or 1
+    parameters, limit_mb = options.parameters_per_rank, checked.fault_tolerance.catch_up_max_mb
+    recovery = {"recovery": describe_recovery(parameters, limit_mb)} if parameters else {}
     if options.json:
-        print(
-            json.dumps(
-                {"format": 1, "groups": groups, "faults": len(checked.chaos), "not_checked": unchecked}
-            )
-        )
+        result = {"format": 1, "groups": groups, "faults": len(checked.chaos), "not_checked": unchecked}
+        print(json.dumps(result | recovery))
     else:
         subject = "The run" if options.file == NO_FILE else options.file
         print(f"{subject} is good: {groups} groups, faults to inject: {len(checked.chaos)}.")
-        print(f"Not checked: {'; '.join(unchecked)}.")
+        print(f"Not checked: {'; '.join(unchecked)}.", *recovery.values(), sep="\n")
     return GOOD
 
 
@@ -188,7 +194,8 @@ def _kinds(text: str, run_file: RunFile) -> list[str]:
             raise ConfigError(f"--kinds has {name!r}{near or ', expected some of ' + ', '.join(KINDS)}")
         if obstacle(name):
             raise ConfigError(f"--kinds has {name}, which needs {obstacle(name)}: leave it out.")
-    if not (kinds := list(filter(None, text.split(","))) or [name for name in KINDS if not obstacle(name)]):
+    usual = [name for name in KINDS if name != "notice" or run_file.launch.restarts.spare_hosts]
+    if not (kinds := list(filter(None, text.split(","))) or [name for name in usual if not obstacle(name)]):
         raise ConfigError("no kind of fault can be injected into this run: raise launch.replicas.")
     return kinds
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import importlib
+import os
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
@@ -24,6 +25,9 @@ BACKENDS = {
     "gloo": BackendRow("torchft_plus.communicators.gloo", "gloo", needs_gpu=False),
     "nccl": BackendRow("torchft_plus.communicators.nccl.backend", "nccl", needs_gpu=True),
     "rccl": BackendRow("torchft_plus.communicators.nccl.backend", "nccl", needs_gpu=True),
+    "torch_gloo": BackendRow("torchft_plus.communicators.reconfigurable.gloo", "gloo", needs_gpu=False),
+    "torch_nccl": BackendRow("torchft_plus.communicators.reconfigurable.nccl", "nccl", needs_gpu=True),
+    "torch_rccl": BackendRow("torchft_plus.communicators.reconfigurable.nccl", "nccl", needs_gpu=True),
 }
 VARIABLE = "TORCHFT_PLUS_PROCESS_GROUP"
 """Names the backend of a Manager that is given no process group."""
@@ -41,6 +45,12 @@ def backend(name: str) -> Backend:
         hint = f"did you mean {near[0]!r}?" if near else f"use one of {', '.join(BACKENDS)}"
         raise ValueError(f"process group backend {name!r} is unknown: {hint}")
     return importlib.import_module(BACKENDS[name].module).make(name)
+
+
+def gpu_backend() -> str:
+    """Return the backend for tensors on a GPU: the one that ``VARIABLE`` names if it fits, else nccl."""
+    name = os.environ.get(VARIABLE, "")
+    return name if name in BACKENDS and BACKENDS[name].needs_gpu else "nccl"
 
 
 def prepare(name: str) -> None:

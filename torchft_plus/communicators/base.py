@@ -46,6 +46,8 @@ class CommunicatorSpec:
     """Called when the communicator has failed but cannot end its operations yet, so that the peers can abort theirs first."""
     contributors: int = 0
     """How many members hold the training state. 0 if unknown."""
+    ahead: bool = False
+    """True if the previous communicator stays in use during the build, which must then leave it alone."""
 
 
 class Operation(Protocol):
@@ -81,10 +83,12 @@ class Communicator(ABC):
         self._order = PostingOrder()
 
     @abstractmethod
-    def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> Operation:
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
+    ) -> Operation:
         """Start an in-place allreduce. Never blocks; a failure is reported through the returned operation.
 
-        The communicator keeps ``tensor`` alive until the operation has ended.
+        The communicator keeps ``tensor`` alive until the operation has ended. ``place`` is a position from ``reserve``.
 
         Raises:
             ValueError: The backend cannot reduce this ``tensor`` or does not support ``op``.
@@ -170,5 +174,5 @@ class Backend(Protocol):
         ...
 
     def release(self) -> None:
-        """Free what remains of retired communicators, in the background. Call it when no further build is expected."""
+        """Free what remains of retired communicators, in the background. Call it if no build follows that would free it."""
         ...

@@ -13,7 +13,7 @@ def as_process_group(backend: Any, kind: str, device_type: str) -> Any:
     """Wrap ``backend`` so that its collectives can be called as methods of a process group.
 
     Args:
-        backend: A connected ProcessGroupGloo.
+        backend: A connected backend, such as a ProcessGroupGloo.
         kind: A name in ``ProcessGroup.BackendType``, for example "GLOO".
         device_type: The device type of the backend's tensors.
     """

@@ -151,12 +151,14 @@ class GlooCommunicator(Communicator):
             )
             group.watcher.start()
 
-    def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> PostedOperation:
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
+    ) -> PostedOperation:
         check_arguments(tensor, op, "gloo", "cpu")
         options = self._timed(AllreduceOptions())
         options.reduceOp = op
         return self._order.post(
-            lambda: self._start(lambda group: group.allreduce([tensor], options), (tensor,))
+            lambda: self._start(lambda group: group.allreduce([tensor], options), (tensor,)), place
         )
 
     def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
@@ -323,7 +325,7 @@ class GlooBackend:
         try:
             group = call_within(
                 timeout_ms + _BUILD_GRACE_MS,
-                lambda: _build(spec, host),
+                lambda: _build(spec, lambda: self.connect(spec, host)),
                 f"build gloo communicator {spec.quorum_id}",
                 discard=_GlooResources.retire,
                 cancelled=spec.cancelled,
@@ -349,6 +351,10 @@ class GlooBackend:
             ) from error
         return GlooCommunicator(group)
 
+    def connect(self, spec: CommunicatorSpec, host: str) -> Any:
+        """Return a connected ``ProcessGroupGloo`` whose members have published their addresses in ``spec.store``."""
+        return _connect(spec.store, spec, host)
+
 
 def make(name: str) -> GlooBackend:
     """See ``BackendRow``."""
@@ -356,10 +362,10 @@ def make(name: str) -> GlooBackend:
     return GlooBackend()
 
 
-def _build(spec: CommunicatorSpec, host: str) -> _GlooResources:
+def _build(spec: CommunicatorSpec, connect: Callable[[], Any]) -> _GlooResources:
     if spec.rendezvous is not None:  # Without a Manager nothing cancels, and the peers may be torchft's.
         _await_members(spec)
-    group = _connect(spec.store, spec, host)
+    group = connect()
     listeners = _listeners(spec)
     sockets = find_sockets(listeners, spec.rank) if listeners is not None else GroupSockets(())
     if not len(sockets):
@@ -385,11 +391,16 @@ def _await_members(spec: CommunicatorSpec) -> None:
         raise Cancelled
 
 
-def _connect(store: Store, spec: CommunicatorSpec, host: str) -> Any:
+def gloo_options(spec: CommunicatorSpec, host: str) -> Any:
+    """Return torch's options for a group that binds to ``host``."""
     options: Any = ProcessGroupGloo._Options()  # pyright: ignore[reportPrivateUsage, reportAttributeAccessIssue]
     options._devices = [ProcessGroupGloo.create_device(hostname=host, lazy_init=False)]
     options._timeout = timedelta(milliseconds=spec.build_timeout_ms or spec.timeout_ms)
-    group: Any = ProcessGroupGloo(store, spec.rank, spec.world_size, options)
+    return options
+
+
+def _connect(store: Store, spec: CommunicatorSpec, host: str) -> Any:
+    group: Any = ProcessGroupGloo(store, spec.rank, spec.world_size, gloo_options(spec, host))
     group._set_default_timeout(timedelta(milliseconds=spec.timeout_ms))
     return group
 

@@ -19,17 +19,25 @@ class LocalCommunicator(Communicator):
     Args:
         spec: Its world size must be 1.
         make_group: Builds a single-rank torch process group. Called on the first use of ``process_group``.
+        free_group: Called on ``retire``, if dropping that group does not free it.
     """
 
-    def __init__(self, spec: CommunicatorSpec, make_group: Callable[[], Any]) -> None:
+    def __init__(
+        self,
+        spec: CommunicatorSpec,
+        make_group: Callable[[], Any],
+        free_group: Callable[[], object] = lambda: None,
+    ) -> None:
         super().__init__(spec)
-        self._make_group = make_group
+        self._make_group, self._free_group = make_group, free_group
         self._group: Any = None
 
-    def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> PostedOperation:
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
+    ) -> PostedOperation:
         """Complete immediately, leaving ``tensor`` unchanged."""
         check_arguments(tensor, op, "local", tensor.device.type)
-        return ended(self.error)
+        return ended(self.error) if place is None else place.take(lambda: ended(self.error))
 
     def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
         """Copy ``input`` to ``output`` and complete immediately."""
@@ -52,6 +60,7 @@ class LocalCommunicator(Communicator):
 
     def retire(self) -> None:
         super().retire()
+        self._free_group()
         self._group = None
 
     def _stop(self) -> None:

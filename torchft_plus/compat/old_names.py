@@ -235,7 +235,7 @@ def limit_steps(catch_up: Any, max_steps: int | None, name: str = "catch_up_max_
     if max_steps is None:
         return
     error = _find("torchft_plus.state.errors", "StateError")
-    record = catch_up.record
+    record, is_full = catch_up.record, catch_up.is_full
 
     def record_limited(*arguments: Any, **named: Any) -> None:
         record(*arguments, **named)
@@ -247,6 +247,7 @@ def limit_steps(catch_up: Any, max_steps: int | None, name: str = "catch_up_max_
             )
 
     catch_up.record, catch_up._max_steps = record_limited, max_steps
+    catch_up.is_full = lambda: is_full() or catch_up.recorded_steps >= max_steps
 
 
 _ADDERS: dict[str, Callable[[Any], None]] = {

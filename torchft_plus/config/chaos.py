@@ -39,6 +39,7 @@ class Chaos:
     stop: str | None = None
     terminate: str | None = None
     kill_host: str | None = None
+    notice: str | None = None
     out_of_memory: str | None = None
     hang: str | None = None
     hang_gil: str | None = None
@@ -53,6 +54,7 @@ class Chaos:
     corrupt: str | None = None
     clock: str | None = None
     nan: str | None = None
+    spike: str | None = None
     flip: str | None = None
     resume_after_s: float | None = number(None, 0, above=True)
     """Send SIGCONT this many seconds after ``stop``. By default the target stays frozen."""

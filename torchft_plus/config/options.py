@@ -11,6 +11,7 @@ from torchft_plus.compat.keys import OldOptions
 from torchft_plus.config.strict_table import load_table, number, override_value
 
 DEFAULT_NONFINITE_STEPS = 10
+DEFAULT_SPIKE_FACTOR = 10.0
 MAX_DIGEST_EVERY = 1 << 20
 
 
@@ -40,6 +41,8 @@ class Options(OldOptions):
     """Whether to evict a hung group at the learned limit, before ``timeout_ms``. "auto": if that cannot change the result."""
     build_timeout_ms: int | None = number(None, 1)
     """Time for building a quorum's communicators, if they need more than a quarter of ``timeout_ms``."""
+    build_ahead: bool = False
+    """Build the communicators for a join while the other groups keep training. It takes effect if all groups set it."""
     bucket_cap_mb: float = number(25.0, 0, above=True)
     """Size in MiB of the buckets in which gradients are sent."""
     gradient_codec: Literal["none", "bf16", "int8", "fp8"] = "none"
@@ -50,6 +53,10 @@ class Options(OldOptions):
     """Sum the gradients of a constant batch in fixed point, so that the result does not depend on who computes what."""
     max_nonfinite_steps: int = number(DEFAULT_NONFINITE_STEPS, 1)
     """A group exits after this many consecutive steps with infinite or NaN gradients. If all groups do, the run ends."""
+    on_spike: Literal["report", "skip", "off"] = "report"
+    """Whether a gradient that is far larger than recent ones is only reported, kept out of the step, or not looked for."""
+    spike_factor: float = number(DEFAULT_SPIKE_FACTOR, 1, above=True)
+    """A gradient is a spike if its norm is this many times the largest of recent steps."""
 
     def options(self) -> dict[str, Any]:
         """Return the fields of this table that are set, without those of a subclass."""

@@ -48,6 +48,13 @@ class RestartOptions:
     host_check: tuple[str, ...] = ()
     """A command that must exit with status 0 on a host before a group starts there."""
     host_check_timeout_s: float = number(300.0, 0, above=True)
+    successor_timeout_s: float = number(1800.0, 0)
+    """Seconds that a successor may take to start and catch up. With 0, groups get no successors."""
+    notice_command: tuple[str, ...] = ()
+    """A command that each host's agent polls. It exits with status 0 if the host is about to be taken away."""
+    notice_every_s: float = number(5.0, 0, above=True)
+    notice_s: float = number(120.0, 0, above=True)
+    """Seconds from a notice to the loss of the host, unless the command prints them."""
     on_slow: Literal["report", "replace", "evict"] = "report"
     """With "replace" a slow group moves to spare hosts. With "evict" it is otherwise removed, if that speeds the run up."""
     slow_after_s: float = number(60.0, 0, above=True)
@@ -79,6 +86,8 @@ def check_restarts(options: RestartOptions, replicas: int, ranks: int, has_hosts
         raise ConfigError('launch.restart = "rank" needs launch.ranks_per_replica of 2 or more: remove it.')
     if options.host_check and (not options.host_check[0] or "\0" in "".join(options.host_check)):
         raise ConfigError('launch.host_check is not a command: write it as ["program", "argument", ...].')
+    if options.notice_command and (not options.notice_command[0] or "\0" in "".join(options.notice_command)):
+        raise ConfigError('launch.notice_command is not a command: write it as ["program", "argument", ...].')
     if options.spare_hosts and not has_hosts:
         raise ConfigError(
             "launch.spare_hosts needs launch.gpus_per_rank, because on one machine a host is a slice of the GPUs."

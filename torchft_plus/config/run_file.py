@@ -112,6 +112,8 @@ class Launch(OldLaunch):
     """Whether ``~`` and ``$VAR`` are expanded in the paths of ``command``."""
     patch_trainers: bool = False
     """Make every ``transformers.Trainer`` and Lightning ``Trainer`` that the ranks create fault tolerant."""
+    copy_code: bool = False
+    """Run the groups from a copy of the code in the run folder, which ``torchft-plus update`` needs."""
     env: dict[str, str] = field(default_factory=dict[str, str])
     folder: str = ""
     """The folder for logs, events and the summary. Defaults to a new folder under ``outputs/``."""
@@ -428,7 +430,7 @@ def read_document(path: Path) -> dict[str, Any]:
     return document
 
 
-_COMMANDS = ("command", "ssh_command", "host_check")
+_COMMANDS = ("command", "ssh_command", "host_check", "notice_command")
 _NUMBERS_AS_TEXT = {"launch": (*_COMMANDS, "slurm_job", "workers"), "fault_tolerance": ("job_id",)}
 
 

@@ -94,7 +94,8 @@ class ConstantBatch(Generic[B]):
             )
         self._manager, self._model, self._stride = manager, model, stride
         self._load, self._count, self._backward = load, count, backward
-        self._audited = [load(0, 0)] if policy.audit_every else []
+        settings = manager._runtime.settings  # pyright: ignore[reportPrivateUsage]
+        self._audited = [load(0, 0)] if policy.audit_every or settings.version else []
         self._step = manager.use_shards(policy)
         self._opener = ShardOpener(open_shard, stride)
         self._tokens = self._loss_sum = 0.0
@@ -112,7 +113,7 @@ class ConstantBatch(Generic[B]):
         """Only used with ``exact_sums``."""
         self._seed_rank = manager.ranks.rank if per_rank else 0
         """Ranks that may hold parts of one model must draw the same numbers."""
-        ranks = manager._runtime.settings.group_world_size  # pyright: ignore[reportPrivateUsage]
+        ranks = settings.group_world_size
         # Scalars are summed over the ranks of a group, while their weights are averaged.
         self._loss_share = 1 / ranks if per_rank else 1.0
         if per_rank is None and attach and ranks > 1 and any(map(_averages_ranks, model.modules())):
@@ -143,7 +144,7 @@ class ConstantBatch(Generic[B]):
             ManagerError: this group cannot continue.
         """
         self._tokens = self._loss_sum = 0.0
-        if self._audited and not plan.catching_up and plan.step % self._policy.audit_every == 0:
+        if self._step.audit_is_due:
             self._audit(plan.step)
         committed, positions = self._manager.positions, dict[str, int]()
         exact = self._manager._loop.exact  # pyright: ignore[reportPrivateUsage]

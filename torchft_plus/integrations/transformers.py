@@ -33,6 +33,7 @@ from torchft_plus.integrations.token_weights import TokenWeights
 from torchft_plus.integrations.trainer_data import TrainerLoaders
 from torchft_plus.integrations.trainer_hub import HubUploads
 from torchft_plus.integrations.trainer_loss import RunningLoss
+from torchft_plus.integrations.trainer_schedule import SharedSchedule
 from torchft_plus.integrations.trainer_turns import TrainerTurns
 from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
@@ -255,6 +256,7 @@ class FaultTolerantMixin(HubUploads):
                 job.send_state(callback, lambda one: one.state().get("attributes", {}), _set_attributes)
         job.save_on_stop = lambda: self._save_checkpoint(self.model, None)
         self._running_loss = RunningLoss(self.manager, self)
+        self._schedule = SharedSchedule(self.manager, self.args)
         # If these functions referred to the trainer, its scheduler would count as registered.
         state = self.state
         self.manager.state.register_values(
@@ -418,6 +420,7 @@ class FaultTolerantMixin(HubUploads):
 
     def _follow_run(self) -> None:
         """Move Trainer's counters to the run's step, which differs in a group that has restarted or fallen behind."""
+        self._schedule.check()
         step = self.manager.current_step()
         if step != self._counted_step:
             if self._running_loss.received_at != step:
@@ -532,6 +535,7 @@ class FaultTolerantMixin(HubUploads):
         is_sharded = self.is_fsdp_enabled or deepspeed.splits_weights(self.accelerator)
         options = {"misuse": misuse} if is_sharded else {"local": True}
         self._job.storage.save(name, write, self._is_over, **options)
+        self.state.is_world_process_zero = self.manager.is_writer()  # A last save can move the role.
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         storage, state = self._job.storage, self.state
@@ -540,6 +544,7 @@ class FaultTolerantMixin(HubUploads):
 
         def write(save: RunningSave) -> None:
             save.resumable = not self.args.save_only_model
+            state.is_world_process_zero = save.is_writer  # This group may just have taken over.
             is_best = state.best_global_step == state.global_step
             best = str(target) if is_best else self._best_checkpoint()
             self._staged_in = self._job.services.exchange(str(staging.path))[0]

@@ -36,6 +36,7 @@ KINDS = {
     "kill_group": Kind("kill", True),
     "kill_host": Kind("kill_host", True),
     "kill_lighthouse": Kind("kill", False, "listening", least_groups=1),
+    "notice": Kind("notice", True, "migration"),
     "terminate": Kind("terminate", True),
     "stop": Kind("stop", False, "catching_up"),
     "hang": Kind("hang", True, "stacks", hangs=True),

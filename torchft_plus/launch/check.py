@@ -131,6 +131,8 @@ def _check_program(run: RunFile) -> None:
     folders = _import_folders(launch.env)
     for name in launch.preload or ():
         _check_module("launch.preload has", name, folders + beside_scripts)
+    if launch.restarts.notice_command and launch.is_local:
+        _check_command("launch.notice_command", launch.restarts.notice_command, launch.env, is_local=True)
     if launch.restarts.host_check and launch.is_local:
         _check_command("launch.host_check", launch.restarts.host_check, launch.env, is_local=True)
     if launch.command:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +15,7 @@ from lighthouse.history.event import Event
 from torchft_plus.config import RunFile
 from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.host.agent import HostAgent
+from torchft_plus.launch.host.notices import NoticeWatch
 from torchft_plus.pb import host_pb2 as pb
 
 
@@ -135,6 +138,7 @@ class LocalFleet:
         self._follower = EventFollower(folder / "events")
         self._host_of: dict[str, str] = {}
         self._is_up = False
+        self._notices = NoticeWatch(run, self.hosts, folder / "logs", environment, events)
 
     @property
     def descriptors(self) -> list[int]:
@@ -142,6 +146,8 @@ class LocalFleet:
 
     def open(self, now_s: float) -> None:
         self._agent.open(now_s)
+        if threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGUSR2, self._notices.on_signal)
 
     def address_of(self, host: str) -> str:
         return "127.0.0.1"
@@ -165,6 +171,7 @@ class LocalFleet:
             host, port = parse_address(lighthouse)
             lighthouse = join_address("::1" if ":" in host else "127.0.0.1", port)
         self._agent.lighthouse_address, self._agent.calm = lighthouse, calm
+        self._notices.poll(now_s)
         incarnations = [
             (self._host_of[state.incarnation], state)
             for state in self._agent.poll(now_s)
@@ -195,4 +202,4 @@ class LocalFleet:
 
     def close(self, keep_ranks: bool = False) -> bool:
         self._follower.close()
-        return self._agent.close()
+        return self._notices.close() & self._agent.close()

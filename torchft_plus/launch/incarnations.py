@@ -23,7 +23,7 @@ class Incarnation:
     id: str
     hosts: tuple[str, ...]
     origin: str = ""
-    """How it started: "standby", "rank" (one rank was replaced), or empty, in which case its hosts report if it was forked."""
+    """How it started: "standby", "successor", "rank" (one rank was replaced), or empty if its hosts report that."""
     number: int = 0
     """Its ordinal among the group's incarnations, starting at 1. It is 0 for a standby."""
     parts: dict[str, pb.IncarnationState] = field(default_factory=dict[str, pb.IncarnationState])
@@ -47,8 +47,14 @@ class Incarnation:
     """True if the incarnation was asked to exit because the run is over."""
     failed: bool = False
     """A rank failed, or a host was lost."""
+    had_successor: bool = False
+    """It may leave for that successor without a word in the event log."""
     doomed: bool = False
     """An injected fault will terminate all its ranks."""
+    version: int = 0
+    """The version of the program that it runs, or 0 without ``launch.copy_code``."""
+    proven: bool = False
+    """It has taken part in a step after all checks of its code and state."""
 
     @property
     def pids(self) -> list[int]:
@@ -100,6 +106,11 @@ class Incarnations:
     ) -> None:
         self.current: dict[str, Incarnation] = {}
         self.standbys: dict[str, Incarnation] = {}
+        self.version_for: Callable[[str, bool], tuple[int, bool]] = lambda replica_id, is_standby: (0, False)
+        """Returns the version of a new incarnation, and whether it is a canary."""
+        self.successors: dict[str, Incarnation] = {}
+        self.predecessors: dict[str, Incarnation] = {}
+        """The incarnations that a successor has replaced, until they have exited."""
         self._index = {name: index for index, name in enumerate(replica_ids)}
         self._fleet, self._log, self._report_exit = fleet, log, report_exit
         self._all: dict[str, Incarnation] = {}
@@ -111,6 +122,7 @@ class Incarnations:
             spawn.subject, spawn.text("incarnation"), spawn.texts("hosts"), number=spawn.integer("life")
         )
         incarnation.handled.add("spawn")
+        incarnation.version = spawn.integer("version")
         self.current[incarnation.replica_id] = self._all[incarnation.id] = incarnation
 
     def save(self) -> Snapshot:
@@ -122,6 +134,7 @@ class Incarnations:
                 "lost": one.lost,
                 "seen_exits": sorted(one.seen_exits),
                 "announced": "spawn" in one.handled,
+                "successor": (following := self.successors.get(name)) and [following.id, following.hosts],
             }
             for name, one in self.current.items()
         }
@@ -134,6 +147,9 @@ class Incarnations:
             one.seen_exits.update(fields["seen_exits"])
             one.handled.update(["spawn"] * fields["announced"], () if one.hosts else ("gone", "over"))
             self.current[name] = self._all[one.id] = one
+            if following := fields.get("successor"):
+                successor = Incarnation(name, following[0], tuple(following[1]), "successor")
+                self.successors[name] = self._all[successor.id] = successor
 
     # --- orders ---------------------------------------------------------------------------------------------
 
@@ -157,6 +173,28 @@ class Incarnations:
             incarnation,
             pb.HostOrder(begin=pb.BeginIncarnation(incarnation=incarnation.id, number=incarnation.number)),
         )
+
+    def start_successor(self, replica_id: str, hosts: tuple[str, ...]) -> None:
+        """Start an incarnation that joins the quorum beside the current one, and then replaces it."""
+        self.current[replica_id].had_successor = True
+        self.successors[replica_id] = Incarnation(replica_id, uuid.uuid4().hex, hosts, "successor")
+        self._start(self.successors[replica_id])
+
+    def promote_successor(self, replica_id: str) -> None:
+        """Make the successor the current incarnation. The previous one exits by itself, or by ``kill_predecessor``."""
+        new, old = self.successors.pop(replica_id), self.current[replica_id]
+        self.current[replica_id], self.predecessors[replica_id] = new, old
+        new.number, self._changed[new] = old.number + 1, None
+        self._announce(new)
+        self._send(new, pb.HostOrder(begin=pb.BeginIncarnation(incarnation=new.id, number=new.number)))
+
+    def kill_successor(self, replica_id: str) -> None:
+        """Kill the successor, and forget it."""
+        self._discard(self.successors.pop(replica_id))
+
+    def kill_predecessor(self, replica_id: str) -> None:
+        """Kill what is left of the predecessor, and forget it."""
+        self._discard(self.predecessors.pop(replica_id))
 
     def replace_rank(self, replica_id: str, rank: int) -> None:
         """Start a new incarnation that reuses the surviving processes, with a new process for ``rank``."""
@@ -195,13 +233,21 @@ class Incarnations:
 
     def _start(self, incarnation: Incarnation, predecessor: str = "", dead_rank: int = 0) -> None:
         self._all[incarnation.id] = incarnation
+        is_standby = incarnation.origin == "standby"
+        incarnation.version, is_canary = self.version_for(incarnation.replica_id, is_standby)
+        if incarnation.predecessor is not None:  # Its surviving ranks keep their code.
+            incarnation.version = incarnation.predecessor.version
         incarnation.start = pb.StartIncarnation(
+            version=incarnation.version,
+            canary=is_canary,
             incarnation=incarnation.id,
             replica_index=self._index[incarnation.replica_id],
             master_host=self._fleet.address_of(incarnation.hosts[0]),
             predecessor=predecessor,
             dead_rank=dead_rank,
         )
+        if incarnation.origin == "successor":
+            incarnation.start.replaces = self.current[incarnation.replica_id].id
         self._start_on(incarnation, 0)
 
     def _start_on(self, incarnation: Incarnation, host_rank: int) -> None:
@@ -255,7 +301,9 @@ class Incarnations:
 
     def runs(self, host: str, replica_id: str) -> bool:
         """Return whether ``host`` runs part of the group's current incarnation. Also True for a name that has none."""
-        incarnation = self.current.get(replica_id)
+        incarnation, successor = self.current.get(replica_id), self.successors.get(replica_id)
+        if successor is not None and host in successor.hosts:
+            return True
         return incarnation is None or (host in incarnation.hosts and host not in incarnation.lost)
 
     def take_changed(self) -> Iterator[Incarnation]:
@@ -320,7 +368,7 @@ class Incarnations:
     def _announce(self, incarnation: Incarnation) -> None:
         if not incarnation.parts:
             return
-        if not incarnation.number and incarnation.once("started"):
+        if not incarnation.number and incarnation.origin != "successor" and incarnation.once("started"):
             self._log.emit(
                 "standby", replica_id=incarnation.replica_id, pids=incarnation.pids, state="started"
             )
@@ -334,6 +382,7 @@ class Incarnations:
                 life=incarnation.number,
                 hosts=list(incarnation.hosts),
                 start=incarnation.origin or ("zygote" if forked else "cold"),
+                **({"version": incarnation.version} if incarnation.version else {}),
             )
 
     def _settle(self, incarnation: Incarnation) -> None:

@@ -62,11 +62,11 @@ class LauncherPage:
     def takes_actions(self) -> bool:
         return False
 
-    def act(self, job_id: str, action: str, replica_id: str) -> str:
+    async def act(self, job_id: str, action: str, replica_id: str) -> str:
         raise ValueError("the launcher's dashboard is read-only: use the Lighthouse's dashboard for actions")
 
     async def scale(self, job_id: str, replicas: object) -> str:
-        return self.act(job_id, "scale", "")
+        return await self.act(job_id, "scale", "")
 
     async def _serve(self, bind: str, security: Security, opened: concurrent.futures.Future[None]) -> None:
         try:

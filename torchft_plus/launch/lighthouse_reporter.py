@@ -8,7 +8,13 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
-from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, exchange_events, report_exit
+from lighthouse.calls import (
+    LighthouseRefused,
+    LighthouseUnreachable,
+    exchange_events,
+    give_order,
+    report_exit,
+)
 from lighthouse.common.messages import Process
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event, line_of
@@ -42,6 +48,7 @@ class LighthouseReporter:
         self._events: deque[Event] = deque(maxlen=_KEPT_EVENTS)
         self._lasting: dict[str, Event] = {}
         """The events that describe the run. They are resent with every batch, since the Lighthouse may have restarted."""
+        self._own_orders: deque[tuple[str, str]] = deque()
         self._orders: deque[pb.ScaleOrder] = deque()
         self._known_orders: set[str] = set()
         """The ids in the last reply. The Lighthouse repeats an order until it has the answer."""
@@ -52,6 +59,11 @@ class LighthouseReporter:
     def report(self, process: Process) -> None:
         """Report that ``process`` will never act again. Returns at once."""
         self._exits.append(process)
+        self._pending.set()
+
+    def give(self, order: str, replica_id: str) -> None:
+        """Have the Lighthouse give an order to the groups. Returns at once."""
+        self._own_orders.append((order, replica_id))
         self._pending.set()
 
     def forward(self, event: Event) -> None:
@@ -80,7 +92,7 @@ class LighthouseReporter:
                 self._deliver(self._address())
             if is_last:
                 return
-            if self._exits or self._events:
+            if self._exits or self._events or self._own_orders:
                 self._closing.wait(0.05)
                 self._pending.set()
 
@@ -98,6 +110,12 @@ class LighthouseReporter:
             except (ValueError, LighthouseRefused) as error:
                 logger.error("The Lighthouse refused the report of the exit of %s: %s", self._exits[0], error)
             self._exits.popleft()
+        while address and self._own_orders:
+            try:
+                give_order(address, self._job_id, *self._own_orders[0], security=self._security)
+            except (ValueError, LighthouseRefused) as error:
+                logger.error("The Lighthouse refused the launcher's order: %s", error)
+            self._own_orders.popleft()
         if address and (self._events or self._lasting):
             events, lasting = (
                 [self._events.popleft() for _ in range(len(self._events))],

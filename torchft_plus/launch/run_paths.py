@@ -26,7 +26,9 @@ def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
         _expand(pool, replace(paths), f"launch.workers[{index}]") for index, pool in enumerate(launch.workers)
     )
     restarts = replace(
-        launch.restarts, host_check=_expand_command(launch.restarts.host_check, paths, "launch.host_check")
+        launch.restarts,
+        host_check=_expand_command(launch.restarts.host_check, paths, "launch.host_check"),
+        notice_command=_expand_command(launch.restarts.notice_command, paths, "launch.notice_command"),
     )
     launch = replace(launch, workers=workers, restarts=restarts)
     return replace(run, launch=launch, warnings=(*run.warnings, *paths.warnings))

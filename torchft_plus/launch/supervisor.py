@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 import select
+import shutil
 import signal
 import time
 from collections.abc import Mapping
@@ -28,6 +29,7 @@ from lighthouse.history.summary import Summary
 from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.config import RunFile
 from torchft_plus.config.chaos import SIGNALS
+from torchft_plus.launch import versions
 from torchft_plus.launch.backends.choice import make_fleet
 from torchft_plus.launch.backlog import Backlog
 from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
@@ -46,9 +48,11 @@ from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.interface import (
     Busy,
     Drained,
+    DrainWanted,
     Emit,
     End,
     Forget,
+    GiveOrder,
     GroupGone,
     HostAdded,
     HostLost,
@@ -56,18 +60,23 @@ from torchft_plus.launch.policy.interface import (
     HostUp,
     Kill,
     KillStandby,
+    KillSuccessor,
     Limits,
+    Notice,
     PolicyEvent,
     Progressed,
     Promote,
+    PromoteSuccessor,
     RankExited,
     Recheck,
     ReplaceRank,
+    Retire,
     Say,
     Scale,
     StandbyExited,
     Start,
     StartStandby,
+    StartSuccessor,
     StopRequested,
     Terminate,
     Unwound,
@@ -76,6 +85,8 @@ from torchft_plus.launch.remote_fleet import Superseded
 from torchft_plus.launch.slow_watch import SlowWatch
 from torchft_plus.launch.stack_collector import StackCollector
 from torchft_plus.launch.start_watch import UNPATCHED, StartWatch
+from torchft_plus.launch.successors import SuccessorWatch
+from torchft_plus.launch.updater import Updater
 from torchft_plus.launch.watchdog import Watchdog
 from torchft_plus.launch.workers import Workers
 from torchft_plus.pb import host_pb2 as pb
@@ -144,6 +155,11 @@ class Supervisor:
         self._log = EventLog(folder / "events" / "launcher.jsonl", "launcher", environment)
         self._address_file = folder / ADDRESS_FILE
         self._folder, saved = folder, read_handover(folder, history)
+        if run.launch.copy_code and not history.spawns:
+            shutil.rmtree(
+                folder / versions.FOLDER / "1", ignore_errors=True
+            )  # From a start that was refused.
+            versions.create(folder / versions.FOLDER, 1, run)
         self._fleet = make_fleet(run, folder, environment, security, self._log, history.hosts)
         external = run.fault_tolerance.lighthouse
         self._keeper = None if external else LighthouseKeeper(run, folder, environment)
@@ -207,11 +223,25 @@ class Supervisor:
             run.launch.restarts, self._fleet, self._incarnations, self._log, self._decide
         )
         self._hosts = HostWatch(run, self._incarnations, self._log, self._on_host)
+        self._successors = SuccessorWatch(
+            self._incarnations, history.progress, run.fault_tolerance.busy_timeout_ms / 1000
+        )
         self._follows_plan = chaos is not None
         history.needed_groups = max(history.needed_groups, saved.get("needed_groups", 0))
         history.fixed_split = history.fixed_split or saved.get("fixed_split", "")
         history.record.shares.merge(OwnShares(**saved.get("shares", {})))
         history.min_replica_size = max(history.min_replica_size, saved.get("min_replica_size", 0))
+        self._updater: Updater | None = None
+        if run.launch.copy_code:
+            self._updater = Updater(
+                folder / versions.FOLDER,
+                _limits(run, False).min_replicas,
+                history,
+                self._policy,
+                self._incarnations,
+                lambda event: self._decide(event, time.monotonic()),
+                self._report_update,
+            )
         self._signals: list[int] = []
         self._last_lines: dict[str, list[str]] = {}
         self._end: End | None = None
@@ -326,6 +356,8 @@ class Supervisor:
             self._checks.tick(now_s)
             self._stacks.tick(now_s)
             self._scale(now_s)
+            if self._updater is not None:
+                self._updater.tick(now_s)
             self._decide(None, now_s)
             self._save()
             self._watch_lighthouse(now_s)
@@ -425,10 +457,14 @@ class Supervisor:
         self._slow_watch.feed(event)
         self._stacks.feed(event, now_s)
         self._observer.see(event)
+        if self._updater is not None:
+            self._updater.feed(event)
         if incarnation and event.kind in ("fatal", "crashed"):
             incarnation.errors.append(event)
         elif incarnation and event.kind in ("quorum", "commit"):  # Those were a predecessor's last ranks.
             incarnation.errors.clear()
+        if event.kind == "notice" and replica is None and self._end is None:
+            self._decide(Notice(event.text("host"), round(1000 * event.number("seconds"))), now_s)
         if event.replica_id == "launcher":
             self._reporter.forward(event)
         elif event.replica_id == "lighthouse" and self._keeper is not None:
@@ -441,12 +477,16 @@ class Supervisor:
             elif event.kind == "busy":
                 self._decide(Busy(event.replica_id, begins=bool(event.text("activity"))), now_s)
 
+    def _report_update(self, text: str, **fields: object) -> None:
+        self._log.emit("update", **fields, text=text)
+        self._observer.say(text)
+
     def _obey(self, incarnation: Incarnation, order: str, now_s: float) -> None:
         """Handle an operator's order. Every group logs a stop, so request it only once: a second request would kill them."""
         incarnation.made_to_leave = True
         if order == "drain":
             self._decide(Drained(incarnation.replica_id), now_s)
-        else:
+        elif not self._policy.groups[incarnation.replica_id].incarnation.saves:
             self._stop_once("An operator has stopped the run.", now_s)
 
     def _stop_once(self, reason: str, now_s: float) -> None:
@@ -475,6 +515,8 @@ class Supervisor:
                 case KillStandby(replica_id):
                     incarnations.kill_standby(replica_id)
                 case Terminate(replica_id):
+                    if isinstance(event, Retire):
+                        self._log.emit("retired", replica_id=replica_id)
                     incarnations.current[replica_id].stop_requested = True
                     incarnations.signal(incarnations.current[replica_id], "SIGTERM")
                     incarnations.signal(
@@ -482,6 +524,14 @@ class Supervisor:
                     )  # A stopped process cannot exit.
                 case Kill(replica_id):
                     incarnations.signal(incarnations.current[replica_id], "SIGKILL")
+                case StartSuccessor(replica_id, hosts):
+                    incarnations.start_successor(replica_id, hosts)
+                case PromoteSuccessor(replica_id):
+                    incarnations.promote_successor(replica_id)
+                case KillSuccessor(replica_id):
+                    incarnations.kill_successor(replica_id)
+                case GiveOrder(order, replica_id):
+                    self._reporter.give(order, replica_id)
                 case Forget(replica_id):
                     incarnations.forget(replica_id)
                 case Recheck(host):
@@ -505,6 +555,11 @@ class Supervisor:
         """Pass scale orders and slow groups to the policy, and its need for hosts to the backend."""
         least, progress = self._history.min_replica_size, self._history.progress
         for order in self._reporter.take_orders():
+            if order.drain:
+                self._decide(
+                    DrainWanted(order.id, order.drain, order.drain not in progress.out_of_sync), now_s
+                )
+                continue
             if order.stacks:
                 self._stacks.request(order.id, now_s)
                 continue
@@ -544,9 +599,12 @@ class Supervisor:
     # --- replica groups -------------------------------------------------------------------------------------
 
     def _watch_incarnations(self, now_s: float) -> None:
+        for change in self._successors.poll(now_s):
+            self._decide(change, now_s)
         # Check the standbys first, so that a dead one is not promoted.
         for standby in list(self._incarnations.standbys.values()):
-            self._watch_standby(standby, now_s)
+            if standby is self._incarnations.standbys.get(standby.replica_id):  # A revert drops several.
+                self._watch_standby(standby, now_s)
         for incarnation in self._incarnations.take_changed():
             if not incarnation.number:
                 continue
@@ -601,17 +659,15 @@ class Supervisor:
                 told = (one.integer("status") for one in incarnation.errors if one.group_rank == exit_.rank)
                 announced = announced or next(told, 0)
             is_done = self._is_done(incarnation)
-            self._decide(
-                RankExited(
-                    incarnation.replica_id,
-                    exit_.rank,
-                    announced or status,
-                    is_done,
-                    incarnation.injected,
-                    alone,
-                ),
-                now_s,
+            exited = RankExited(
+                incarnation.replica_id, exit_.rank, announced or status, is_done, incarnation.injected, alone
             )
+            if self._updater is not None:
+                cause = cause_of(exit_.rank, status, incarnation.errors, exit_.last_lines)
+                exited = self._updater.judge_exit(
+                    incarnation, exited, signal_name(status) or cause or f"exit status {status}"
+                )
+            self._decide(exited, now_s)
 
     def _is_done(self, incarnation: Incarnation) -> bool:
         """Return whether an exit with status 0 means that the group finished its work, rather than that it was made to leave."""
@@ -620,7 +676,8 @@ class Supervisor:
             return True
         if steps is not None:
             return replica.step >= steps
-        return not (incarnation.made_to_leave or incarnation.stop_requested) and replica.done is not False
+        has_left = replica.done is False or (incarnation.had_successor and replica.done is None)
+        return not (incarnation.made_to_leave or incarnation.stop_requested or has_left)
 
     def _watch_standby(self, standby: Incarnation, now_s: float) -> None:
         fields = {"replica_id": standby.replica_id, "pids": standby.pids}
@@ -633,6 +690,8 @@ class Supervisor:
             self._log.emit("standby", **fields, state="lost", reason=why)
             self._incarnations.kill_standby(standby.replica_id)
             self._decide(StandbyExited(standby.replica_id), now_s)
+            if self._updater is not None:
+                self._updater.standby_failed(standby, why)
         elif standby.is_ready and standby.once("ready"):
             self._log.emit("standby", **fields, state="ready")
 
@@ -673,6 +732,10 @@ class Supervisor:
         incarnation.doomed |= injection.ends_target and (rank is None or action == "kill_host")
         if action in SIGNALS:
             self._incarnations.signal(incarnation, SIGNALS[action], rank)
+            return
+        if action == "notice":
+            host = incarnation.hosts[(rank or 0) // self._run.launch.ranks_per_host]
+            self._log.emit("notice", host=host, seconds=injection.for_s)
             return
         fault = pb.InjectFault(
             incarnation=incarnation.id,

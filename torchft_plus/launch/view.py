@@ -24,7 +24,11 @@ _REFRESH_S = 0.5
 _PLAIN_LINE_S = 5.0
 _MOST_NAMES = 4
 
-_STARTS = {"standby": "is taken over by its standby", "rank": "continues with one new rank"}
+_STARTS = {
+    "standby": "is taken over by its standby",
+    "rank": "continues with one new rank",
+    "successor": "continues on its new hosts",
+}
 _STYLES = {
     Activity.LOST: "red",
     Activity.FROZEN: "magenta",
@@ -65,7 +69,9 @@ def message_of(event: Event, unit: str = "step") -> str | None:
         case "host_check":
             outcome = "passed" if event.fields.get("passed") else "failed"
             return f"host {event.text('host')} has {outcome} its check{_because(event)}"
-        case "answer" if event.text("order") != "stacks":
+        case "migration":
+            return event.text("text")
+        case "answer" if event.text("order") not in ("stacks", "drain"):
             return f"{'not scaling, because ' if event.fields.get('refused') else ''}{event.text('text')}"
         case "stacks" if event.text("cause") != REQUESTED:
             return stacks_message(event)
@@ -92,7 +98,7 @@ def message_of(event: Event, unit: str = "step") -> str | None:
         case "nonfinite":
             step, times = event.integer("step"), event.integer("in_a_row")
             return f"{who}: gradients of {unit} {step} are not finite, so its batch is dropped ({times} in a row)"
-        case "warning" | "not_saved":
+        case "warning" | "not_saved" | "spike":
             return f"{who}: {event.text('text')}"
         case "fatal":
             return f"{who}.{event.group_rank} failed: {event.text('reason')}"

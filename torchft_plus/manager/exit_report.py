@@ -25,6 +25,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from torchft_plus.manager import process_end
 from torchft_plus.manager.settings import Settings
+from torchft_plus.process import succession
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +61,8 @@ class _Reporter:
 
 def emit_after_shutdown(settings: Settings, kind: str, **fields: Any) -> None:
     """Append an event to this rank's log and send it to the Lighthouse, without a Manager."""
+    if succession.overlaps():
+        return
     name, lines = f"{settings.replica_id}.{settings.group_rank}", list[bytes]()
     events = EventLog.from_environment(name, name)
     events.share = lines.append

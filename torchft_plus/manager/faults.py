@@ -16,7 +16,9 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import torch
@@ -33,6 +35,7 @@ from torchft_plus.state.model.registry import StateRegistry
 logger = logging.getLogger(__name__)
 
 LOSS, SLOW_BYTES_PER_S, CLOCK_JUMP_S = 0.1, 250_000, 3_600.0
+SPIKE = 10_000.0
 _SWEEP_S = 0.01
 _ATTACH_FILTER, _DETACH_FILTER, _MAX_PACING_RATE = 26, 27, 47  # socket(7)
 _LOAD_WORD, _JUMP_IF_ABOVE, _RETURN, _RANDOM, _ALL = (
@@ -215,6 +218,19 @@ def _compute_nan(for_s: float) -> None:
     hooks = [one.register_hook(spoil) for one in _parameters()]
 
 
+def _compute_spike(for_s: float) -> None:
+    """Multiply the next gradient of each parameter by ``SPIKE``."""
+
+    def spoil(index: int, gradient: torch.Tensor) -> torch.Tensor:
+        if (hook := hooks.pop(index, None)) is None:
+            return gradient
+        hook.remove()
+        return gradient * SPIKE
+
+    hooks: dict[int, Any] = {}
+    hooks.update({index: one.register_hook(partial(spoil, index)) for index, one in enumerate(_parameters())})
+
+
 def _flip_bit(for_s: float) -> None:
     for parameter in _parameters()[:1]:
         bytes_of(local_tensor(parameter.detach(), "a parameter")).data[1] ^= 0x10
@@ -232,5 +248,6 @@ _FAULTS: dict[str, Callable[[float], None]] = {
     "corrupt": _corrupt,
     "clock": _jump_clock,
     "nan": _compute_nan,
+    "spike": _compute_spike,
     "flip": _flip_bit,
 }

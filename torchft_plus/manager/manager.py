@@ -19,7 +19,7 @@ import xxhash
 from lighthouse.common.messages import Head
 from torchft_plus.communicators.base import Backend
 from torchft_plus.device.threads import note_training_thread
-from torchft_plus.manager import process_end, verify_observer
+from torchft_plus.manager import fixed_settings, process_end, verify_observer
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.shards import common_policy
@@ -41,6 +41,7 @@ from torchft_plus.manager.training.pace import Pace
 from torchft_plus.manager.training.publishing import Publishing
 from torchft_plus.manager.training.readers import Reader
 from torchft_plus.manager.training.shard_step import ShardStep
+from torchft_plus.manager.training.spike_support import prepare_reductions
 from torchft_plus.manager.training.step_data import DataOfSteps, StepData
 from torchft_plus.manager.training.warm_up import without_trace
 from torchft_plus.pb import peer_pb2 as pb
@@ -80,6 +81,8 @@ class Manager:
     def __init__(self, backend: Backend, settings: Settings, handle_sigterm: bool = True) -> None:
         standby.wait_before_building()
         single_use.refuse_second_manager(settings)
+        if settings.version:
+            fixed_settings.watch_loads()
         self.started = self.in_step = self.windowed = self._shut = False
         self.last_outcome: StepOutcome | None = None
         self.attached: list[AttachedReduction] = []
@@ -714,12 +717,13 @@ class Manager:
         """Return the committed step and data positions as JSON values, to be stored in a checkpoint of your own."""
         state = {**self.state_dict(), "positions": self.positions, "reader_states": self.reader_states}
         epochs = self._job.held_values.begun.copy()
-        return state | {"epochs": epochs, VERSION_KEY: STATE_DICT_FORMAT}
+        return state | self._loop.norms.get_values() | {"epochs": epochs, VERSION_KEY: STATE_DICT_FORMAT}
 
     def load_progress(self, progress: Mapping[str, Any]) -> None:
         """Load the result of ``progress`` before the first step, together with the state that was saved with it."""
         self.load_state_dict(dict(progress))
         self.restore_head(self.head(), progress["positions"], progress["reader_states"])
+        self._loop.norms.set_values(progress)
         self._job.held_values.begun.update(progress.get("epochs", {}))
 
     def state_dict(self) -> dict[str, int]:
@@ -955,11 +959,12 @@ class Manager:
         self._observers[-1:-1] = observers
 
     def _get_values(self) -> dict[str, Any]:
-        return self._data.get_values() | self._generators.get_values()
+        return self._data.get_values() | self._generators.get_values() | self._loop.norms.get_values()
 
     def _set_values(self, values: dict[str, Any]) -> None:
         self._data.set_values(values)
         self._generators.set_values(values)
+        self._loop.norms.set_values(values)
 
     def _first_start(self) -> None:
         for observer in self._observers:
@@ -971,12 +976,15 @@ class Manager:
             )
         refuse_split_if_alone(scaling.widest_untracked_split(), self._runtime.settings.replica_id)
         self._refuse_unregistered()
+        prepare_reductions(self.attached, self._runtime.settings.on_spike)
         self._runtime.readers.seek_now()
         self._healing.start(windowed=self.windowed)
         note_training_thread()
         # Every rank builds the table, whatever its log level, because a script's state_dict may be a collective.
         logger.info("%s", memory_table(self.state, self.attached, self._runtime.catch_up.max_bytes))
         ready = self._ready_report()
+        if self._runtime.settings.version:
+            fixed_settings.check(self._runtime.settings, self.state, ready)
         if standby.is_waiting():
             self._runtime.stand_by(ready, standby.wait)
         else:
@@ -1010,6 +1018,8 @@ class Manager:
             *(reduction.digest() for reduction in self._loop.reductions),
             common_policy(batch).SerializeToString().hex(),
         ]
+        if (settings := self._runtime.settings).on_spike == "skip":
+            parts.append(f"skips spikes above {float(settings.spike_factor)}")
         return pb.RankReady(
             initial_digest=initial_digest,
             layout_digest=xxhash.xxh3_64("\n".join(parts).encode()).hexdigest(),

@@ -12,7 +12,7 @@ from torchft_plus.state.model.registry import StateRegistry
 
 _BY_HAND = "device, within a step: two copies of the gradients passed to Manager.allreduce"
 _VERSION = "host (device if it has headroom), as a donor: each of up to 2 versions; it grows with the optimizer's state"
-_RECORD = "host, as a joiner: each recorded step, up to catch_up_max_mb = {:.0f}"
+_RECORD = "host (device if it has headroom), as a joiner: each recorded step, up to catch_up_max_mb = {:.0f}"
 
 
 def memory_table(

@@ -33,7 +33,7 @@ from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.manager.training.readers import Readers
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.process import own_stacks, standby
+from torchft_plus.process import own_stacks, standby, succession
 from torchft_plus.reduce.recorded import RecordedOperations
 from torchft_plus.sentinel.sentinel import Sentinel
 from torchft_plus.sentinel.whole import WholeDigest
@@ -118,6 +118,7 @@ class Runtime:
         ).sample
         self.agent = self._make_agent(dispatcher)
         self.agent.on_overdue = lambda command: system.report_overdue(self.events, command.step)
+        self.agent.on_handover = self._hand_over
         self.loop = StepLoop(
             self.agent,
             self.mailbox,
@@ -229,7 +230,9 @@ class Runtime:
         events.share = self.unsent_events.put
         own_stacks.serve(settings.replica_id, settings.group_rank)
         faults.listen(state, lambda: self.communicators.current())
-        if not standby.is_waiting():  # A standby's predecessor still writes that file.
+        if succession.overlaps():
+            succession.log_aside(events, name)
+        elif not standby.is_waiting():  # A standby's predecessor still writes that file.
             self._begin_events(events)
         server = StateServer(
             state,
@@ -251,6 +254,16 @@ class Runtime:
             state, settings.digest_every, settings.on_divergence == "warn", events.emit, RegistrationError
         )
         return events, server, catch_up, sentinel, WholeDigest(state), transfers.transport
+
+    def _hand_over(self, has_taken_over: bool) -> None:
+        """Only one incarnation of a group writes to its event log at a time."""
+        if not has_taken_over:
+            succession.log_aside(self.events, f"{self.settings.replica_id}.{self.settings.group_rank}")
+        elif succession.overlaps():
+            succession.take_over()
+            self.events.close()
+            self.events.share = self.unsent_events.put
+            self._begin_events(self.events)
 
     def _begin_events(self, events: EventLog) -> None:
         settings = self.settings

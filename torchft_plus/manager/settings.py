@@ -21,6 +21,7 @@ from torchft_plus.communicators.bind import numeric
 from torchft_plus.compat.keys import warn_of_keywords
 from torchft_plus.config.options import Options, resolve_options
 from torchft_plus.manager.other_groups import ONLY_GROUP, sign_of_other_groups
+from torchft_plus.process import succession, version
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +61,11 @@ class Settings(Options):
     timeouts: Timeouts
     """The configured timeouts. The Lighthouse's override them later: see ``SharedTimeouts``."""
     security: Security
+    version: int = 0
+    canary: bool = False
+    """These two are set by a launcher that can update the run: see ``process.version``."""
+    predecessor: str = ""
+    """The running incarnation of this group that the launcher wants this one to replace, or empty."""
 
     @classmethod
     def resolve(
@@ -147,6 +153,9 @@ class Settings(Options):
             min_replica_size=min_replica_size,
             timeouts=timeouts,
             security=security,
+            version=_integer(env, version.VARIABLE, 0),
+            canary=bool(env.get(version.CANARY_VARIABLE)),
+            predecessor=env.get(succession.VARIABLE, ""),
             **chosen.options(),
         )
 

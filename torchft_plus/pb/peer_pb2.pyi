@@ -91,7 +91,7 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +102,7 @@ class PeerHello(_message.Message):
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     EXACT_RECOVERY_FIELD_NUMBER: _ClassVar[int]
     AWAITS_TRIAL_FIELD_NUMBER: _ClassVar[int]
+    PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     quorum_id: int
     replica_id: str
@@ -112,7 +113,8 @@ class PeerHello(_message.Message):
     weight: float
     exact_recovery: bool
     awaits_trial: bool
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ...) -> None: ...
+    prepared_id: int
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ...) -> None: ...
 
 class SliceDigest(_message.Message):
     __slots__ = ("step", "quorum_id", "slice", "slices", "layout", "digest", "filled")
@@ -154,7 +156,7 @@ class RankEvidence(_message.Message):
     def __init__(self, digests: _Optional[_Iterable[_Union[SliceDigest, _Mapping]]] = ..., options: _Optional[int] = ..., names: _Optional[_Iterable[str]] = ..., parts: _Optional[_Iterable[int]] = ..., option_values: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ControlBlock(_message.Message):
-    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves", "loop_phase", "arriving")
+    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves", "loop_phase", "arriving", "canary", "version", "norms", "history", "spiked")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +205,11 @@ class ControlBlock(_message.Message):
     LEAVES_FIELD_NUMBER: _ClassVar[int]
     LOOP_PHASE_FIELD_NUMBER: _ClassVar[int]
     ARRIVING_FIELD_NUMBER: _ClassVar[int]
+    CANARY_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    NORMS_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    SPIKED_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     step: int
     round: int
@@ -237,7 +244,38 @@ class ControlBlock(_message.Message):
     leaves: bool
     loop_phase: int
     arriving: bool
-    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ..., loop_phase: _Optional[int] = ..., arriving: bool = ...) -> None: ...
+    canary: bool
+    version: int
+    norms: _containers.RepeatedCompositeFieldContainer[GroupNorm]
+    history: NormHistory
+    spiked: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ..., loop_phase: _Optional[int] = ..., arriving: bool = ..., canary: bool = ..., version: _Optional[int] = ..., norms: _Optional[_Iterable[_Union[GroupNorm, _Mapping]]] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., spiked: bool = ...) -> None: ...
+
+class GroupNorm(_message.Message):
+    __slots__ = ("replica_rank", "norm", "weight", "added", "suspect")
+    REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
+    NORM_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    ADDED_FIELD_NUMBER: _ClassVar[int]
+    SUSPECT_FIELD_NUMBER: _ClassVar[int]
+    replica_rank: int
+    norm: float
+    weight: float
+    added: float
+    suspect: bool
+    def __init__(self, replica_rank: _Optional[int] = ..., norm: _Optional[float] = ..., weight: _Optional[float] = ..., added: _Optional[float] = ..., suspect: bool = ...) -> None: ...
+
+class NormHistory(_message.Message):
+    __slots__ = ("steps", "peak", "earlier_peak", "in_a_row")
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    PEAK_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_PEAK_FIELD_NUMBER: _ClassVar[int]
+    IN_A_ROW_FIELD_NUMBER: _ClassVar[int]
+    steps: int
+    peak: float
+    earlier_peak: float
+    in_a_row: int
+    def __init__(self, steps: _Optional[int] = ..., peak: _Optional[float] = ..., earlier_peak: _Optional[float] = ..., in_a_row: _Optional[int] = ...) -> None: ...
 
 class GroupSpeed(_message.Message):
     __slots__ = ("replica_id", "own_us", "units", "tokens")
@@ -302,14 +340,16 @@ class ShardWork(_message.Message):
     def __init__(self, replica_rank: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., abstains: bool = ..., dropped: bool = ..., fingerprints: _Optional[_Iterable[_Union[Fingerprint, _Mapping]]] = ..., cost_us: _Optional[int] = ..., samples: _Optional[int] = ..., best_us: _Optional[int] = ..., retry: bool = ..., opened: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Fingerprint(_message.Message):
-    __slots__ = ("digest", "norm", "sketch")
+    __slots__ = ("digest", "norm", "sketch", "for_canary")
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     NORM_FIELD_NUMBER: _ClassVar[int]
     SKETCH_FIELD_NUMBER: _ClassVar[int]
+    FOR_CANARY_FIELD_NUMBER: _ClassVar[int]
     digest: int
     norm: float
     sketch: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, digest: _Optional[int] = ..., norm: _Optional[float] = ..., sketch: _Optional[_Iterable[float]] = ...) -> None: ...
+    for_canary: bool
+    def __init__(self, digest: _Optional[int] = ..., norm: _Optional[float] = ..., sketch: _Optional[_Iterable[float]] = ..., for_canary: bool = ...) -> None: ...
 
 class ReaderState(_message.Message):
     __slots__ = ("group_rank", "name", "position", "json")
@@ -478,7 +518,7 @@ class RankReady(_message.Message):
     def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: bool = ..., batch: _Optional[_Union[BatchPolicy, _Mapping]] = ...) -> None: ...
 
 class RankPosted(_message.Message):
-    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase")
+    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase", "norm", "history")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -515,6 +555,8 @@ class RankPosted(_message.Message):
     COMPUTE_US_FIELD_NUMBER: _ClassVar[int]
     OPENED_FIELD_NUMBER: _ClassVar[int]
     LOOP_PHASE_FIELD_NUMBER: _ClassVar[int]
+    NORM_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     stale: bool
     finite: bool
@@ -537,7 +579,9 @@ class RankPosted(_message.Message):
     compute_us: int
     opened: _containers.RepeatedScalarFieldContainer[int]
     loop_phase: int
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., state: _Optional[_Union[StateDigests, _Mapping]] = ..., state_names: _Optional[_Iterable[str]] = ..., own_us: _Optional[int] = ..., inner_steps: _Optional[int] = ..., compute_us: _Optional[int] = ..., opened: _Optional[_Iterable[int]] = ..., loop_phase: _Optional[int] = ...) -> None: ...
+    norm: float
+    history: NormHistory
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., state: _Optional[_Union[StateDigests, _Mapping]] = ..., state_names: _Optional[_Iterable[str]] = ..., own_us: _Optional[int] = ..., inner_steps: _Optional[int] = ..., compute_us: _Optional[int] = ..., opened: _Optional[_Iterable[int]] = ..., loop_phase: _Optional[int] = ..., norm: _Optional[float] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ...) -> None: ...
 
 class RankWaiting(_message.Message):
     __slots__ = ("attempt", "operations", "over")
@@ -664,7 +708,7 @@ class RankFinished(_message.Message):
     def __init__(self) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished", "overdue")
+    __slots__ = ("configure", "abort", "retry", "commit", "join", "boundary", "pin", "left", "fatal", "heartbeat", "donors", "poll", "timeout", "rendezvous", "save", "check", "renew", "rank_finished", "overdue", "take_over", "prepare")
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
@@ -684,6 +728,8 @@ class Command(_message.Message):
     RENEW_FIELD_NUMBER: _ClassVar[int]
     RANK_FINISHED_FIELD_NUMBER: _ClassVar[int]
     OVERDUE_FIELD_NUMBER: _ClassVar[int]
+    TAKE_OVER_FIELD_NUMBER: _ClassVar[int]
+    PREPARE_FIELD_NUMBER: _ClassVar[int]
     configure: ConfigureCommand
     abort: AbortCommand
     retry: RetryCommand
@@ -703,14 +749,20 @@ class Command(_message.Message):
     renew: RenewCommand
     rank_finished: RankFinishedCommand
     overdue: OverdueCommand
-    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ..., overdue: _Optional[_Union[OverdueCommand, _Mapping]] = ...) -> None: ...
+    take_over: TakeOverCommand
+    prepare: ConfigureCommand
+    def __init__(self, configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., abort: _Optional[_Union[AbortCommand, _Mapping]] = ..., retry: _Optional[_Union[RetryCommand, _Mapping]] = ..., commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., join: _Optional[_Union[JoinCommand, _Mapping]] = ..., boundary: _Optional[_Union[BoundaryCommand, _Mapping]] = ..., pin: _Optional[_Union[PinCommand, _Mapping]] = ..., left: _Optional[_Union[LeftCommand, _Mapping]] = ..., fatal: _Optional[_Union[FatalCommand, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., donors: _Optional[_Union[DonorsCommand, _Mapping]] = ..., poll: _Optional[_Union[PollCommand, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutCommand, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., save: _Optional[_Union[SaveCommand, _Mapping]] = ..., check: _Optional[_Union[CheckCommand, _Mapping]] = ..., renew: _Optional[_Union[RenewCommand, _Mapping]] = ..., rank_finished: _Optional[_Union[RankFinishedCommand, _Mapping]] = ..., overdue: _Optional[_Union[OverdueCommand, _Mapping]] = ..., take_over: _Optional[_Union[TakeOverCommand, _Mapping]] = ..., prepare: _Optional[_Union[ConfigureCommand, _Mapping]] = ...) -> None: ...
+
+class TakeOverCommand(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class SaveCommand(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class ConfigureCommand(_message.Message):
-    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards")
+    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     REPLICA_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -720,6 +772,8 @@ class ConfigureCommand(_message.Message):
     BASE_FIELD_NUMBER: _ClassVar[int]
     SCALE_EXPONENT_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
+    PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     replica_rank: int
     replica_world_size: int
@@ -729,7 +783,9 @@ class ConfigureCommand(_message.Message):
     base: PeerHead
     scale_exponent: int
     shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    successor: bool
+    prepared_id: int
+    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ...) -> None: ...
 
 class AbortCommand(_message.Message):
     __slots__ = ("quorum_id", "reason")
@@ -768,7 +824,7 @@ class CheckCommand(_message.Message):
     def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., max_digests: _Optional[int] = ..., with_names: bool = ...) -> None: ...
 
 class CommitCommand(_message.Message):
-    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards", "joiners", "trial", "coming", "speeds")
+    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards", "joiners", "trial", "coming", "speeds", "audits_canary", "history")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -801,6 +857,8 @@ class CommitCommand(_message.Message):
     TRIAL_FIELD_NUMBER: _ClassVar[int]
     COMING_FIELD_NUMBER: _ClassVar[int]
     SPEEDS_FIELD_NUMBER: _ClassVar[int]
+    AUDITS_CANARY_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     head: PeerHead
     skip: bool
     total_weight: float
@@ -819,7 +877,9 @@ class CommitCommand(_message.Message):
     trial: bool
     coming: _containers.RepeatedScalarFieldContainer[int]
     speeds: _containers.RepeatedCompositeFieldContainer[GroupSpeed]
-    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., joiners: bool = ..., trial: bool = ..., coming: _Optional[_Iterable[int]] = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ...) -> None: ...
+    audits_canary: bool
+    history: NormHistory
+    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., joiners: bool = ..., trial: bool = ..., coming: _Optional[_Iterable[int]] = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., audits_canary: bool = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ...) -> None: ...
 
 class JoinCommand(_message.Message):
     __slots__ = ("head", "epoch")
@@ -894,10 +954,12 @@ class OverdueCommand(_message.Message):
     def __init__(self, step: _Optional[int] = ..., limit_ms: _Optional[int] = ..., ranks: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LeftCommand(_message.Message):
-    __slots__ = ("asked",)
+    __slots__ = ("asked", "succeeded")
     ASKED_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     asked: bool
-    def __init__(self, asked: bool = ...) -> None: ...
+    succeeded: bool
+    def __init__(self, asked: bool = ..., succeeded: bool = ...) -> None: ...
 
 class FatalCommand(_message.Message):
     __slots__ = ("reason", "status")

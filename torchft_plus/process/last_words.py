@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from lighthouse.common.events import EventLog
-from torchft_plus.process import standby
+from torchft_plus.process import standby, succession
 
 _speaker: list[int] = []
 
@@ -20,7 +20,7 @@ def report(status: int, reason: str) -> None:
     replica_id, rank = os.environ.get("REPLICA_ID"), os.environ.get("RANK")
     # A rank leads its session, unlike the processes that inherit its variables. A standby shares its group's log.
     is_rank = os.environ.get("TORCHFT_PLUS_LAUNCHED") and os.getpid() in (os.getsid(0), *_speaker)
-    if is_rank and replica_id and rank and not standby.is_waiting():
+    if is_rank and replica_id and rank and not (standby.is_waiting() or succession.overlaps()):
         events = EventLog.from_environment(f"{replica_id}.{rank}", f"{replica_id}.{rank}")
         events.emit("crashed", status=status, reason=reason)
         events.close()

@@ -14,9 +14,11 @@ from torchft_plus.torchft_api.process_group import (
     ProcessGroupNCCL,
     ProcessGroupWrapper,
     ProcessGroupXCCL,
+    ReconfigureOptions,
     SwallowingWork,
     _ErrorSwallowingWork,
     create_store_client,
+    reconfigure_with_store,
     trigger_nccl_fr_trace_through_pipe,
 )
 
@@ -34,8 +36,10 @@ __all__ = [
     "ProcessGroupNCCL",
     "ProcessGroupWrapper",
     "ProcessGroupXCCL",
+    "ReconfigureOptions",
     "SwallowingWork",
     "_ErrorSwallowingWork",
     "create_store_client",
+    "reconfigure_with_store",
     "trigger_nccl_fr_trace_through_pipe",
 ]

@@ -5,8 +5,9 @@ from __future__ import annotations
 import functools
 import hashlib
 import logging
+import math
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Literal, TypedDict
 
@@ -20,7 +21,7 @@ from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.bucket_order import BucketOrder
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.exact import ExactBucket
-from torchft_plus.reduce.finite import are_finite, extremes
+from torchft_plus.reduce.finite import examine, extremes, norm_of
 from torchft_plus.reduce.late_changes import LateChanges
 from torchft_plus.reduce.layout import (
     DEFAULT_BUCKET_BYTES,
@@ -40,6 +41,7 @@ from torchft_plus.reduce.model_buffers import BufferPlace, ModelBuffers
 from torchft_plus.reduce.readiness import Readiness
 from torchft_plus.reduce.reduction import AttachedReduction, Posted
 from torchft_plus.reduce.scale import average_factor, contribution_factor
+from torchft_plus.reduce.sharded import GroupShards, ShardedBucket
 from torchft_plus.reduce.staging import CompressedBucket, StagedBucket, read_absent, scaled_copy, unpack
 from torchft_plus.reduce.streams import streams_for
 
@@ -186,7 +188,9 @@ class GradientReducer:
         self._retry = False
         """The next ``post`` starts again at the first bucket, even on the same communicator. ``_restart`` clears it."""
         self._hook_failure: Exception | None = None
-        self._finite: bool | None = None
+        self._examined: tuple[bool, float] | None = None
+        """Whether the posted gradients are finite, and their norm."""
+        self._norms: Literal["all", "sample"] | None = None
         self.module = module
         self.ranks_are_summed = False
         """The script sums the gradients of the group's ranks itself, so they must not be averaged."""
@@ -197,6 +201,11 @@ class GradientReducer:
         self.sends_buffers: bool | None = None
         """None if buffers are averaged. Otherwise all take those of rank 0 of the one group in which this is True."""
         self._replaced: set[int] = set()
+        self._shards: GroupShards | None = None
+        """Set if the buckets that every step posts are summed within the group first. Sleeping buckets never are."""
+        self._gathered_scale: float | None = None
+        """Turns the gathered sums of the committed step into averages. None for a lone group."""
+        self._total_weight = 1.0
         hooks = [
             _add_hook(parameter, functools.partial(self._fired, index))
             for index, (_, parameter) in enumerate(self._parameters)
@@ -227,7 +236,9 @@ class GradientReducer:
         exact = [
             one.size_bytes for one in self._buckets[: self._layout.always] if isinstance(one, ExactBucket)
         ]
+        shards = sum(one.shard_bytes for one in self._buckets if isinstance(one, ShardedBucket))
         return {
+            **({"device, always: this rank's shard of the buckets": shards} if shards else {}),
             "device, always: buckets": self._buffers.layout.size_bytes if exact else self.staging_bytes,
             **({"device: exact sums, half of it only within a step": 2 * sum(exact)} if exact else {}),
             "device, always: copies of the model's buffers from before the step": sum(
@@ -244,6 +255,8 @@ class GradientReducer:
         both = f"{self._layout.digest} {self._buffers.layout.digest}"
         if self._exact:
             both = f"{both} exact"
+        if self._shards is not None:
+            both = f"{both} sharded"
         if self._codec is not None:
             dtypes = " ".join(map(str, self._dtypes))
             both = f"{both} {self._codec.name} {self._codec.block} {self._error_feedback} {dtypes}"
@@ -262,6 +275,7 @@ class GradientReducer:
                 self._drop_exact_sums()
             self._in_step = True
             self._weight = weight
+            self._invalidate_shards()
             self._forget_gradients()
             self._streams.produced()
             self._restart(communicator)
@@ -278,13 +292,20 @@ class GradientReducer:
             if self._predecessor is not None:
                 self._predecessor.post(communicator)
             self._count()
+            if self._shards is not None:
+                self._shards.raise_if_failed()
+                self._check_late_changes()  # What was scattered outlasts the restart below.
             if communicator is not self._communicator or self._retry:
                 self._restart(communicator)
             self._check_late_changes()
             self._readiness.learn()
             self._streams.produced()
             if self._sends_nothing(communicator):
-                return Posted((), finite=self._is_finite_locally())
+                if self._shards is None:
+                    return Posted((), False, *self._examine_locally())
+                self._launch(len(self._order.buckets))
+                within = tuple(staged.operation for staged in self._posted())
+                return Posted(within, self._shards.stale, *self._examine_locally())
             self._launch(len(self._order.buckets))
             if self._buffer_operations is None:
                 with self._streams.packing(self._streams.producers()):
@@ -293,13 +314,21 @@ class GradientReducer:
                     )
             operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
             stale = self._stale or any(self._is_asked_for(bucket) for bucket in self._order.asleep())
-            return Posted(operations, stale=stale, finite=self._is_finite())
+            stale = stale or (self._shards is not None and self._shards.stale)
+            return Posted(operations, stale, *self._examine())
+
+    def reweigh(self, weight: float) -> None:
+        """Change the weight for a new quorum. Unlike ``begin``, keep track of the gradients that have arrived."""
+        with self._lock:
+            self._weight, self._retry = weight, True
 
     def retry(self) -> None:
         """Make the next ``post`` post everything again, plus the sleeping buckets that replicas requested in this round."""
         with self._lock:
             self._retry = True
             self._wake()
+            if self._shards is not None:
+                self._shards.next_round()
 
     def has_inputs(self) -> bool:
         """True if a gradient was accumulated in this step."""
@@ -313,12 +342,14 @@ class GradientReducer:
         """Mark what was posted as stale, because the script has dropped this step's gradients and computes new ones."""
         with self._lock:
             self._stale = self._stale or self._order.posted > 0
+            self._invalidate_shards()
             self._forget_gradients()
 
     @torch.no_grad()
     def write_back(self, total_weight: float) -> None:
         """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
         self._in_step, self.share = False, 1.0
+        self._gathered_scale, self._total_weight = None, total_weight
         if self._communicator is None or self._sends_nothing(self._communicator):
             if self.unit is None:
                 self.share = self._weight / total_weight
@@ -328,12 +359,23 @@ class GradientReducer:
         scale = average_factor(total_weight, self._communicator.spec.world_size, self._scale_exponent)
         if self._exact:
             scale = 1 / total_weight
+        self._gathered_scale = scale
+        self._write_gradients(
+            self._order.buckets if self._shards is None else sorted(self._order.awake), scale
+        )
+        self._buffers.write_back(scale if self.sends_buffers is None else 1.0)
+        if self._exact:
+            self._drop_exact_sums()
+            for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
+                buffer.add_(0.0)  # The zeros of other replicas, if there are any, turn -0.0 into 0.0.
+
+    def _write_gradients(self, buckets: Sequence[int], scale: float) -> None:
         self._streams.produced()
         # The training stream may have much queued, which the host need not wait for.
         with self._streams.packing([]):
-            all_absent = read_absent(self._posted())
+            all_absent = read_absent([self._buckets[bucket] for bucket in buckets])
         parts: list[tuple[StagedBucket, list[torch.Tensor | None]]] = []
-        for bucket, absent in zip(self._order.buckets, all_absent, strict=True):
+        for bucket, absent in zip(buckets, all_absent, strict=True):
             staged, listed = self._buckets[bucket], self._lists[bucket]
             gradients = listed.read(again=self._weight > 0)
             for place in absent:
@@ -346,11 +388,6 @@ class GradientReducer:
             if isinstance(staged, CompressedBucket):
                 staged.commit()
         unpack(parts, scale)
-        self._buffers.write_back(scale if self.sends_buffers is None else 1.0)
-        if self._exact:
-            self._drop_exact_sums()
-            for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
-                buffer.add_(0.0)  # The zeros of other replicas, if there are any, turn -0.0 into 0.0.
 
     @torch.no_grad()
     def discard(self) -> None:
@@ -362,6 +399,7 @@ class GradientReducer:
         if self._in_step:
             self._buffers.restore()
         self._in_step = False
+        self._invalidate_shards()
         self._drop_exact_sums()
         for _, parameter in self._parameters:
             if parameter.grad is not None:
@@ -382,6 +420,51 @@ class GradientReducer:
     def may_post(self) -> bool:
         """True once this step's inputs are ready: it has had a backward, or there will be none (weight 0)."""
         return self._weight == 0 or self._readiness.any_fired()
+
+    # --- the sum within a group of replicated ranks: see the ``sharded`` module -----------------------------------------
+
+    def _shardable(self) -> list[Parameter]:
+        """Return the parameters whose gradients ``_shard`` would cover. Empty with a codec or exact sums."""
+        if self._exact or self._codec is not None:
+            return []
+        return [one for listed in self._lists[: self._layout.always] for _, one in listed.named]
+
+    def _shard(self, shards: GroupShards) -> None:
+        """Sum within the group first. Call before the first step. ``_write_gathered`` then completes ``write_back``."""
+        self._shards, always = shards, self._layout.always
+        self._buckets[:always] = map(shards.add, self._layout.buckets[:always])
+
+    def _scatter_rest(self) -> None:
+        """Scatter the complete gradients although there is no communicator, because the other ranks may have done so."""
+        with self._lock:
+            self._count()
+            self._check_late_changes()
+            self._streams.produced()
+            for bucket in range(self._layout.always):
+                self._scatter(bucket)
+
+    @torch.no_grad()
+    def _write_gathered(self) -> None:
+        assert self._shards is not None
+        scale = self._gathered_scale or self._shards.heaviest / self._total_weight
+        self._write_gradients(range(self._layout.always), scale)
+
+    def _scatter(self, bucket: int) -> None:
+        shards, staged = self._shards, self._buckets[bucket]
+        assert shards is not None and isinstance(staged, ShardedBucket)
+        weight = self.unit if self.unit is not None and self._weight else self._weight
+        if not shards.has_scattered(staged):
+            with torch.no_grad(), self._streams.packing(self._streams.producers()):
+                self._pack(bucket, float(weight > 0), weight)
+                shards.scatter(staged, weight)
+        shards.stale |= weight != shards.weight
+
+    def _invalidate_shards(self, buckets: Iterable[int] = (0,)) -> None:
+        """Mark the round as stale if one of ``buckets`` was scattered, by default the first."""
+        if self._shards is not None and any(
+            self._shards.has_scattered(self._buckets[one]) for one in buckets
+        ):
+            self._shards.stale = True
 
     # --- for the owner -----------------------------------------------------------------------------------------------
 
@@ -405,7 +488,17 @@ class GradientReducer:
         """With ``exact``, add ``factor`` times the local gradients to the step's sums, and zero the gradients."""
         for staged, listed in zip(self._buckets, self._lists, strict=True):
             assert isinstance(staged, ExactBucket)
-            staged.take(listed.read(), factor)
+            gradients = listed.read()
+            if self._norms:
+                staged.measure(gradients, factor, self._norms == "sample")
+            staged.take(gradients, factor)
+
+    def measure_norms(self, values: Literal["all", "sample"] | None) -> None:
+        """Post the gradient's norm from now on, computed from these values. See ``norm_of``.
+
+        On a GPU it is read together with the result of ``check_finite``. Without that, the host would have to wait.
+        """
+        self._norms = values if self.check_finite or self._device_of(0).type == "cpu" else None
 
     def watch_gradients(self, before_gradient: Callable[[int, torch.Tensor], bool | None]) -> None:
         """Replace the constructor's ``before_gradient``. Call outside a backward."""
@@ -511,8 +604,9 @@ class GradientReducer:
             return
         del self._arrived[: len(arrived)]
         places, posted = self._order.places, self._order.posted
+        self._invalidate_shards(fired := self._readiness.fired(arrived))
         # A bucket without a place is asleep, and ``post`` requests it.
-        if any(places.get(bucket, posted) < posted for bucket in self._readiness.fired(arrived)):
+        if any(places.get(bucket, posted) < posted for bucket in fired):
             self._stale = True
             if self._late is not None:
                 self._late.forget_posted()
@@ -535,10 +629,14 @@ class GradientReducer:
         """At the end of a backward, mark what the hooks have posted as stale if a gradient has changed since its hook."""
         if self._late is not None and self._late.check(counts=self._weight > 0):
             self._stale = self._stale or self._order.posted > 0
+            self._invalidate_shards()
 
     def _has_peers(self) -> bool:
         communicator = self._communicator
-        return communicator is not None and not _alone(communicator) and communicator.error is None
+        if communicator is None or communicator.error is not None:
+            return False
+        # A lone predecessor counts as posted, but the scatters of all reducers need one order.
+        return not _alone(communicator) or (self._shards is not None and self._predecessor is None)
 
     def _may_launch(self) -> bool:
         """Return whether there are peers to post to, and it is this reduction's turn."""
@@ -559,7 +657,10 @@ class GradientReducer:
         while self._order.posted < end:
             bucket = self._order.buckets[self._order.posted]
             staged = self._buckets[bucket]
-            if communicator.error is not None:
+            if self._shards is not None and isinstance(staged, ShardedBucket):
+                self._scatter(bucket)
+                self._shards.offer(staged, communicator, self._scale_exponent)
+            elif communicator.error is not None:
                 staged.refuse(communicator.error)
             else:
                 with torch.no_grad(), self._streams.packing(self._streams.producers()):
@@ -567,11 +668,19 @@ class GradientReducer:
                         staged.divide_by(
                             1 / contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
                         )
-                    staged.pack(self._gradients(bucket), self._factor(communicator))
-                    if self.check_finite:
-                        staged.note_extremes(self.check_finite == "sample")
+                    scale = contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
+                    self._pack(bucket, self._factor(communicator), 1 / scale)
                     staged.post(communicator)
             self._order.posted += 1
+
+    def _pack(self, bucket: int, factor: float, divisor: float) -> None:
+        """Pack ``factor`` times the gradients, which is the weighted gradients divided by ``divisor``."""
+        staged = self._buckets[bucket]
+        staged.pack(self._gradients(bucket), factor)
+        if self.check_finite:
+            staged.note_extremes(self.check_finite == "sample")
+        if self._norms and self._weight:
+            staged.note_norm(self._norms == "sample", divisor)
 
     def _factor(self, communicator: Communicator) -> float:
         """Return this rank's weight, scaled down so that the sum cannot overflow if the average fits."""
@@ -626,22 +735,41 @@ class GradientReducer:
             self._late.forget_posted()
         self._retry = self._stale = False
         self._buffer_operations = None
-        self._hook_failure = self._finite = None
+        self._hook_failure = self._examined = None
 
-    def _is_finite(self) -> bool:
-        if not self.check_finite or self._weight == 0:
-            return True
-        if self._finite is None:  # Reductions that follow this one ask again.
+    def _examine(self) -> tuple[bool, float]:
+        """Return whether the posted gradients are finite, and the norm of their mean."""
+        if not (self.check_finite or self._norms) or self._weight == 0:
+            return True, 0.0
+        if self._examined is None:  # Reductions that follow this one ask again.
+            posted = self._posted()
+            found = [value for staged in posted for value in staged.extremes] if self.check_finite else []
             with self._streams.packing([]):
-                self._finite = are_finite(value for staged in self._posted() for value in staged.extremes)
-        return self._finite
+                finite, norm = examine(found, [one for staged in posted for one in staged.norms])
+            self._examined = finite, self._reported(norm / self._weight)
+        return self._examined
 
-    def _is_finite_locally(self) -> bool:
-        if not self.check_finite:
-            return True
-        gradients = (one for listed in self._lists for one in listed.read())
+    def _examine_locally(self) -> tuple[bool, float]:
+        """Like ``_examine``, if nothing is packed."""
+        if not (self.check_finite or self._norms):
+            return True, 0.0
+        gradients = [one for listed in self._lists for one in listed.read() if one is not None]
         sample = self.check_finite == "sample"
-        return are_finite([value for one in gradients if one is not None for value in extremes(one, sample)])
+        norms = [norm_of(one, self._norms == "sample") for one in gradients] if self._norms else []
+        # A finite norm shows that its values are finite, which saves a second pass unless the check needs more values.
+        is_enough = bool(norms) and (sample or self._norms == "all") and gradients[0].is_cpu
+        finite, norm = examine([], norms) if is_enough else (True, math.inf)
+        if norm == math.inf:
+            found = (
+                [value for one in gradients for value in extremes(one, sample)] if self.check_finite else []
+            )
+            finite, norm = examine(found, norms)
+        unit = self._weight if self.unit is None else self.unit
+        return finite, self._reported(norm * unit / self._weight) if self._weight else 0.0
+
+    def _reported(self, norm: float) -> float:
+        """Without ``check_finite``, an overflow is for a ``GradScaler`` to handle, and is no spike."""
+        return norm if self.check_finite or math.isfinite(norm) else 0.0
 
     def _staged(self, bucket: Bucket) -> StagedBucket:
         device = self._device_of(bucket.slots[0].index)

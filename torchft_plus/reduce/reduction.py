@@ -27,6 +27,8 @@ class Posted:
     All members then post everything again, in the same quorum.
     """
     finite: bool = True
+    norm: float = 0.0
+    """The norm of this rank's mean gradient, or 0 if it is not measured."""
 
 
 @with_old_names

@@ -16,7 +16,7 @@ from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.operation import ended
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.compressed import CompressedReduction
-from torchft_plus.reduce.finite import extremes
+from torchft_plus.reduce.finite import extremes, norm_of
 from torchft_plus.reduce.layout import Bucket
 
 SMALL_ELEMENTS = 8192
@@ -97,6 +97,8 @@ class StagedBucket:
         self._scales_whole = device.type != "cpu" or bucket.flags_offset <= SMALL_ELEMENTS * len(bucket.slots)
         """Whether one more pass over the bucket is cheaper than scaling each tensor as it is copied."""
         self.extremes: tuple[torch.Tensor, ...] = ()
+        self.norms: list[tuple[torch.Tensor, float]] = []
+        """The results of ``norm_of`` for the weighted gradients."""
         self.had_all = False
         """Whether this replica contributed every tensor, so that no flag of the sum can be 0."""
         self._user: Operation = ended()
@@ -131,6 +133,11 @@ class StagedBucket:
     def note_extremes(self, sample: bool) -> None:
         """Queue the computation of the minimum and maximum packed value, into ``extremes``."""
         self.extremes = extremes(self._values, sample)
+
+    def note_norm(self, sample: bool, divisor: float) -> None:
+        """Queue the computation of ``norms``. The packed values are the weighted gradients divided by ``divisor``."""
+        norm, factor = norm_of(self._values, sample)
+        self.norms = [(norm, factor * divisor)]
 
     def post(self, communicator: Communicator, op: ReduceOp.RedOpType = ReduceOp.SUM) -> None:
         """Start the reduction."""

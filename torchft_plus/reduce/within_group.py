@@ -13,7 +13,7 @@ from typing import Any, NoReturn, cast
 import torch
 from torch.distributed import PrefixStore, ReduceOp, Store
 
-from torchft_plus.communicators.backends import backend
+from torchft_plus.communicators.backends import backend, gpu_backend
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec, Operation
 from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.gloo import GlooBackend
@@ -71,7 +71,7 @@ class WithinGroup:
                 timeout_ms=self._timeout_ms,
                 name="the ranks of this group",
             )
-            maker = GlooBackend(self._host) if device.type == "cpu" else backend("nccl")
+            maker = GlooBackend(self._host) if device.type == "cpu" else backend(gpu_backend())
             try:
                 self._communicators[device] = maker.create(spec)
             except CommunicatorError as error:
@@ -85,14 +85,14 @@ class WithinGroup:
         data = flat.view(torch.uint8)
         if self._rank:
             data.zero_()
-        self._wait(self.connect(tensor.device).allreduce(data))
+        self.wait(self.connect(tensor.device).allreduce(data))
         if self._rank:
             tensor.copy_(flat.view(tensor.shape))
 
     def on_any_rank(self, flags: Sequence[bool], device: torch.device) -> list[bool]:
         """For each flag, whether some rank has set it."""
         tensor = torch.tensor(flags, dtype=torch.int32, device=device)
-        self._wait(self.connect(device).allreduce(tensor, ReduceOp.MAX))
+        self.wait(self.connect(device).allreduce(tensor, ReduceOp.MAX))
         return tensor.bool().tolist()  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
 
     @torch.no_grad()
@@ -112,8 +112,16 @@ class WithinGroup:
             if floating:
                 self._mean(flat)
             else:
-                self._wait(self.connect(flat.device).allreduce(flat, ReduceOp.MAX))
+                self.wait(self.connect(flat.device).allreduce(flat, ReduceOp.MAX))
             torch._foreach_copy_(own, views)  # pyright: ignore[reportPrivateUsage]
+
+    def wait(self, operation: Operation) -> None:
+        """Wait for an operation, at most until the communicator's deadline, and raise if it fails. Any thread."""
+        ended = _ending(operation)
+        while not ended.wait(_LOOK_S):
+            self._check("")
+        if operation.error is not None:
+            self._fail(str(operation.error))
 
     def close(self, wait: bool) -> None:
         """Free the communicators. With ``wait``, slower ranks get a moment to finish their last operation."""
@@ -126,7 +134,7 @@ class WithinGroup:
     def _mean(self, flat: torch.Tensor) -> None:
         """Each rank adds up one part in rank order. An all-reduce may round differently on another group's hardware."""
         communicator, parts = self.connect(flat.device), torch.empty_like(flat)
-        self._wait(communicator.all_to_all(parts, flat))
+        self.wait(communicator.all_to_all(parts, flat))
         power = (
             1 << (self._ranks - 1).bit_length()
         )  # Dividing by it first is exact, and the sum cannot overflow.
@@ -134,15 +142,7 @@ class WithinGroup:
         total = torch.zeros(len(flat) // self._ranks, dtype=wide, device=flat.device)
         for part in parts.view(self._ranks, -1):
             total.add_(part, alpha=1 / power)
-        self._wait(communicator.all_gather(flat, total.div_(self._ranks / power).to(flat.dtype)))
-
-    def _wait(self, operation: Operation) -> None:
-        """Every operation ends, at the latest by the communicator's deadline."""
-        ended = _ending(operation)
-        while not ended.wait(_LOOK_S):
-            self._check("")
-        if operation.error is not None:
-            self._fail(str(operation.error))
+        self.wait(communicator.all_gather(flat, total.div_(self._ranks / power).to(flat.dtype)))
 
     def _fail(self, reason: str) -> NoReturn:
         self._check(reason)

@@ -49,7 +49,9 @@ python -m torchft_plus run "${{run_file[@]}}" --launch.bind "0.0.0.0:{port}" --l
 
 def default_setup(run: RunFile, accelerator: str) -> str:
     """Return the commands that install Python, this package, and a build of torch for the GPUs."""
-    is_amd = run.fault_tolerance.process_group == "rccl" or re.match(r"(?i)amd|radeon|mi\d", accelerator)
+    is_amd = run.fault_tolerance.process_group.endswith("rccl") or re.match(
+        r"(?i)amd|radeon|mi\d", accelerator
+    )
     return _ROCM_SETUP if is_amd else SETUP
 
 

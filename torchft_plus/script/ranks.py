@@ -64,6 +64,10 @@ class ScriptRanks(StepObserver):
             self._detection = LayoutDetection(self._manager, holdings, models)
         else:
             self._ranks.declare(holdings.layout(replicated=True, compared=holdings.plain))
+        if (
+            self._declared.local is not None
+        ):  # A detected layout is known too late: all groups must post alike.
+            self._ranks.shard_gradients(self._manager.attached)
         has_computed = holdings.start in (Start.EQUAL, Start.UNSEEDED) and self._copy_from_first(holdings)
         if self._detection is not None:
             self._detection.begin(has_computed)

@@ -8,7 +8,7 @@ from typing import cast
 import torch
 from torch.nn import Parameter
 
-from torchft_plus.reduce.finite import are_finite, extremes
+from torchft_plus.reduce.finite import examine, extremes, norm_of
 from torchft_plus.reduce.local_tensors import local_part, set_gradient
 
 Named = Sequence[tuple[str, Parameter]]
@@ -54,18 +54,20 @@ class Fragment:
         return list(zip(self.names, self.shared, strict=True))
 
     @torch.no_grad()
-    def save_pseudo_gradient(self) -> bool:
+    def save_pseudo_gradient(self) -> tuple[bool, float]:
         """Set ``.grad`` of the global copy to (global - local). A retry reduces this saved value, not a later one.
 
         Returns:
-            True if all of it is finite.
+            Whether all of it is finite, and its norm.
         """
         found: list[torch.Tensor] = []
+        norms: list[tuple[torch.Tensor, float]] = []
         for shared, local in zip(self.shared, self.local, strict=True):
             difference = local_part(shared.detach()) - local_part(local.detach())
             found += extremes(difference, sample=False)
+            norms.append(norm_of(difference, sample=False))
             set_gradient(shared, difference)
-        return are_finite(found)
+        return examine(found, norms)
 
     def clear_pseudo_gradient(self) -> None:
         """Free the pseudo-gradient."""

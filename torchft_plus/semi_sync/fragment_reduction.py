@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import torch
 
@@ -28,10 +30,16 @@ class FragmentReduction:
         self._current = self._reducers[0]
         self._launched = False
         self._weight = 1.0
+        self._norm = 0.0
+        self._sizes = [sum(one.numel() for _, one in part.held_parameters()) or 1 for part in reducers]
 
-    def launch(self) -> None:
-        """Allow posting, now that this step's pseudo-gradient is computed."""
+    def launch(self, norm: float) -> None:
+        """Allow posting, now that this step's pseudo-gradient is computed.
+
+        Its ``norm`` is scaled to the size of the whole model, because the fragments share one history of norms.
+        """
         self._launched = True
+        self._norm = norm * math.sqrt(sum(self._sizes) / self._sizes[self._turn()])
 
     def memory_bytes(self) -> dict[str, int]:
         """See ``AttachedReduction``."""
@@ -65,7 +73,12 @@ class FragmentReduction:
 
     def post(self, communicator: Communicator) -> Posted:
         """See ``Reduction``."""
-        return self._current.post(communicator)
+        return replace(self._current.post(communicator), norm=self._norm if self._launched else 0.0)
+
+    def reweigh(self, weight: float) -> None:
+        """See ``GradientReducer``."""
+        self._weight = weight
+        self._current.reweigh(weight)
 
     def retry(self) -> None:
         """See ``Reduction``."""

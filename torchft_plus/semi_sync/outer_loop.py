@@ -157,9 +157,9 @@ class OuterLoop:
 
     @property
     def spoilt(self) -> bool:
-        """Whether the last inner step ended in a sync that dropped this group's progress because it was not finite.
+        """Whether the last inner step ended in a sync that dropped this group's progress as not finite, or as a spike.
 
-        The inner optimizer's state is then not finite either.
+        The inner optimizer's state is then unusable too.
         """
         return self._not_finite and self._inner_steps == 0
 
@@ -254,7 +254,8 @@ class OuterLoop:
 
     def _launch(self) -> None:
         turn = self._turn()
-        if not self._fragments[turn].save_pseudo_gradient():
+        finite, norm = self._fragments[turn].save_pseudo_gradient()
+        if not finite:
             self._manager.report_error(
                 FloatingPointError(
                     "the local parameters are not finite, so the global parameters replace them"
@@ -262,7 +263,7 @@ class OuterLoop:
             )
         self._launched = True
         self._launched_weight = self._weight(turn)
-        self._reduction.launch()
+        self._reduction.launch(norm)
         self._manager.launch_step(self._launched_weight)
 
     def _weight(self, turn: int) -> float:
@@ -281,7 +282,9 @@ class OuterLoop:
         self._note_speeds(outcome)
         if not outcome.refused:
             self._conclude(turn, outcome)
-            self._not_finite = not outcome.contributed and self._launched_weight > 0
+            is_kept = outcome.contributed and (outcome.applied or outcome.replaced)
+            had_weight = self._launched_weight > 0 and not outcome._as_successor  # pyright: ignore[reportPrivateUsage]
+            self._not_finite = not is_kept and had_weight
             if outcome.applied and outcome.contributed:
                 self._fragments[turn].merge()
                 self._forget(turn)

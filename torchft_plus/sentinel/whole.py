@@ -13,13 +13,13 @@ from torchft_plus.sentinel.options import compared_optimizers, option_values
 from torchft_plus.sentinel.shared import SharedState
 from torchft_plus.sentinel.slices import Part
 from torchft_plus.sentinel.verdict import LAYOUT
-from torchft_plus.state.model.digest import combine, device_digest, host_digest, unsigned
+from torchft_plus.state.model.digest import chunk_sums, combine, digests_from_sums, host_digest
 from torchft_plus.state.model.registry import StateRegistry
 
 logger = logging.getLogger(__name__)
 
 Digest = int | torch.Tensor
-"""A digest on an accelerator is not waited for until it is needed."""
+"""A digest, or the ``chunk_sums`` of a part on an accelerator, which are read only when a check needs them."""
 
 
 class WholeDigest:
@@ -67,6 +67,7 @@ class WholeDigest:
             later, self._later = self._later, []
             for unit in later:
                 self._digest(unit)
+            self._read_devices()
         except Exception as error:  # noqa: BLE001 - as above
             self._fail(error)
         names = list(self._digests)
@@ -98,11 +99,23 @@ class WholeDigest:
             raise LookupError(f"{unit[0].name!r} or a neighbour was removed or resized within the step")
         for one in found:
             on_host = one.data.device.type == "cpu"
-            digest = host_digest([one.data]) if on_host else device_digest(one.data)
+            digest = host_digest([one.data]) if on_host else chunk_sums(one.data)
             self._digests[one.part.name].append(digest)
 
+    def _read_devices(self) -> None:
+        """Replace all chunk sums by their digests, with one read from each accelerator."""
+        queued: dict[torch.device, list[tuple[list[Digest], int, torch.Tensor]]] = {}
+        for digests in self._digests.values():
+            for index, sums in enumerate(digests):
+                if isinstance(sums, torch.Tensor):
+                    queued.setdefault(sums.device, []).append((digests, index, sums))
+        for places in queued.values():
+            values = digests_from_sums([sums for _, _, sums in places])
+            for (digests, index, _), value in zip(places, values, strict=True):
+                digests[index] = value
+
     def _combined(self, names: Sequence[str]) -> int:
-        digests = [unsigned(int(digest)) for name in names for digest in self._digests[name]]
+        digests = [int(digest) for name in names for digest in self._digests[name]]
         return combine([_of_text("\0".join(names)), *digests])
 
     def _fail(self, error: Exception) -> None:

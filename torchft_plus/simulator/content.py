@@ -23,7 +23,7 @@ class Gradient:
     fragment: int = 0
     """Index of the model fragment (DiLoCo)."""
     flaw: str = ""
-    """Why the gradient must not be committed: "stale" or "not finite". Empty if it is valid."""
+    """Why the gradient must not be committed: "stale", "not finite", "spike" or "changed code". Empty if it is valid."""
 
     @property
     def positions(self) -> dict[str, int]:

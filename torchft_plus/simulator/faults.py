@@ -107,6 +107,13 @@ PROFILES: dict[str, dict[str, int]] = {
         "lighthouse_crash": 2,
         "lighthouse_disk": 1,
     },
+    "successors": {
+        "migrate": 8,
+        "fault_in_a_migration": 8,
+        "crash": 2,
+        "no_lighthouse": 1,
+        "lighthouse_crash": 1,
+    },
     "torchft": {
         "crash": 6,
         "power_loss": 2,
@@ -268,6 +275,29 @@ class Faults:
             self._world.random.choice((self._rank_death, self._pause, self._flap, self._forget))(standby)
             if self._world.chance(0.5):
                 self._world.scheduler.after(self._world.between((0, 200)), self._strike, "crash", group)
+
+    def _migrate(self, group: Processes) -> None:
+        self._launcher.start_successor(group.process.replica_id)
+
+    def _fault_in_a_migration(self, group: Processes) -> None:
+        """Start a successor, and soon inject a fault into it, its predecessor or the Lighthouse."""
+        self._migrate(group)
+        random = self._world.random
+        target = random.choice((group, self._launcher.successors.get(group.process.replica_id, group)))
+        kind = random.choice(
+            (
+                "crash",
+                "rank_death",
+                "pause",
+                "break",
+                "save",
+                "leave",
+                "drain",
+                "lighthouse_crash",
+                "lighthouse_disk",
+            )
+        )
+        self._world.scheduler.after(self._world.between((0, 1_000)), self._strike, kind, target)
 
     def _partition(self, group: Processes) -> None:
         """Partition the hosts into two sets. The Lighthouse is reachable from one set or from both."""

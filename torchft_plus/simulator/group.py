@@ -67,8 +67,10 @@ class Group(Processes):
         process: Process,
         on_end: Callable[[Processes, bool], None],
         standby: bool = False,
+        predecessor: str = "",
     ) -> None:
         super().__init__(cluster, process, on_end)
+        self._predecessor = predecessor
         self._orders = [Event(life) for life in self.lives] if standby else []
         self._store = GroupStore(self.host)
         self._meeting: list[tuple[str, Event]] = []
@@ -135,6 +137,11 @@ class Group(Processes):
             security=Security(),
             busy_timeout_ms=settings.busy_timeout_ms,
             early_eviction=settings.early_eviction,
+            version=int(settings.canaries) + (self.process in self.cluster.steps.canaries),
+            canary=self.process in self.cluster.steps.canaries,
+            on_spike="skip" if settings.spike_chance else "report",
+            predecessor=self._predecessor,
+            build_ahead=settings.build_ahead,
         )
 
     def _meet(self, life: Life, name: str) -> None:

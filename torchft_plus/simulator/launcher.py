@@ -19,6 +19,7 @@ class Launcher:
         self.groups: dict[str, Processes] = {}
         """The latest incarnation of each replica group."""
         self.standbys: dict[str, Group] = {}
+        self.successors: dict[str, Group] = {}
         self.all: list[Processes] = []
         self.restarts_groups = True
         self.disk = Disk()
@@ -34,9 +35,22 @@ class Launcher:
         self.all.append(self.groups[replica_id])
         self._plan_standby(replica_id)
 
+    def start_successor(self, replica_id: str) -> None:
+        """Start the group's next incarnation beside the current one, unless it has one or is not running."""
+        group = self.groups[replica_id]
+        if replica_id not in self.successors and group.view.alive:
+            process, predecessor = self._new_process(replica_id), group.process.incarnation
+            self.successors[replica_id] = Group(
+                self._cluster, process, self._group_ended, predecessor=predecessor
+            )
+            self.all.append(self.successors[replica_id])
+
     def _new_process(self, replica_id: str) -> Process:
         process = Process(replica_id, f"{len(self.all) + 1:03d}")
         self._world.trace("launcher", "starts {}", process)
+        world = self._world
+        if world.settings.canaries and replica_id in self.groups and not world.calm and world.chance(0.6):
+            self._cluster.steps.canaries[process] = world.chance(0.5)
         return process
 
     def _plan_standby(self, replica_id: str) -> None:
@@ -89,6 +103,11 @@ class Launcher:
             del self.standbys[name]
             self._plan_standby(name)
             return
+        if self.successors.get(name) is group:
+            del self.successors[name]
+        elif self.groups[name] is group and name in self.successors:
+            world.hit("a successor takes over")
+            self.groups[name] = self.successors.pop(name)
         self._promote(group, silently)
         if world.settings.reports_exits and not silently:
             late = not world.calm and world.chance(0.2)

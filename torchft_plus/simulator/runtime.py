@@ -68,6 +68,9 @@ class SimulatedRuntime(Runtime):
         )
         return (EventLog(None, self._life.name), *doubles, None)
 
+    def _hand_over(self, has_taken_over: bool) -> None:
+        """Do nothing, because simulated ranks write no event logs."""
+
     def _make_agent(self, dispatcher: Dispatcher) -> Agent:
         common = (self.settings, dispatcher, self.events, self._store)
         if self.settings.group_rank > 0:

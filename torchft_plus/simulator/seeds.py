@@ -19,6 +19,8 @@ TRACE_TAIL = 120
 SMALL_DRIFT = 0.0048
 """Two clocks then differ by less than the 1 % that rule L5 adds to the outage limit."""
 LARGE_DRIFT = 0.1
+FIRST_SEED_WITH_SPIKES = 100_000
+"""Tests rely on what the seeds below this one do."""
 
 
 def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settings:
@@ -49,7 +51,7 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         delay_ms=pick(((0, 2), (0, 8), (1, 30))),
         slow_message_chance=pick((0.0, 0.01, 0.05)),
         slow_message_ms=pick((60, 300, 900)),
-        profile=pick(list(PROFILES)),
+        profile=pick([name for name in PROFILES if name != "successors"]),  # Known seeds keep their profiles.
         faults=pick((2, 4, 8, 12)),
         chaos_ms=pick((3_000, 5_000, 8_000)),
         window=pick((0, 0, 0, 2, 5, 20)),
@@ -69,7 +71,11 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
     )
     if profile is not None:
         changes["profile"] = profile
-    return _fit(settings.but(**changes))
+    settings = _fit(settings.but(**changes))
+    may_spike = seed >= FIRST_SEED_WITH_SPIKES and not (settings.only_deaths or settings.only_hangs)
+    if may_spike and (settings.batch.shards or seed % 3 == 0):
+        settings = settings.but(spike_chance=changes.get("spike_chance", 0.02))
+    return settings
 
 
 def _fit(settings: Settings) -> Settings:
@@ -78,6 +84,10 @@ def _fit(settings: Settings) -> Settings:
         return _with_hangs(settings)
     if settings.profile == "shards":
         return _with_constant_batch(settings)
+    if settings.profile == "successors" and settings.seed % 3 == 0:
+        return _with_constant_batch(settings)
+    if settings.profile == "successors" and settings.seed % 3 == 1:
+        return settings.but(operations=settings.seed % 4, window=0)
     if settings.profile == "slow_joiners":
         return _with_slow_joiners(settings)
     if settings.profile == "windows" and not settings.window:

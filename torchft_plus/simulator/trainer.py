@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from lighthouse.common.messages import Head
 from torchft_plus.manager.agent.leader import LeaderAgent
+from torchft_plus.manager.core.spikes import WARM_UP_STEPS
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import Left, StepOutcome
 from torchft_plus.pb import peer_pb2 as pb
@@ -44,12 +45,14 @@ class Trainer:
         self.wrong_digest = 0
         """The digest that this rank reports in an audit. The correct one is 0."""
         self._cluster, self._world, self._life, self._meet = cluster, cluster.world, life, meet
+        self._flaw = "changed code" if cluster.steps.canaries.get(view.group.process) else ""
         self._loop, self._core, self._replica = runtime.loop, view.core, view.replica
         settings = self._settings = cluster.world.settings
         self._schedule = Schedule(settings.fragments * max(1, settings.window), settings.fragments)
         pinned = int(view.group.process.replica_id.rpartition("_")[2]) if settings.batch.wait else None
         self._core.use_shards(settings.batch, pinned)
         self._gradients = Gradients(cluster.world, cluster.steps.dropped)
+        runtime.loop.norms.update(pb.NormHistory(steps=WARM_UP_STEPS, peak=1.0, earlier_peak=1.0))
         runtime.loop.reductions.append(cast(Any, self._gradients))
 
     def run(self, disk_head: Head | None, await_order: Callable[[], object] | None) -> None:
@@ -89,7 +92,7 @@ class Trainer:
         runtime.touch("start")
         caught_up = self._open()
         runtime.touch("compute")
-        self._gradients.own = None
+        self._gradients.own, self._gradients.spikes = None, 0
         if self._settings.batch.shards:
             self._audit()
             self._compute_shards(self._core.shards)
@@ -126,13 +129,15 @@ class Trainer:
         self.runtime.touch("reduce")
         self._maybe_hang("device")
         own = self._gradients.own
+        if own is not None and self._gradients.spikes:
+            self._cluster.steps.dropped.update(own.positions.items())
         return self._loop.finish({}, {} if own is None else own.positions, ())
 
     def _audit(self) -> None:
-        every = self._settings.batch.audit_every
-        if every and not self._core.catching_up and (self._core.head.step + 1) % every == 0:
+        if self._core.audit_is_due:
             self._forward()
-            self._core.audited(pb.Fingerprint(digest=0 if self._world.calm else self.wrong_digest))
+            digest = 1 if self._flaw else 0 if self._world.calm else self.wrong_digest
+            self._core.audited(pb.Fingerprint(digest=digest))
 
     def _compute_shards(self, shards: tuple[int, ...]) -> None:
         """Compute the micro-batches of ``shards`` as ``ConstantBatch`` does, with one token in each."""
@@ -145,7 +150,8 @@ class Trainer:
             self.runtime.touch("compute")
             self._loop.weigh(len(batches), at_once=shard == shards[-1])
             self._forward()
-            gradients.own = Gradient(batches, replica.content)
+            gradients.own = Gradient(batches, replica.content, flaw=self._flaw)
+            self._maybe_spike(str(shard))
             self._post_in_backward()
         meter.compute_s += meter.now_s() - since_s
         if coming := self._core.coming:
@@ -188,10 +194,25 @@ class Trainer:
         name, gradients, replica = self.view.group.process.replica_id, self._gradients, self._replica
         fragment = self._schedule.fragment(self._core.head.step)
         gradients.own = Gradient(((name, replica.positions.get(name, 0)),), replica.content, fragment)
+        self._maybe_spike(name)
         if self._settings.window:
             self._loop.launch(weight)
         else:
             self._post_in_backward()
+
+    def _maybe_spike(self, name: str) -> None:
+        """Make the gradient of the current batch of ``name`` huge, because of the data or of this host."""
+        world, steps = self._world, self._cluster.steps
+        if not (chance := self._settings.spike_chance):
+            return
+        end = (name, self._replica.positions.get(name, 0) + 1)
+        is_bad = steps.bad_batches.setdefault(end, not world.calm and world.chance(chance))
+        if is_faulty := not world.calm and world.chance(chance):
+            steps.miscomputing.add(self.view.group.process)
+        if is_bad or is_faulty:
+            world.hit("a spike")
+            self._gradients.spikes += 1
+            steps.spiked_steps.add(self._core.head.step + 1)
 
     def _post_in_backward(self) -> None:
         gradients = self._gradients

@@ -49,6 +49,8 @@ class Pace:
     """Each entry makes a group slower: its name, the first and the last step, and the factor."""
     clock_drift: float = 0.0
     """The fraction by which a clock may run fast or slow."""
+    build_ms: tuple[int, int] = (0, 10)
+    """How long a communicator's build takes once all members have begun it."""
     settle_ms: tuple[int, int] = (0, 0)
     """How long the Lighthouse collects messages before it processes them together."""
 
@@ -74,6 +76,9 @@ class Settings:
     """Checkpoints: "none", "own" (each replica group reads its own only) or "shared"."""
     reports_exits: bool = True
     standbys: bool = False
+    canaries: bool = False
+    """If True, a restarted group may be the canary of an update, whose code may compute other gradients."""
+    build_ahead: bool = False
     window: int = 0
     """Inner steps between two syncs (DiLoCo); 0: every step is a sync."""
     fragments: int = 1
@@ -95,10 +100,12 @@ class Settings:
     """Probability that a transfer ends with a broken connection or a checksum mismatch."""
     wrong_replay_chance: float = 0.0
     """Probability that the replay of a recorded step on one rank produces a wrong state or hangs."""
+    spike_chance: float = 0.0
+    """Probability that a batch gives a huge gradient, and that a host computes one. Above 0, spikes are skipped (rule M23)."""
     slow_reduction_chance: float = 0.0
     """Probability that an operation takes up to three times ``timeout_ms`` while still making progress (rule M18)."""
     max_recorded_steps: int | None = None
-    """A joiner's record overflows beyond this many steps."""
+    """A joiner's record is full at this many steps. With 0, its first step overflows it."""
     slices: int = 0
     """Number of slices into which each group splits its state for digests. 0 disables the sentinel."""
     profile: str = "all"

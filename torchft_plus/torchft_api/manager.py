@@ -73,7 +73,8 @@ class Manager(NativeManager):
 
     Args:
         pg: process group between replicas, for example ``ProcessGroupGloo()``. Default: NCCL if the wrapped model
-            is on a GPU, and otherwise gloo. The backend and its GPU are chosen when the first step begins.
+            is on a GPU, and otherwise gloo. The backend and its GPU are chosen when the first step begins. One of torch's
+            groups with ``enable_reconfigure=True`` only selects the backend, and stays unconnected.
         load_state_dict, state_dict: callables that load and save user state (nested tensors and plain values), as in
             torchft. State can also be registered with ``manager.state``.
         min_replica_size: minimum number of replica groups needed to train.

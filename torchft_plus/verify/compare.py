@@ -10,7 +10,7 @@ from typing import Literal
 
 import torch
 
-Kind = Literal["missing", "extra", "tensor", "value", "curve", "points"]
+Kind = Literal["missing", "extra", "tensor", "value", "curve", "points", "order"]
 Curve = list[tuple[float, float]]
 """(step, value), in the order of logging."""
 
@@ -75,7 +75,11 @@ def _compare_values(
     file: str, ours: Mapping[str, object], theirs: Mapping[str, object]
 ) -> Iterator[Difference]:
     measured: list[tuple[str, torch.Tensor, float, float]] = []
-    for key in {**ours, **theirs}:
+    reordered = _reordered(ours, theirs)
+    for key in reordered:
+        yield Difference(file, key, "order", "has the same names in another order", tolerance=math.inf)
+    items = {item for keys in reordered.values() for item in keys}
+    for key in (key for key in {**ours, **theirs} if key not in items):
         one, other = ours.get(key), theirs.get(key)
         if key not in ours or key not in theirs:
             yield Difference(file, key, "value", "is missing" if key in ours else "is new")
@@ -109,6 +113,26 @@ def _compare_values(
             # A few values may have been rounded the other way.
             flips = 4 * torch.finfo(tensor.dtype).eps / math.sqrt(max(16, tensor.numel()))
             yield Difference(file, key, "tensor", f"differs by {_share(size)}", size, max(_TOLERANCE, flips))
+
+
+def _reordered(ours: Mapping[str, object], theirs: Mapping[str, object]) -> dict[str, list[str]]:
+    """Return the lists of distinct strings that differ only in their order, each with the keys of its items.
+
+    They are Python sets, such as PEFT's ``target_modules``. Their order differs between processes, but two runs without
+    kills may agree by chance.
+    """
+    lists = defaultdict[str, list[str]](list)
+    for key in ours:
+        name, _, place = key.rpartition(".")
+        if name and place.isdigit():
+            lists[name].append(key)
+
+    def is_reordered(keys: list[str]) -> bool:
+        one, other = ([values.get(key) for key in keys] for values in (ours, theirs))
+        are_strings = all(isinstance(item, str) for item in (*one, *other))
+        return are_strings and one != other and set(one) == set(other) and len(set(one)) == len(one)
+
+    return {name: keys for name, keys in lists.items() if is_reordered(keys)}
 
 
 def _compare_curves(

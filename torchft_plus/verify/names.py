@@ -11,6 +11,7 @@ _NOT_OUTPUT = re.compile(
     r"(^|/)(__pycache__|\.triton|\.nv|wandb|structured_logs|\.config|\.cache/(huggingface|torch\w*|matplotlib|fontconfig|pip))/"
     r"|\.lock$|(^|/)cache-\w+\.arrow$"
 )
+_UNFINISHED = re.compile(r"(^|/)\.[^/]*\.partial(/|$)")
 _MONTHS = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
 _CLOCK = r"[0-2]\d[-:_.h]?[0-5]\d([-:_.m]?[0-5]\d([.,_-]\d{3,6})?)?"
 _DAY = rf"(20\d\d[-_./]?(0[1-9]|1[0-2])[-_./]?[0-3]\d|({_MONTHS})[0-3]\d)"
@@ -25,8 +26,9 @@ _TIMING = re.compile(
     r"|throughput|tps|wps|fps|mfu|tflops|mem|memory|pid|host|hostname|per s)\b"
 )
 _BOOKKEEPING = re.compile(
-    r"\b(rng|random states?|quorum id|batches committed|reader states)\b"
+    r"\b(rng|random states?|quorum id|batches committed|reader states|spike history)\b"
     r"|^loops \w+ loop\b"  # Lightning counts calls within the process there. Its step and epoch are stored beside them.
+    r"|^ name or path$"  # A Hugging Face config notes where this process has loaded the model from.
 )
 
 
@@ -51,6 +53,11 @@ class Mask:
 def is_output(path: str) -> bool:
     """Return False for caches, lock files and the state of random generators, which belongs to one process."""
     return not (_NOT_OUTPUT.search(path) or is_bookkeeping(path.rpartition("/")[2]))
+
+
+def is_unfinished(path: str) -> bool:
+    """Return whether ``path`` is the hidden name under which a save is written, or lies in such a folder."""
+    return _UNFINISHED.search(path) is not None
 
 
 def is_bookkeeping(key: str) -> bool:

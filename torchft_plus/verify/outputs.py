@@ -54,15 +54,16 @@ def compare_outputs(ours: Output, theirs: Output, ignored: Collection[str]) -> C
 
 
 def _lost_with_writer(ours: Output, theirs: Output) -> list[str]:
-    """Return the files that rightly differ because a periodic save was killed.
+    """Return the files that rightly differ because a save was killed.
 
-    Those are its own, its remains, and older checkpoints that were therefore not pruned.
+    Those are its remains. A periodic save is not repeated, which adds its own files, and older checkpoints that were
+    therefore not pruned.
     """
     lost: list[str] = []
     for landed in theirs.record.landed:
-        if landed.kill.group or landed.kill.last:
+        if landed.kill.group:
             continue
-        saves = [save for save in ours.record.saves if save.step == landed.kill.step]
+        saves = [save for save in ours.record.saves if save.step == landed.kill.step and not landed.kill.last]
         own = [
             name for name, paths in ours.files.items() if any(s.wrote(_modified_s(paths[-1])) for s in saves)
         ]
@@ -70,7 +71,9 @@ def _lost_with_writer(ours: Output, theirs: Output) -> list[str]:
         for name, paths in theirs.files.items():
             time_s = _modified_s(paths[-1])
             is_older = bool(own) and any(save.wrote(time_s) for save in theirs.record.saves)
-            if name not in ours.files and time_s <= landed.time_s and (is_older or time_s >= began_s - 0.02):
+            is_recent = time_s <= landed.time_s and (is_older or time_s >= began_s - 0.02)
+            # An unfinished save holds hard links to the files beside it, which have those files' times.
+            if name not in ours.files and (is_recent or names.is_unfinished(name)):
                 lost.append(name)
         lost += own
     return lost
@@ -135,8 +138,9 @@ def _select(contents: Contents, mask: names.Mask, ignored: Collection[str]) -> C
             return mask.text(value)
         return "*" if isinstance(value, int) and str(value) in mask.identifiers else value
 
+    of_keys = replace(mask, pids=())  # A number after a dot is a position in a list.
     values = {
-        mask.text(key): masked(value) for key, value in contents.values.items() if is_result(key, value)
+        of_keys.text(key): masked(value) for key, value in contents.values.items() if is_result(key, value)
     }
     return replace(
         contents, values=values, curves={key: one for key, one in contents.curves.items() if is_result(key)}

@@ -382,7 +382,10 @@ def _not_covered(evidence: Evidence) -> list[str]:
         notes.append(
             f"{_some([name for name, why in comparison.unreadable.items() if why == reason])}: {reason}"
         )
-    lacking = {one.file: one for one in comparison.differences if one.tolerance == math.inf}
+    if sets := sorted({one.key for one in comparison.differences if one.kind == "order"}):
+        notes.append(f"the order of the names in {_some(sets)}, which differs as that of a Python set does")
+    excused = [one for one in comparison.differences if one.tolerance == math.inf]
+    lacking = {one.file: one for one in excused if one.kind == "points"}
     notes += [f"{_name(one)} {one.text}: lost with a killed writer" for one in lacking.values()]
     return notes
 

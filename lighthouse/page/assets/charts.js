@@ -36,6 +36,26 @@ function drawCurves(report) {
   update(byId("curves"), ...curves.filter(Boolean));
 }
 
+// A mark of the whole run is a line across all rows. The list below the chart has the texts.
+function drawMarks({ marks = [], groups }, pen, x, rowHeight, [left, right], style) {
+  const rows = new Map(groups.map((group, index) => [group.replica_id, index]));
+  pen.save();
+  Object.assign(pen, { font: "12px system-ui, sans-serif", textAlign: "center", textBaseline: "middle", lineWidth: 3 });
+  [pen.fillStyle, pen.strokeStyle] = ["--text", "--card"].map((name) => style.getPropertyValue(name));
+  for (const { time, kind, replica_id: name } of marks) {
+    const at = [Math.max(left + 6, Math.min(right - 6, x(time))), Math.max(7, ((rows.get(name) ?? 0) + 0.42) * rowHeight)];
+    if (!rows.has(name)) pen.fillRect(at[0] - 0.5, 0, 1, rowHeight * groups.length);
+    pen.strokeText(MARKS[kind], ...at);
+    pen.fillText(MARKS[kind], ...at);
+  }
+  pen.restore();
+  const items = marks.toReversed().map(({ time, step, kind, text }) => element(
+    "li", {}, element("time", {}, clock(time)), ` ${MARKS[kind]} ${kind} at step ${count(step)}: ${text}`,
+  ));
+  byId("marks-part").hidden = !marks.length;
+  update(byId("marks"), ...items);
+}
+
 // One row per group. Rows can be thinner than a pixel, so states other than training are drawn last, at least 3 pixels high.
 function drawBands(report) {
   const canvas = byId("bands");
@@ -59,6 +79,7 @@ function drawBands(report) {
       pen.fillRect(x(since), index * rowHeight, Math.max(1, x(until) - x(since)), hasNames ? rowHeight - 3 : Math.max(isTraining ? 1 : 3, rowHeight));
     }));
   }
+  drawMarks(report, pen, x, rowHeight, [left, width], style);
   pen.fillStyle = style.getPropertyValue("--faint");
   pen.font = "12px system-ui, sans-serif";
   if (hasNames) report.groups.forEach((group, index) => pen.fillText(group.replica_id, 0, (index + 0.65) * rowHeight, left - 6));

@@ -3,7 +3,7 @@
 
 const ROWS = 32;
 const ACTIONS = {
-  drain: ["Drain", "The group leaves after its current step. A launcher moves it to spare hosts, or continues without it."],
+  drain: ["Drain", "If the launcher has spare hosts, the group leaves once a successor there has caught up. Otherwise it leaves after its current step."],
   gone: ["Mark dead", "Do this only if the process is certainly dead. A group that is only partitioned could keep training on its own."],
   scale: ["Scale", "Added groups start and download the state. Removed groups leave after their current step."],
   stop: ["Stop", "All groups leave after their current step. TorchTitan first writes a checkpoint, if checkpoints are enabled."],

@@ -6,6 +6,7 @@ const TONES = {
   "training": "good", "catching up": "joining", "joining": "joining", "starting": "busy", "busy": "busy",
   "restarting": "bad", "lost": "bad", "silent": "bad", "stuck": "bad", "frozen": "bad", "left": "away",
 };
+const MARKS = { version: "◆", migration: "▶", spike: "▲" };
 
 function element(name, attributes = {}, ...children) {
   const isDrawn = ["svg", "line", "polyline", "text"].includes(name);

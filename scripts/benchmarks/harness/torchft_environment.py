@@ -1,4 +1,4 @@
-"""A separate virtual environment for torchft, so that our code never depends on it.
+"""A separate virtual environment for torchft, so that our code never depends on it. It borrows our build of torch.
 
 ``python -m benchmarks.harness.torchft_environment`` creates it if needed, and prints its Python.
 """
@@ -8,15 +8,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import sysconfig
+import venv
 from pathlib import Path
 
 from benchmarks.harness.children import ROOT
 
 FOLDER = ROOT / ".venv-torchft"
-PACKAGES = ("torch==2.13.0", "opentelemetry-exporter-otlp-proto-http<1.40", "torchft==0.2.0", "numpy")
-"""Order matters: torchft alone would install the newest torch. Its PGTransport needs NumPy, which neither installs. It
-imports a class that newer OpenTelemetry SDKs dropped; the exporter pins the SDK's version.
-"""
+PACKAGES = ("opentelemetry-exporter-otlp-proto-http<1.40", "torchft==0.2.0")
+"""torchft imports a class that newer OpenTelemetry SDKs dropped. The exporter pins the SDK's version."""
 VARIABLE = "TORCHFT_PYTHON"
 
 
@@ -29,12 +29,23 @@ def torchft_python(given: str | None) -> str:
     python = given or os.environ.get(VARIABLE)
     if python:
         if not _has_torchft(python):
-            raise RuntimeError(f"{python} cannot import torchft: install {' '.join(PACKAGES)} there")
+            raise RuntimeError(
+                f"{python} cannot import torchft: install torch, numpy, {', '.join(PACKAGES)} there"
+            )
         return python
     own = FOLDER / "bin" / "python"
-    if not (own.exists() and _has_torchft(str(own))):
+    if not (_link().exists() and _link().read_text() == _our_packages() and _has_torchft(str(own))):
         _make(own)
     return str(own)
+
+
+def _our_packages() -> str:
+    return sysconfig.get_path("purelib")
+
+
+def _link() -> Path:
+    """The file that puts our packages behind those of torchft's environment."""
+    return Path(sysconfig.get_path("purelib", "venv", {"base": str(FOLDER)})) / "our-torch.pth"
 
 
 def _has_torchft(python: str) -> bool:
@@ -48,8 +59,19 @@ def _make(python: Path) -> None:
         file=sys.stderr,
         flush=True,
     )
-    commands = [[sys.executable, "-m", "venv", str(FOLDER)]]
-    commands += [[str(python), "-m", "pip", "install", "--quiet", package] for package in PACKAGES]
+    venv.create(FOLDER, clear=True, symlinks=True)
+    _link().write_text(_our_packages())
+    install = [
+        sys.executable,
+        "-m",
+        "pip",
+        "--python",
+        str(python),
+        "install",
+        "--quiet",
+        "--no-warn-conflicts",
+    ]
+    commands = [[*install, PACKAGES[0]], [*install, "--no-deps", PACKAGES[1]]]
     # Drop our path, or pip would find this package there and miss its dependencies.
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     for command in commands:

@@ -22,7 +22,14 @@ from fake_cuda.control import Fake, act_as_rocm
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
-from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo, ProcessGroupNCCL
+from torchft_plus import (
+    DistributedDataParallel,
+    Manager,
+    Optimizer,
+    ProcessGroup,
+    ProcessGroupGloo,
+    ProcessGroupNCCL,
+)
 from torchft_plus.reduce.local_tensors import local_part
 
 COUNTERS = (
@@ -74,6 +81,8 @@ def main() -> None:
     torch.cuda.set_device(gpu := 7 - index * ranks - rank)
     device = torch.device("cuda", gpu) if backend == "nccl" else torch.device("cpu")
     group = ProcessGroupNCCL() if backend == "nccl" else ProcessGroupGloo()
+    if between_groups := environment.get("TRAINER_PROCESS_GROUP"):
+        group = ProcessGroup(backend_name=between_groups)
     dist.init_process_group(
         backend, timeout=timedelta(seconds=200), device_id=device if backend == "nccl" else None
     )

@@ -78,10 +78,11 @@ def test_averages_match_gloo_bit_for_bit(name: str | None, dtype: torch.dtype) -
     run_ranks(_against_gloo, 2, name, dtype)
 
 
-def _host_cost(rank: Rank) -> None:
+def _host_cost(rank: Rank, norms: bool) -> None:
     communicator, fake = _communicator(rank), Fake()
     parameters = [(str(number), nn.Parameter(torch.ones(64, device="cuda"))) for number in range(400)]
     reducer = GradientReducer(parameters, bucket_bytes=5120, first_bucket_bytes=5120, check_finite=True)
+    reducer.measure_norms("sample" if norms else None)
     for value in (1.0, float("nan")):
         for _, one in parameters:
             one.grad = torch.ones_like(one)
@@ -93,11 +94,14 @@ def _host_cost(rank: Rank) -> None:
         reducer.write_back(3.0)
         assert posted.finite == (value == 1 or rank.rank == 0)
         assert fake["host_syncs"] == 1
-        assert fake["launches"] <= 5 * len(posted.operations) == 100
+        assert len(posted.operations) == 20 and fake["launches"] <= (5 + norms) * 20
+        if norms and rank.rank and value == 1:
+            assert posted.norm == pytest.approx(160)
 
 
-def test_a_step_blocks_the_host_once_and_launches_by_bucket() -> None:
-    run_ranks(_host_cost, 2)
+@pytest.mark.parametrize("norms", [False, True])
+def test_a_step_blocks_the_host_once_and_launches_by_bucket(norms: bool) -> None:
+    run_ranks(_host_cost, 2, norms)
 
 
 def _posts_during_backward(rank: Rank, variables: dict[str, str]) -> bool:

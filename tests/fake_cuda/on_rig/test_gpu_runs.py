@@ -129,7 +129,7 @@ def test_gpu_check_passes(rocm: bool, tmp_path: Path) -> None:
         "CUDA_VISIBLE_DEVICES": "0,1,2,3",
         "TORCH_NCCL_ENCRYPTION_KEY": "hidden",
     }
-    command = [sys.executable, ROOT / "scripts" / "gpu-check", "--size-mb", "16"]
+    command = [sys.executable, ROOT / "scripts" / "gpu-check", "--size-mb", "16", "--backend", "nccl"]
     ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=500)
     assert ended.returncode == 0 and "VIOLATION" not in ended.stderr, ended.stdout + ended.stderr
     assert "not tried" not in ended.stdout and "hidden" not in ended.stdout + ended.stderr

@@ -15,8 +15,10 @@ from lighthouse.common.messages import Head
 from torchft_plus.device.threads import become_helper, note_training_thread
 from torchft_plus.manager.job.contents import copied_contents
 from torchft_plus.manager.job.files import write_file
+from torchft_plus.sentinel.whole import WholeDigest
 from torchft_plus.state import CatchUp, StateError, StateRegistry, StateServer, fetch_state
 from torchft_plus.state.model.copies import written
+from torchft_plus.state.model.digest import chunk_sums, device_digest, digests_from_sums, unsigned
 from torchft_plus.state.model.manifest import PIECE_BYTES
 from torchft_plus.state.transport.pieces import HttpChannel
 
@@ -138,7 +140,28 @@ def test_one_read_digests_a_version_and_only_what_differs_is_fetched() -> None:
     run_ranks(_adapters, 1)
 
 
-def _record(rank: Rank) -> None:
+def _verify(rank: Rank) -> None:
+    registry, model = _replica(1.0)
+    data = model[0].detach().view(torch.uint8)
+    parts = [data[:size] for size in (5, 0, MB, 2 * MB + 3)]
+    expected = [unsigned(int(device_digest(part))) for part in parts]
+    assert digests_from_sums([chunk_sums(part) for part in parts]) == expected
+    whole = WholeDigest(registry)
+    whole.step_begins(HEAD)
+    before = Fake()["host_syncs"]
+    digests = whole.digests(HEAD, 100)
+    assert Fake()["host_syncs"] - before == 1 and len(digests) == 5
+    model[3].data[-1] += MB
+    whole.reset()
+    whole.step_begins(HEAD)
+    assert len(whole.digests(HEAD, 100).items() - digests.items()) == 1
+
+
+def test_a_check_round_reads_the_device_once() -> None:
+    run_ranks(_verify, 1)
+
+
+def _record(rank: Rank, spare_mb: int) -> int:
     joiner, model = _replica(0.0)
     catch_up, optimizer = CatchUp(joiner, 200 * MB), torch.optim.SGD(model.parameters())
     catch_up.begin(HEAD)
@@ -146,15 +169,39 @@ def _record(rank: Rank) -> None:
     eventually(lambda: catch_up.take_values(0))
     for one in model:
         one.grad = one.detach()
-    before = Fake()["pinned_bytes"]
+    before, Fake()["memory_mb"] = (
+        Fake()["pinned_bytes"],
+        (torch.cuda.max_memory_reserved() // MB + spare_mb) * 10 // 9,
+    )
     with pytest.raises(StateError, match="catch_up_max_mb"):
         for _ in range(64):
             catch_up.record([optimizer])
-    assert Fake()["pinned_bytes"] - before == catch_up.peak[1] == 192 * MB
+    assert catch_up.peak[1] == 192 * MB
+    return (Fake()["pinned_bytes"] - before) // MB
 
 
-def test_the_record_is_bounded_in_the_bytes_that_are_really_pinned() -> None:
-    run_ranks(_record, 1)
+@pytest.mark.parametrize(("spare_mb", "pinned_mb"), [(4, 192), (54, 128), (200, 0)])
+def test_the_record_is_bounded_and_pins_memory_only_without_headroom(spare_mb: int, pinned_mb: int) -> None:
+    assert run_ranks(_record, 1, spare_mb) == [pinned_mb]
+
+
+def _donate_with_optimizer(rank: Rank, has_state: bool) -> int:
+    registry, model = _replica(1.0)
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+    registry.register_optimizer("optimizer", optimizer)
+    for one in model if has_state else ():
+        optimizer.state[one]["momentum_buffer"] = torch.zeros_like(one)
+    Fake()["memory_mb"] = (torch.cuda.max_memory_reserved() // MB + 120) * 10 // 9
+    before = Fake()["pinned_bytes"]
+    _serve(registry).before_update()
+    return (Fake()["pinned_bytes"] - before) // MB
+
+
+@pytest.mark.parametrize(("has_state", "pinned_mb"), [(False, 64), (True, 0)])
+def test_a_donor_leaves_room_only_for_optimizer_state_that_is_missing(
+    has_state: bool, pinned_mb: int
+) -> None:
+    assert run_ranks(_donate_with_optimizer, 1, has_state) == [pinned_mb]
 
 
 def _drop_elsewhere(rank: Rank, ours: bool) -> int:

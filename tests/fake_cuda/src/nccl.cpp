@@ -4,6 +4,7 @@
 // first use. A kernel waits for its peers until it is aborted, and then ends like a good one, with garbage as its result.
 //
 // With the setting "rocm" it acts as RCCL 2.27.7 (ROCm 7.1 and 7.2). The comments name the sources of each difference.
+// RCCL 2.30.4 is the same with ncclCommRevoke exported (torch's c10d/nccl2/NcclApi.hpp): its init still blocks.
 #include <fcntl.h>
 #include <signal.h>
 #include <sys/mman.h>
@@ -16,6 +17,7 @@
 #include <thread>
 #include <vector>
 
+#include "costs.h"
 #include "fake.h"
 #include "wire.h"
 
@@ -40,7 +42,7 @@ struct ncclComm {
 
 namespace {
 
-using Clock = std::chrono::steady_clock;
+using fake::Clock;
 
 // Where a test may plant a fault, which happens once. torch's own communicators are blocking, and are spared.
 void fault_point(ncclComm* comm, const std::string& point, bool abortable) {
@@ -89,6 +91,15 @@ bool await(ncclComm* comm, const std::function<bool()>& step) {
     for (int peer = 0; peer < comm->size && fake::get("remote_errors"); peer++)
       if (int pid = comm->shared->ranks[peer].pid; pid && is_dead(pid)) comm->proxy_result = ncclRemoteError;
   }
+}
+
+// Waits for something that is charged for; false if the communicator was stopped.
+bool pay(ncclComm* comm, Clock::time_point end) {
+  while (Clock::now() < end) {
+    if (comm->stopped()) return false;
+    std::this_thread::sleep_until(std::min(end, Clock::now() + std::chrono::milliseconds(10)));
+  }
+  return true;
 }
 
 void reap(ncclComm* comm) {
@@ -158,6 +169,8 @@ ncclResult_t meet(ncclComm* comm, const char* point) {
   // The bootstrap has no timeout (socketTryAccept in misc/socket.cc), so only an abort ends the wait for a dead peer.
   auto complete = [&] { return std::all_of(ranks, ranks + comm->size, [](auto& one) { return one.pid != 0; }); };
   if (!await(comm, [&] { return complete() || fake::get("fail_builds"); }) || !complete()) return ncclInternalError;
+  fake::add(comm->blocking ? "trainer_builds" : "builds");
+  if (!comm->blocking && !pay(comm, Clock::now() + std::chrono::milliseconds(fake::get("build_ms")))) return ncclInternalError;
   auto shares_device = [&](auto& one) { return one.device == ranks[comm->rank].device; };
   return std::count_if(ranks, ranks + comm->size, shares_device) > 1 ? ncclInvalidUsage : ncclSuccess;
 }
@@ -178,6 +191,7 @@ struct Kernel {
   unsigned algorithms = 0;
   std::vector<Transfer> transfers;
   std::vector<std::function<void()>> folds;
+  std::map<int, size_t> traffic;  // The bytes that the real library would send to each peer.
 };
 
 enum Kind { kAllReduce, kAllGather, kReduceScatter, kBroadcast, kReduce, kPointToPoint };
@@ -210,6 +224,21 @@ void read_peers(ncclComm* comm) {
     if (comm->shared->ranks[peer].freed && !comm->stop) fake_poison(comm->device, cudaErrorIllegalAddress);
 }
 
+// Counts a kernel's traffic by link, and returns when the links will have carried it.
+Clock::time_point book_links(ncclComm* comm, const Kernel& kernel) {
+  Clock::time_point end;
+  auto* ranks = comm->shared->ranks;
+  long per_node = std::max(1L, fake::get("gpus_per_node"));
+  for (auto [peer, bytes] : kernel.traffic) {
+    if (peer == comm->rank) continue;
+    std::string link = ranks[peer].device / per_node == ranks[comm->rank].device / per_node ? "nvlink" : "network";
+    fake::add(link + "_bytes", bytes);
+    fake::add("bytes_to_gpu." + std::to_string(ranks[peer].device), bytes);
+    end = std::max(end, fake::book(link, bytes));
+  }
+  return end;
+}
+
 void run(ncclComm* comm, Kernel kernel, int turn) {
   await(comm, [&] { return comm->ended >= turn; });  // Kernels of one communicator keep their order across streams.
   bool resident = await(comm, [&] { return fake::take_multiprocessors(comm->device, comm->ctas); });
@@ -228,6 +257,7 @@ void run(ncclComm* comm, Kernel kernel, int turn) {
     if (!complete) read_peers(comm);
     return complete;
   });
+  good = good && pay(comm, book_links(comm, kernel));
   for (auto& one : kernel.transfers)
     if (!one.sends && (!good || one.moved < sizeof one.label + one.count)) memset(one.bytes, 0x4b + comm->rank, one.count);
   for (auto& finish : kernel.folds) finish();
@@ -280,11 +310,17 @@ struct Call {
     for (int peer = 0; peer < comm->size; peer++) move(sends, peer, memory, in_rows ? peer : 0);
   }
 
+  // The fake sends everything to everyone, but counts what a ring would send to the next rank: the factors of "bus
+  // bandwidth" in nccl-tests' doc/PERFORMANCE.md.
+  void count_ring(size_t sent) { kernel.traffic[(comm->rank + 1) % comm->size] += sent; }
+
   void reduce_into(void* target, ncclRedOp_t op) {
     std::shared_ptr<char[]> rows(new char[comm->size * bytes]);
     with_all(false, rows.get(), true);
     double factor = op == ncclAvg ? 1.0 / comm->size : op >= ncclNumOps ? comm->premultiplier : 1;
-    kernel.folds.push_back([=, size = comm->size, count = count, type = type] { fold(target, rows.get(), size, count, type, op, factor); });
+    bool reversed = comm->blocking && fake::get("trainer_sums_reversed");
+    kernel.folds.push_back(
+        [=, size = comm->size, count = count, type = type] { fold(target, rows.get(), size, count, type, op, factor, reversed); });
   }
 
   ncclResult_t end() {
@@ -344,6 +380,7 @@ ncclResult_t ncclGroupEnd() {
 ncclResult_t ncclAllReduce(const void* in, void* out, size_t count, ncclDataType_t type, ncclRedOp_t op, ncclComm_t comm,
                            cudaStream_t stream) {
   Call call(comm, stream, kAllReduce, count, type);
+  call.count_ring(2 * call.bytes * (comm->size - 1) / comm->size);
   call.with_all(true, in, false);
   call.reduce_into(out, op);
   return call.end();
@@ -352,6 +389,7 @@ ncclResult_t ncclAllReduce(const void* in, void* out, size_t count, ncclDataType
 ncclResult_t ncclReduceScatter(const void* in, void* out, size_t count, ncclDataType_t type, ncclRedOp_t op, ncclComm_t comm,
                                cudaStream_t stream) {
   Call call(comm, stream, kReduceScatter, count, type);
+  call.count_ring(call.bytes * (comm->size - 1));
   call.with_all(true, in, true);
   call.reduce_into(out, op);
   return call.end();
@@ -360,6 +398,7 @@ ncclResult_t ncclReduceScatter(const void* in, void* out, size_t count, ncclData
 ncclResult_t ncclReduce(const void* in, void* out, size_t count, ncclDataType_t type, ncclRedOp_t op, int root, ncclComm_t comm,
                         cudaStream_t stream) {
   Call call(comm, stream, kReduce, count, type);
+  if (comm->rank != root) call.count_ring(call.bytes);
   call.move(true, root, in);
   if (comm->rank == root) call.reduce_into(out, op);
   return call.end();
@@ -367,6 +406,7 @@ ncclResult_t ncclReduce(const void* in, void* out, size_t count, ncclDataType_t 
 
 ncclResult_t ncclAllGather(const void* in, void* out, size_t count, ncclDataType_t type, ncclComm_t comm, cudaStream_t stream) {
   Call call(comm, stream, kAllGather, count, type);
+  call.count_ring(call.bytes * (comm->size - 1));
   call.with_all(true, in, false);
   call.with_all(false, out, true);
   return call.end();
@@ -374,6 +414,7 @@ ncclResult_t ncclAllGather(const void* in, void* out, size_t count, ncclDataType
 
 ncclResult_t ncclAlltoAll(const void* in, void* out, size_t count, ncclDataType_t type, ncclComm_t comm, cudaStream_t stream) {
   Call call(comm, stream, kPointToPoint, count, type);
+  for (int peer = 0; peer < comm->size; peer++) call.kernel.traffic[peer] += call.bytes;
   call.with_all(true, in, true);
   call.with_all(false, out, true);
   return call.end();
@@ -382,6 +423,7 @@ ncclResult_t ncclAlltoAll(const void* in, void* out, size_t count, ncclDataType_
 ncclResult_t ncclBroadcast(const void* in, void* out, size_t count, ncclDataType_t type, int root, ncclComm_t comm,
                            cudaStream_t stream) {
   Call call(comm, stream, kBroadcast, count, type);
+  if ((comm->rank + 1) % comm->size != root) call.count_ring(call.bytes);
   if (comm->rank == root) call.with_all(true, in, false);
   call.move(false, root, out);
   return call.end();
@@ -393,6 +435,7 @@ ncclResult_t ncclBcast(void* memory, size_t count, ncclDataType_t type, int root
 
 ncclResult_t ncclSend(const void* in, size_t count, ncclDataType_t type, int peer, ncclComm_t comm, cudaStream_t stream) {
   Call call(comm, stream, kPointToPoint, count, type);
+  call.kernel.traffic[peer] += call.bytes;
   call.move(true, peer, in);
   return call.end();
 }
@@ -415,7 +458,7 @@ ncclResult_t ncclRedOpDestroy(ncclRedOp_t, ncclComm_t) { return ncclSuccess; }
 
 const char* ncclGetErrorString(ncclResult_t result) { return result == ncclRemoteError ? "remote process exited" : "error of the fake"; }
 const char* ncclGetLastError(ncclComm_t) { return ""; }
-ncclResult_t ncclGetVersion(int* version) { return *version = fake::get("rocm") ? 22707 : NCCL_VERSION_CODE, ncclSuccess; }
+ncclResult_t ncclGetVersion(int* version) { return *version = fake::get("rocm") ? fake::get("rccl_version") : NCCL_VERSION_CODE, ncclSuccess; }
 ncclResult_t ncclCommCount(const ncclComm_t comm, int* size) { return *size = comm->size, ncclSuccess; }
 ncclResult_t ncclCommUserRank(const ncclComm_t comm, int* rank) { return *rank = comm->rank, ncclSuccess; }
 

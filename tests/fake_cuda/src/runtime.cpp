@@ -18,6 +18,7 @@
 #include <thread>
 #include <vector>
 
+#include "costs.h"
 #include "fake.h"
 
 using Lock = std::unique_lock<std::mutex>;
@@ -41,7 +42,8 @@ std::vector<std::string> split(const char* text) {
 
 struct Table {
   std::mutex mutex;
-  std::map<std::string, long> values{{"memory_mb", 81920}, {"multiprocessors", 132}};
+  std::map<std::string, long> values{{"memory_mb", 81920}, {"multiprocessors", 132}, {"gpus_per_node", 1}, {"rccl_version", 22707}};
+  std::map<std::string, fake::Clock::time_point> busy_until;  // Of each resource that is charged for.
   Table() {
     for (auto& pair : split(getenv("FAKE_CUDA"))) {
       size_t sign = pair.find('=');
@@ -215,8 +217,9 @@ void count_launch(cudaStream_t stream) {
 cudaError_t block_on(cudaStream_t stream, uint64_t place, const char* call) {
   enter();
   unsafe_during_capture(call);
-  if (trains()) fake::add("host_syncs");
+  fake::add(trains() ? "host_syncs" : "helper_host_syncs");
   if (stream) stream->wait(place);
+  if (long us = fake::get("sync_us")) usleep(us);
   return fake::sticky_error(stream ? stream->device : current);
 }
 
@@ -228,15 +231,25 @@ const Allocation* allocation_of(const void* pointer) {
   return pointer < behind->first + behind->second.bytes ? &behind->second : nullptr;
 }
 
+// Blocks the caller while the pages are locked. With the setting "context_lock", all other threads' launches wait too.
+void pin(size_t bytes) {
+  fake::add("pinned_bytes", bytes);
+  fake::add("pinned_bytes_held", bytes);
+  if (trains()) fake::add("pinned_bytes_by_trainer", bytes);
+  if (!fake::get("pin_bytes_per_s")) return;
+  auto held = context(current);
+  std::this_thread::sleep_until(fake::book("pin", bytes));
+}
+
 cudaError_t allocate(void** pointer, size_t bytes, int device) {
   if (auto error = enter()) return error;
   unsafe_during_capture("an allocation");
+  if (device < 0) pin(bytes);
   Lock lock(registry);
   if (device >= 0 && devices[device].used_bytes + bytes > size_t(fake::get("memory_mb")) << 20) return cudaErrorMemoryAllocation;
   *pointer = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   allocations[static_cast<char*>(*pointer)] = {bytes, device, true};
   if (device >= 0) devices[device].used_bytes += bytes;
-  else fake::add("pinned_bytes", bytes);
   return cudaSuccess;
 }
 
@@ -264,6 +277,16 @@ long fake::exchange(const std::string& name, long value) {
 void fake::add(const std::string& name, long amount) {
   Lock lock(table.mutex);
   table.values[name] += amount;
+}
+
+fake::Clock::time_point fake::book(const std::string& resource, size_t bytes) {
+  Lock lock(table.mutex);
+  long rate = table.values[resource + "_bytes_per_s"];
+  if (!rate) return {};
+  std::chrono::microseconds duration(long(1e6 * bytes / rate));
+  table.values[resource + "_charged_us"] += duration.count();
+  auto& end = table.busy_until[resource];
+  return end = std::max(end, Clock::now()) + duration;
 }
 
 void fake::violation(const std::string& sentence) {
@@ -405,6 +428,7 @@ cudaError_t cudaFreeHost(void* pointer) { return cudaFree(pointer); }
 cudaError_t cudaHostUnregister(void* pointer) { return cudaFree(pointer); }
 
 cudaError_t cudaHostRegister(void* pointer, size_t bytes, unsigned) {
+  pin(bytes);
   Lock lock(registry);
   allocations[static_cast<char*>(pointer)] = {bytes, -1, false};
   return cudaSuccess;
@@ -418,6 +442,7 @@ cudaError_t cudaFree(void* pointer) {
   if (!freed) return cudaErrorInvalidValue;
   auto [bytes, device, owned] = freed.mapped();
   if (device >= 0) devices[device].used_bytes -= bytes;
+  else fake::add("pinned_bytes_held", -bytes);
   if (owned) munmap(pointer, bytes);
   return cudaSuccess;
 }
@@ -441,12 +466,23 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cudaMemcpyKind kind, cudaStream_t stream) {
   std::shared_ptr<std::string> staged;
   if (!allocation_of(source)) staged = std::make_shared<std::string>(static_cast<const char*>(source), bytes);
-  if (kind == cudaMemcpyDeviceToHost) fake::add("bytes_to_host", bytes);
-  auto copy = [=] { memmove(target, staged ? staged->data() : source, bytes); };
-  if (!fake::run_if_idle(stream, copy)) fake::launch(stream, copy);
+  if (staged) {
+    fake::add("bytes_from_pageable", bytes);
+    std::this_thread::sleep_until(fake::book("pageable", bytes));
+  }
+  std::string direction = kind == cudaMemcpyDeviceToHost ? "to_host" : kind == cudaMemcpyHostToDevice ? "to_device" : "";
+  if (!direction.empty()) fake::add("bytes_" + direction, bytes);
+  // A copy between the device and pinned memory occupies its stream, and not the caller.
+  bool occupies_stream = !staged && allocation_of(target) && fake::get(direction + "_bytes_per_s");
+  auto copy = [=] {
+    if (occupies_stream) std::this_thread::sleep_until(fake::book(direction, bytes));
+    memmove(target, staged ? staged->data() : source, bytes);
+  };
+  if (occupies_stream || !fake::run_if_idle(stream, copy)) fake::launch(stream, copy);
   if (!allocation_of(target)) {
     fake::add("bytes_to_pageable", bytes);
     fake::drain(stream);
+    std::this_thread::sleep_until(fake::book("pageable", bytes));
   }
   return enter();
 }

@@ -94,15 +94,17 @@ inline size_t width(ncclDataType_t type) {
   return bytes;
 }
 
-// Reduces `rows` rows of `count` elements in the order of ranks, and multiplies by `factor`.
-inline void fold(void* target, const char* source, int rows, size_t count, ncclDataType_t type, ncclRedOp_t op, double factor) {
+// Reduces `rows` rows of `count` elements in the order of ranks or its reverse, and multiplies by `factor`.
+inline void fold(void* target, const char* source, int rows, size_t count, ncclDataType_t type, ncclRedOp_t op, double factor,
+                 bool reversed) {
   with_type(type, [&](auto zero) {
     using T = decltype(zero);
     auto* values = reinterpret_cast<const T*>(source);
     for (size_t i = 0; i < count; i++) {
-      T a = values[i];
+      auto value = [&](int row) { return values[(reversed ? rows - 1 - row : row) * count + i]; };
+      T a = value(0);
       for (int row = 1; row < rows; row++) {
-        T b = values[row * count + i];
+        T b = value(row);
         a = op == ncclProd ? T(a * b) : op == ncclMax ? std::max(a, b) : op == ncclMin ? std::min(a, b) : T(a + b);
       }
       static_cast<T*>(target)[i] = factor == 1 ? a : T(a * factor);

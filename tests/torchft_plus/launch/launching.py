@@ -108,7 +108,9 @@ def launch(
     mark = f"mark-{uuid.uuid4().hex}"
     folder = tmp_path / "run"
     external = "" if lighthouse else f'lighthouse = "{address}"'
-    lines = [f"folder = {json.dumps(str(folder))}", "preload = []"]
+    lines = [f"folder = {json.dumps(str(folder))}"]
+    if "preload" not in table:
+        lines.append("preload = []")
     if "replicas" not in table:
         lines.append("replicas = 2")
     lines.append(f"command = {json.dumps([program, str(trainer or TRAINER)])}")

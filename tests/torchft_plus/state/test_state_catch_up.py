@@ -12,7 +12,7 @@ from state_replicas import InBackground, MakeOptimizer, Replica, fetch, head_at,
 from torch import optim
 
 from torchft_plus.state import CatchUp, FetchReport, StateError, StateServer
-from torchft_plus.state.joiner.catch_up import _save_gradient
+from torchft_plus.state.joiner.catch_up import _Copier, _save_gradient
 
 OPTIMIZERS: dict[str, MakeOptimizer] = {
     "adamw": partial(optim.AdamW, lr=0.1),
@@ -223,7 +223,9 @@ def test_a_replay_handles_skipped_steps_and_several_optimizers_without_scheduler
 
 def test_an_overflow_reports_the_limit_to_raise_once() -> None:
     _, server, joiner, catch_up, report = _catching_up(2)
+    assert not catch_up.is_full()
     catch_up.max_bytes = size_bytes = catch_up.size_bytes
+    assert catch_up.is_full()
     # One of the two steps leaves a parameter unused, which then has no gradient.
     assert joiner.registry.gradient_bytes() < size_bytes <= 2 * joiner.registry.gradient_bytes()
     with pytest.raises(
@@ -291,7 +293,7 @@ def test_without_pinned_memory_a_gradient_is_copied_into_ordinary_memory(
 ) -> None:
     monkeypatch.setattr("torchft_plus.state.joiner.catch_up.lies_on_host", lambda tensor: False)
     gradient = torch.arange(12.0).view(3, 4).t()
-    saved = _save_gradient(gradient)
+    saved = _save_gradient(gradient, _Copier(lambda: 0))
     assert saved is not None
     gradient.zero_()
     assert torch.equal(saved.restore(), torch.arange(12.0).view(3, 4).t())
@@ -306,7 +308,7 @@ def test_a_gradient_is_saved_before_a_busy_gpu_writes_it_again() -> None:
         for _ in range(20):
             busy = busy @ busy / 64
         gradient.fill_(step)
-        saved = _save_gradient(gradient)
+        saved = _save_gradient(gradient, _Copier(lambda: 0))
         gradient.fill_(-1)
         assert saved is not None
         assert bool((saved.restore() == step).all())

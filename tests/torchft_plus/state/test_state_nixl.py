@@ -81,3 +81,22 @@ def test_a_read_in_progress_ends_on_a_cancel_or_a_donor_fault(
             assert fetch(big_registry(96, filled=False)[0], HEAD, address, transport=NIXL), (
                 "the donor is none the worse"
             )
+
+
+@pytest.mark.slow
+def test_a_joiner_makes_one_agent_once_it_has_the_manifest(monkeypatch: pytest.MonkeyPatch) -> None:
+    (donor, _), (joiner, _) = big_registry(64, filled=True), big_registry(64, filled=False)
+    make, calls = nixl_transport._Agent.__init__, []
+
+    def noted(agent: object, serves: bool) -> None:
+        calls.append("donor's agent" if serves else "joiner's agent")
+        make(agent, serves)
+
+    monkeypatch.setattr(nixl_transport._Agent, "__init__", noted)
+    joiner.on_manifest = lambda: calls.append("manifest")
+    server = StateServer(donor, transport=NIXL)
+    serve(server, HEAD)
+    apply(joiner, fetch(joiner, HEAD, server.address, transport=NIXL, connections_per_donor=3))
+    assert joiner.digest() == donor.digest()
+    assert calls[0] == "manifest" and calls.count("joiner's agent") == 1 and calls.count("donor's agent") > 1
+    server.close()

@@ -30,6 +30,7 @@ import torch
 from lighthouse.common.messages import Head
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.manager.training.spike_support import NormHistory
 from torchft_plus.manager.training.step_meter import StepMeter
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.titan import cpu, versions
@@ -69,6 +70,7 @@ class RefusingManager:
         self.parameters: list[torch.nn.Parameter] = []
         self.last_outcome: StepOutcome | None = None
         self._job = SimpleNamespace()
+        self._loop = SimpleNamespace(norms=NormHistory())
         self._refuse = refuse
         self._attempt = self._step = 0
 

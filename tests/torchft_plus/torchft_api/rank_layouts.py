@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 import torch
@@ -73,6 +73,8 @@ class Script:
 
     needs_torch_distributed: bool = False
     groups: int = 2
+    declared: bool = field(default=False, kw_only=True)
+    """Declared replicas send only shards between groups."""
 
     def model(self, rank):
         return mlp()
@@ -598,6 +600,19 @@ RIGHT = {
     "experts beside a trunk under DDP": Experts(True, trunk="under DDP"),
     "declared experts": Experts(True, trunk="declared"),
 }
+RIGHT |= {
+    f"{name}, declared": replace(RIGHT[name], declared=True)
+    for name in (
+        "accumulation",
+        "unused parameters",
+        "buffers",
+        "own tokens",
+        "own tokens in lone groups",
+        "constant batch",
+        "averaged in later hooks",
+        "FSDP with plain parameters",
+    )
+}
 REFUSED = {
     "loaded on rank 0": (
         AllLoadedOnRankZero(),
@@ -699,6 +714,8 @@ def run_all(process, lighthouse):
             timeout=timedelta(seconds=30),
             digest_every=1,
         )
+        if script.declared:
+            manager.set_rank_local([])
         try:
             result.values = script.run(Seat(group, rank, manager))
         except (ManagerError, Ended) as error:

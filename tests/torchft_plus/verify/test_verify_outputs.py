@@ -12,6 +12,7 @@ from safetensors.torch import save_file
 from torch.distributed import checkpoint
 from torch.utils.tensorboard import SummaryWriter
 
+from torchft_plus.integrations.staging import Staging
 from torchft_plus.process.verify_orders import Kill
 from torchft_plus.verify.names import Mask, is_output, is_timing, matches
 from torchft_plus.verify.outputs import Output, compare_outputs
@@ -205,6 +206,57 @@ def test_only_the_files_of_a_killed_save_may_differ(compare):
         ["10.pt", "20.pt", "20.tmp"],
         [("7.pt", "", "extra")],
     )
+
+
+def test_a_killed_final_save_may_leave_remains_but_must_be_repeated(compare):
+    staged = Staging(Path("checkpoint-20"), "a", "20").path.name
+
+    def write(folder, second):
+        remains = {f"{staged}/linked.pt": 1, "20.tmp": 20, "10.pt": 10, "7.pt": 40}
+        for name, time_s in (remains if second else {"20.pt": 20}).items():
+            (folder / name).parent.mkdir(exist_ok=True)
+            torch.save(WEIGHTS, folder / name)
+            os.utime(folder / name, (time_s, time_s))
+
+    saves = [Save(step, step == 20, step - 1, step + 1) for step in (10, 20)]
+    killed = Record(saves=saves, landed=[Landed(Kill(20, last=True), "a", 20, 20.5, False)])
+    comparison = compare(write, [Record(saves=saves), killed])
+    assert sorted(comparison.lost) == [f"{staged}/linked.pt", "20.tmp"]
+    assert found(comparison) == [("10.pt", "", "extra"), ("20.pt", "", "missing"), ("7.pt", "", "extra")]
+
+
+def test_a_config_may_differ_in_the_order_of_a_set_and_in_its_source(compare):
+    def write(folder, second):
+        order = -1 if second else 1
+        config = {
+            "target_modules": ["q_proj", "v_proj"][::order],
+            "sizes": [1, 2][::order],
+            "layer_types": ["full", "full", "sliding"][::order],
+            "labels": ["a", "bc"[second]],
+            "base_model_name_or_path": "ab"[second],
+        }
+        (folder / "config.json").write_text(
+            json.dumps(config | {"_name_or_path": "out"} if second else config)
+        )
+
+    comparison = compare(write)
+    differing = [
+        "sizes.0",
+        "sizes.1",
+        "layer_types.0",
+        "layer_types.2",
+        "labels.1",
+        "base_model_name_or_path",
+    ]
+    assert [key for _, key, _ in found(comparison)] == differing
+    assert [one.key for one in comparison.differences if one.kind == "order"] == ["target_modules"]
+
+
+def test_a_position_in_a_list_is_not_taken_for_a_process_id(compare):
+    def write(folder, _):
+        (folder / "tokenizer.json").write_text(json.dumps({"merges": list("abcd")}))
+
+    assert compare(write, [Record(pids={"1"}), Record(pids={"2"})]).differences == []
 
 
 def test_ignore_takes_files_and_keys(compare):

@@ -4,8 +4,8 @@ From the bottom up: ``api`` binds the library, ``handle`` enforces its rules for
 arguments, ``communicator`` runs and stops operations, ``plan`` and ``build`` create the next communicator, and ``backend``
 owns them all. See docs/gpus.md.
 
-torch's own reconfigurable backend, ``nccl2``, is not used: that API is private, and unavailable with RCCL before
-2.30.7.
+torch's own reconfigurable backend is only an alternative (``reconfigurable``): its API is experimental, and unavailable with
+RCCL before 2.30.7.
 
 After a peer's death, a rank revokes its communicator but keeps it, because other survivors' kernels may still be
 reading its buffers. An operation succeeds only if its CUDA event has completed and the library reports no error

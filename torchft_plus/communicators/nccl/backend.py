@@ -52,21 +52,31 @@ def prepare(name: str = "nccl") -> Nccl:
         RuntimeError: This torch build or this machine does not support the backend.
         ValueError: An environment variable is invalid.
     """
-    if name == "rccl" and not is_rocm():
-        raise RuntimeError("backend rccl needs a ROCm build of torch: install one, or use nccl or gloo")
+    require_gpu(name)
+    nccl = Nccl.of_torch()
+    set_variables(wanted_features(nccl, os.environ))
+    return nccl
+
+
+def require_gpu(name: str) -> None:
+    """Raise RuntimeError unless torch has NCCL and a GPU for the backend ``name``."""
+    if name.endswith("rccl") and not is_rocm():
+        raise RuntimeError(f"backend {name} needs a ROCm build of torch: install one, or use nccl or gloo")
     if not dist.is_nccl_available():
         raise RuntimeError(f"backend {name} is not built into this torch: install a GPU build, or use gloo")
     if not torch.cuda.is_available():
         raise RuntimeError(f"backend {name} needs a GPU, but torch finds none on this machine: use gloo")
-    nccl = Nccl.of_torch()
-    new = prepare_environment(wanted_features(nccl, os.environ), os.environ)
+
+
+def set_variables(features: frozenset[str]) -> None:
+    """Set and log the environment variables that a library with these features needs. Raises ValueError."""
+    new = prepare_environment(features, os.environ)
     if new:
         text = " ".join(f"{variable}={value}" for variable, value in new.items())
         late = dist.is_initialized() and "nccl" in dist.get_backend_config()
         advice = ". init_process_group has already run, so export these variables at launch" if late else ""
         level = logging.WARNING if new.keys() - TORCH_DEFAULTS.keys() else logging.INFO
         logger.log(level, "setting %s so that this process survives a peer's death%s", text, advice)
-    return nccl
 
 
 class NcclBackend:
@@ -81,10 +91,10 @@ class NcclBackend:
         self._watchdog_warned = False
 
     def create(self, spec: CommunicatorSpec) -> Communicator:
-        """See ``Backend``. The caller must have retired the previous communicator."""
+        """See ``Backend``. Unless ``spec.ahead``, the caller must have retired the previous communicator."""
         if spec.world_size > 1:
             self._check_watchdog(spec)
-            return self._build(spec, self._claim_old())
+            return self._build(spec, [] if spec.ahead else self._claim_old())
         self.release()
         alone = replace(spec, store=dist.HashStore(), rendezvous=None)
         return LocalCommunicator(spec, lambda: self._build(alone, []).process_group())

@@ -84,8 +84,10 @@ class NcclCommunicator(Communicator):
 
     # --- Communicator: operations run behind the caller's current stream ---
 
-    def allreduce(self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM) -> PostedOperation:
-        return self._start(self._calls.allreduce(tensor, op))
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
+    ) -> PostedOperation:
+        return self._start(self._calls.allreduce(tensor, op), place)
 
     def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
         return self._start(self._calls.all_to_all(output, input))

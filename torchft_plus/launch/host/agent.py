@@ -15,23 +15,21 @@ from pathlib import Path
 
 from lighthouse.common.events import EventLog
 from lighthouse.history.stacks import RankName
-from torchft_plus.config import RunFile
+from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.launch import versions
 from torchft_plus.launch.host import prctl
 from torchft_plus.launch.host.checker import Checker
 from torchft_plus.launch.host.incarnation import HostIncarnation, Rank
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.launch.host.process import ChildProcess, reap_orphans
+from torchft_plus.launch.host.programs import Program
 from torchft_plus.launch.host.rank_environment import (
     Place,
-    common_environment,
     incarnation_variables,
-    preload_of,
-    rank_command,
     rank_environment,
 )
 from torchft_plus.launch.host.stack_reader import StackReader
 from torchft_plus.launch.host.worker_environment import worker_process
-from torchft_plus.launch.host.zygote import python_arguments, script_arguments
 from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
 from torchft_plus.pb import host_pb2 as pb
 from torchft_plus.process import own_stacks, standby
@@ -46,15 +44,22 @@ class HostAgent:
         folder: the parent of these ranks' ``logs`` and ``events`` folders.
         environment: the environment that the ranks inherit.
         events: the event log for the zygote's state changes.
+        run_folder: the run folder, if that is not ``folder``.
     """
 
-    def __init__(self, run: RunFile, folder: Path, environment: Mapping[str, str], events: EventLog) -> None:
+    def __init__(
+        self,
+        run: RunFile,
+        folder: Path,
+        environment: Mapping[str, str],
+        events: EventLog,
+        run_folder: Path | None = None,
+    ) -> None:
         self.lighthouse_address = ""
         """The address that new ranks get."""
         self.calm = True
         """Whether no group is recovering, so that starting a new zygote would slow none down."""
         self._run, self._folder, self._environment, self._events = run, folder, dict(environment), events
-        self._command = rank_command(run)
         self._waiting_log = folder / "logs" / "waiting.log"
         self.checker = Checker(run, folder / "logs", self._environment)
         self._ports = PortPicker()
@@ -63,19 +68,33 @@ class HostAgent:
         self._stacks = StackReader(events)
         self._held: list[pb.HostOrder] = []
         """Orders to signal or discard ranks, which wait until the stacks of those ranks have been read."""
-        self._zygote: ZygoteKeeper | None = None
-        common, arguments = common_environment(environment, run), python_arguments(self._command)
-        if run.launch.patch_trainers:
-            arguments = arguments or script_arguments(self._command, common.get("PATH"))
-        if run.launch.zygote and arguments:
-            self._zygote = ZygoteKeeper(
-                arguments, preload_of(run), common, self._waiting_log, self._log_zygote
-            )
+        self._versions = (run_folder or folder) / versions.FOLDER
+        self._programs: dict[int, Program] = {}
+        """By version."""
+        self._version_of: dict[str, int] = {}
+        state = versions.read(self._versions / versions.STATE) or {}
+        with contextlib.suppress(ConfigError):  # Each start reports it.
+            self._program(state.get("stable", 1) if run.launch.copy_code else 0)
+
+    def _program(self, number: int) -> Program:
+        """Return a version's program. Raises ConfigError."""
+        if number not in self._programs:
+            run = versions.run_of(self._versions, number, self._run) if number else self._run
+            in_use = {self._version_of.get(name) for name in self._incarnations}
+            for old, program in self._programs.items():
+                if program.zygote is not None and old not in in_use:
+                    program.zygote.close()
+            self._programs[number] = Program(run, self._environment, self._waiting_log, self._log_zygote)
+        return self._programs[number]
+
+    @property
+    def _zygotes(self) -> list[ZygoteKeeper]:
+        return [one.zygote for one in self._programs.values() if one.zygote is not None]
 
     @property
     def importing(self) -> bool:
         """True while a rank would start cold only because the zygote is not ready yet."""
-        return self._zygote is not None and self._zygote.importing
+        return any(zygote.importing for zygote in self._zygotes)
 
     @property
     def descriptors(self) -> list[int]:
@@ -127,8 +146,8 @@ class HostAgent:
 
     def poll(self, now_s: float, everything: bool = False) -> list[pb.IncarnationState]:
         """Check all processes, and return the incarnations that changed since the last call, or all. Never blocks."""
-        if self._zygote is not None:
-            self._zygote.poll(now_s, may_start=self.calm)
+        for zygote in self._zygotes:
+            zygote.poll(now_s, may_start=self.calm)
         self._stacks.poll(
             {child.pid for one in self._incarnations.values() for child in one.children() if not child.reaped}
         )
@@ -144,12 +163,13 @@ class HostAgent:
             self._reported[name] = state
             if incarnation.discarded and state.gone:
                 del self._incarnations[name], self._reported[name]
+                self._version_of.pop(name, None)
         reap_orphans()
         return updates
 
     def close(self) -> bool:
         """Kill all ranks and the zygote. Returns whether they are gone; may be called until they are."""
-        zygote_gone = self._zygote is None or self._zygote.close()
+        zygote_gone = False not in [zygote.close() for zygote in self._zygotes]
         self._stacks.close()
         for name in self._incarnations:
             self.obey(pb.HostOrder(discard=name))
@@ -165,12 +185,14 @@ class HostAgent:
     def _start(self, order: pb.StartIncarnation) -> None:
         place = Place(
             replica_index=order.replica_index,
+            replaces=order.replaces,
             slot=order.slot,
             incarnation=order.incarnation,
             master_port=order.master_port or self._ports.pick(),
             lighthouse_address=self.lighthouse_address,
             events_folder=self._folder / "events",
             master_host=order.master_host,
+            is_canary=order.canary if order.version else None,
         )
         count, replica_id = self._run.launch.ranks_per_host, self._run.all_replica_ids[order.replica_index]
         numbers = range(order.host_rank * count, (order.host_rank + 1) * count)
@@ -178,10 +200,23 @@ class HostAgent:
         incarnation = self._incarnations[order.incarnation] = HostIncarnation(
             order.incarnation, place.master_port, logs
         )
-        before = self._incarnations.get(order.predecessor)
+        before, self._version_of[order.incarnation] = self._incarnations.get(order.predecessor), order.version
+        try:
+            program = self._program(order.version)
+        except ConfigError as error:
+            incarnation.fail(str(error), numbers[0])
+            return
         for number in numbers:
             log = logs[number] if order.number else self._waiting_log
-            start = partial(self._start_rank, incarnation, place, number, log, stands_by=not order.number)
+            start = partial(
+                self._start_rank,
+                program,
+                incarnation,
+                place,
+                number,
+                log,
+                stands_by=not (order.number or order.replaces),
+            )
             if before is None:
                 start()
             elif number == order.dead_rank:
@@ -192,21 +227,29 @@ class HostAgent:
             incarnation.begin(order.number)
 
     def _start_rank(
-        self, incarnation: HostIncarnation, place: Place, number: int, log: Path, stands_by: bool
+        self,
+        program: Program,
+        incarnation: HostIncarnation,
+        place: Place,
+        number: int,
+        log: Path,
+        stands_by: bool,
     ) -> None:
-        environment = rank_environment(self._environment, self._run, place, number)
+        environment = rank_environment(self._environment, program.run, place, number)
         environment[own_stacks.VARIABLE] = self._stacks.address
-        fork = None if self._zygote is None else self._zygote.fork
+        fork = None if program.zygote is None else program.zygote.fork
         if stands_by:
             environment[standby.VARIABLE] = self._run.standby_memory
         elif self._run.launch.restarts.restart == "rank":
             environment[standby.SURVIVOR_VARIABLE] = "1"
         else:
-            incarnation.add(number, Rank(ChildProcess(self._command, environment, log, fork=fork)), stands_by)
+            incarnation.add(
+                number, Rank(ChildProcess(program.command, environment, log, fork=fork)), stands_by
+            )
             return
         ours, theirs = socket.socketpair()
         with theirs:
-            child = ChildProcess(self._command, environment, log, theirs.fileno(), fork)
+            child = ChildProcess(program.command, environment, log, theirs.fileno(), fork)
         incarnation.add(number, Rank(child, ours), stands_by)
 
     def _start_worker(self, order: pb.StartWorker) -> None:

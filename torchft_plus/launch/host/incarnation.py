@@ -59,9 +59,9 @@ class HostIncarnation:
         elif self._heading:
             rank.child.output.move_to(self._logs[number], self._heading)
 
-    def fail(self, message: str) -> None:
-        """Report that the only process could not be started."""
-        self._exits[0] = pb.RankExit(status=2, last_lines=[message])
+    def fail(self, message: str, rank: int = 0) -> None:
+        """Report that the processes could not be started."""
+        self._exits[rank] = pb.RankExit(rank=rank, status=2, last_lines=[message])
 
     def keep(self, number: int, rank: Rank, variables: Mapping[str, str]) -> None:
         """Add a surviving rank of the previous incarnation, and send it the new ``variables`` (``manager.survivor``)."""

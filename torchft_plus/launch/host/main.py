@@ -34,6 +34,7 @@ from lighthouse.common.security import Security
 from torchft_plus.config import RunFile
 from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.host.agent import HostAgent
+from torchft_plus.launch.host.notices import NoticeWatch
 from torchft_plus.launch.host.uplink import Uplink
 from torchft_plus.pb import host_pb2 as pb
 
@@ -116,9 +117,10 @@ class _Service:
         self._follower = EventFollower(folder / "events")
         self._follower.read_lines()  # These belong to an earlier agent.
         self._events = EventLog(folder / "events" / "agent.jsonl", f"agent {host}", environment)
-        self._agent = HostAgent(run, folder, environment, self._events)
+        self._agent = HostAgent(run, folder, environment, self._events, folder.parents[1])
         self._address_file = folder / "lighthouse.address"
         self._lighthouse = ""
+        self._notices = NoticeWatch(run, [host], folder / "logs", environment, self._events)
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._uplink: Uplink | None = None
         self._attempts = itertools.count()
@@ -134,6 +136,7 @@ class _Service:
 
     def run(self) -> int:
         signal.signal(signal.SIGTERM, self._on_sigterm)
+        signal.signal(signal.SIGUSR2, self._notices.on_signal)
         try:
             self._agent.open(time.monotonic())
             while self._status is None:
@@ -142,7 +145,7 @@ class _Service:
             return self._status
         finally:
             deadline_s = time.monotonic() + _END_S
-            while not self._agent.close() and time.monotonic() < deadline_s:
+            while not (self._notices.close() & self._agent.close()) and time.monotonic() < deadline_s:
                 self._wait()
             if self._uplink is not None:
                 self._uplink.close()
@@ -167,6 +170,7 @@ class _Service:
 
     def _turn(self, now_s: float) -> None:
         self._keep_uplink(now_s)
+        self._notices.poll(now_s)
         is_new = self._take_orders(now_s)
         incarnations = self._agent.poll(now_s, everything=is_new)
         # The logs are read after the exits, so that a rank's last events are known when its exit is judged.

@@ -12,7 +12,7 @@ from torchft_plus.communicators import backends
 from torchft_plus.config import TITAN, RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
-from torchft_plus.process import fault_orders
+from torchft_plus.process import fault_orders, succession, version
 from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
 
 _STARTUP_FOLDER = Path(__file__).absolute().parents[2] / "autopatch" / "startup"
@@ -30,6 +30,10 @@ class Place:
     lighthouse_address: str
     events_folder: Path
     master_host: str = "127.0.0.1"
+    is_canary: bool | None = None
+    """None if the run cannot be updated."""
+    replaces: str = ""
+    """For a successor, the running incarnation of its group."""
 
 
 def with_own_python(command: Sequence[str]) -> list[str]:
@@ -89,7 +93,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         **run.fault_tolerance.variables(),
         **run.fault_tolerance.batching.variables(),
         # "gloo" is also the default, which must not keep a script on GPUs from NCCL.
-        **({backends.VARIABLE: chosen} if backends.BACKENDS[chosen].needs_gpu else {}),
+        **({backends.VARIABLE: chosen} if chosen != "gloo" else {}),
     }
 
 
@@ -121,6 +125,7 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         "REPLICA_ID": run.all_replica_ids[place.replica_index],
         "TORCHFT_PLUS_EVENTS": str(place.events_folder),
         **incarnation_variables(place),
+        **({succession.VARIABLE: place.replaces} if place.replaces else {}),
     }
 
 
@@ -131,4 +136,5 @@ def incarnation_variables(place: Place) -> dict[str, str]:
         "MASTER_PORT": str(place.master_port),
         "TORCHFT_LIGHTHOUSE": place.lighthouse_address,
         "TORCHFT_PLUS_INCARNATION": place.incarnation,
+        **({} if place.is_canary is None else {version.CANARY_VARIABLE: "1" * place.is_canary}),
     }

@@ -72,6 +72,12 @@ class Host:
     """How often the host has been excluded."""
     free_from_ms: int = 0
     """For a spare, the earliest time at which a group may move to it."""
+    notice_ms: int | None = None
+    """The deadline of its preemption notice, if it has one."""
+    half_time_ms: int | None = None
+    """When half of the notice's time has passed."""
+    spared_ms: int | None = None
+    """When the notice is taken to have been withdrawn."""
 
 
 class SpareHosts:
@@ -104,7 +110,7 @@ class SpareHosts:
 
     def add(self, host: Host, free_from_ms: int) -> None:
         """Make ``host`` a spare that is usable from ``free_from_ms``."""
-        host.free_from_ms = free_from_ms
+        host.free_from_ms = max(free_from_ms, host.spared_ms or 0)
         self._hosts.append(host)
 
     def exclude(self, host: Host, now_ms: int) -> int:

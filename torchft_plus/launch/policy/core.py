@@ -32,6 +32,7 @@ from torchft_plus.launch.policy.groups import (
 from torchft_plus.launch.policy.interface import (
     Busy,
     Drained,
+    DrainWanted,
     Emit,
     End,
     Finishing,
@@ -45,12 +46,16 @@ from torchft_plus.launch.policy.interface import (
     Kill,
     KillStandby,
     Limits,
+    Notice,
     PolicyEffect,
     PolicyEvent,
+    PredecessorGone,
+    Prepare,
     Progressed,
     Promote,
     RankExited,
     ReplaceRank,
+    Retire,
     Say,
     Scale,
     Slow,
@@ -58,9 +63,12 @@ from torchft_plus.launch.policy.interface import (
     Start,
     StartStandby,
     StopRequested,
+    SuccessorExited,
     Terminate,
+    TookOver,
     Unwound,
 )
+from torchft_plus.launch.policy.migrations import Migrations
 from torchft_plus.launch.policy.placement import HostDemand, Placement
 from torchft_plus.launch.policy.scaling import choose, count_of, keeps_training, names_of
 from torchft_plus.launch.policy.snapshot import Snapshot, restore_fields, save_fields
@@ -126,6 +134,7 @@ class RestartPolicy:
         self._stop_reason = ""
         self._effects: list[PolicyEffect] = []
         self._story: deque[str] = deque(maxlen=STORY_LINES)
+        self._migrations = Migrations(self._placement, limits, lambda effect: self._effects.append(effect))
 
     def handle(self, event: PolicyEvent, now_ms: int) -> list[PolicyEffect]:
         """Handle an event, and return the effects in order."""
@@ -150,6 +159,19 @@ class RestartPolicy:
                 self._unwound(self.groups[replica_id])
             case Drained(replica_id):
                 self.groups[replica_id].incarnation.drained = True
+            case DrainWanted():
+                self._migrations.drain(event, now_ms)
+            case Notice():
+                if group := self._migrations.notice(event, now_ms):
+                    self._kill_standby(group)
+            case TookOver(replica_id):
+                self._take_over(self.groups[replica_id])
+                self.groups[replica_id].incarnation.took_over = True
+            case SuccessorExited(replica_id, reason):
+                self._migrations.fail(self.groups[replica_id], reason, now_ms)
+            case PredecessorGone(replica_id):
+                self._migrations.release(self.groups[replica_id], now_ms)
+                self._place_waiting()
             case HostUp(host):
                 self._placement.hosts[host].state = HostState.UP
                 self._place_waiting()
@@ -163,6 +185,10 @@ class RestartPolicy:
                 self._scale(event)
             case Slow():
                 self._slow(self.groups[event.replica_id], event)
+            case Prepare(replica_id, starts):
+                self._prepare(self.groups[replica_id], starts)
+            case Retire(replica_id):
+                self._ask_to_leave(self.groups[replica_id], keeps_standby=True)
             case StopRequested(reason):
                 self._stop(reason)
         return self._take_effects()
@@ -177,7 +203,10 @@ class RestartPolicy:
 
     def deadline_ms(self) -> int | None:
         """Return when ``tick`` next has work to do, or None if only an event can change anything."""
-        deadlines_ms = (group.deadline_ms() for group in self.groups.values())
+        deadlines_ms = (
+            self._migrations.deadline_ms,
+            *(group.deadline_ms() for group in self.groups.values()),
+        )
         return min((one for one in deadlines_ms if one is not None), default=None)
 
     def is_calm(self) -> bool:
@@ -246,6 +275,7 @@ class RestartPolicy:
                 group.until_ms = now_ms + round(1000 * self._options.host_wait_s)
             elif group.until_ms is not None and group.phase is not Phase.WAITING:
                 group.until_ms = max(group.until_ms, now_ms + KILL_DEADLINE_MS)
+        self._migrations.resume()
 
     def story(self) -> list[str]:
         """Return the most recent decisions, one line each."""
@@ -263,7 +293,7 @@ class RestartPolicy:
             assert not (self._ending and group.phase in WAITS), "nothing starts while the run ends"
             assert group.failures <= self._options.max_restarts + 1, "a hopeless group is given up"
             assert not (group.has_standby and group.phase in ENDED), "no standby outlasts its group"
-        hosts = [host for group in self.groups.values() for host in group.hosts]
+        hosts = [host for group in self.groups.values() for host in (*group.hosts, *group.successor_hosts)]
         assert len(set(hosts)) == len(hosts), "no two groups share a host"
 
     def _rank_exited(self, group: SupervisedGroup, event: RankExited) -> None:
@@ -460,11 +490,12 @@ class RestartPolicy:
                 self._add(group)
             self._announce(f"because {failed.replica_id} did not return")
 
-    def _ask_to_leave(self, group: SupervisedGroup) -> None:
+    def _ask_to_leave(self, group: SupervisedGroup, keeps_standby: bool = False) -> None:
         """Stop one group while the run continues. It may have to finish a window, or serve its state to a joiner."""
         limits = self._limits
         for_ms = max(limits.stop_grace_ms, limits.busy_timeout_ms * group.incarnation.progressed)
-        self._kill_standby(group)
+        if not keeps_standby:
+            self._kill_standby(group)
         self._enter(group, Phase.STOPPING, for_ms)
         self._effects += [Emit("stopping", {"replica_id": group.replica_id}), Terminate(group.replica_id)]
 
@@ -525,7 +556,8 @@ class RestartPolicy:
         """Start an incarnation if all of the group's hosts are up, or can be replaced."""
         self._effects += self._placement.replace_lost(group, self._now_ms)
         self._placement.assign(group, self._now_ms)
-        if group.hosts and all(host.state is HostState.UP for host in group.hosts):
+        is_held = group.has_notice or self._migrations.is_saving
+        if group.hosts and not is_held and all(host.state is HostState.UP for host in group.hosts):
             self._begin_incarnation(group)
         elif group.phase is Phase.WAITING:
             self._enter(group, Phase.WAITING_FOR_HOST, round(1000 * self._options.host_wait_s))
@@ -542,6 +574,18 @@ class RestartPolicy:
             self._effects.append(
                 Say(f"{group.replica_id} is drained, and no spare is free: the run continues without it.")
             )
+
+    def _take_over(self, group: SupervisedGroup) -> None:
+        self._kill_standby(group)
+        self._migrations.take_over(group, self._now_ms)
+        group.incarnation = SupervisedIncarnation()
+        self._enter(group, Phase.RUNNING)
+
+    def _review_migrations(self) -> None:
+        if self._migrations.is_active:
+            for group in self._migrations.review(self._now_ms, self._ending):
+                self._ask_to_leave(group)
+            self._place_waiting()
 
     def _place_waiting(self) -> None:
         for group in self.groups.values():
@@ -567,11 +611,18 @@ class RestartPolicy:
         if (
             not self._options.standbys
             or group.has_standby
+            or group.has_notice
             or group.standby_failures > self._options.max_restarts
         ):
             return
         if self.is_calm():
             group.has_standby = True
+            self._effects.append(StartStandby(group.replica_id, group.host_names))
+
+    def _prepare(self, group: SupervisedGroup, starts: bool) -> None:
+        self._kill_standby(group)
+        if starts:
+            group.has_standby, group.standby_failures = True, 0
             self._effects.append(StartStandby(group.replica_id, group.host_names))
 
     def _may_promote(self, group: SupervisedGroup) -> bool:
@@ -605,6 +656,7 @@ class RestartPolicy:
             or self._placement.reason_to_move(group, self._now_ms)
         )
         leaves = group.incarnation.drained or group.incarnation.removed or group.incarnation.slow
+        leaves = leaves or bool(group.successor_hosts) or group.has_notice
         return not (self._ending or leaves or escalates or self._delay_ms(group))
 
     def _restart_or_give_up(self, group: SupervisedGroup) -> None:
@@ -619,6 +671,8 @@ class RestartPolicy:
             self._make_idle(group)
         elif group.incarnation.not_reproducible:
             self._give_up(group, "cannot reproduce the other groups' updates")
+        elif group.successor_hosts:
+            self._take_over(group)
         elif group.incarnation.drained:
             self._drain(group)
         elif group.incarnation.slow:
@@ -768,6 +822,7 @@ class RestartPolicy:
         # While another group trains on, the script that shut down may only have left early.
         if completed and (self._status or all(one.incarnation.completed for one in groups if one.trains)):
             self._end_training()
+        self._review_migrations()
         effects, self._effects = self._effects, []
         phases = {group.phase for group in self.groups.values()}
         if self._ended or not phases.issubset(ENDED):

@@ -39,6 +39,13 @@ class SupervisedIncarnation:
     """Whether the group becomes idle when this incarnation has left."""
     slow: bool = False
     """Whether it was asked to leave its hosts because it is slow."""
+    took_over: bool = False
+    """Whether it has replaced its predecessor in a running quorum."""
+    had_successor: bool = False
+    drain_wanted: bool = False
+    """Whether its successor is due to an operator's drain."""
+    saves: bool = False
+    """Whether it was ordered to leave with a checkpoint, because all groups have a preemption notice."""
     not_reproducible: bool = False
     """Such a group contributes one step before it exits with status 80, so no budget would ever stop the restarts."""
     busy_until_ms: int = 0
@@ -85,7 +92,17 @@ class SupervisedGroup:
     """Whether it has moved because it was slow. It does so only once, since its data may be the cause."""
     slow_note: str = ""
     """What was last reported about its slowness."""
+    successor_hosts: list[Host] = field(default_factory=list[Host])
+    """Empty unless a successor is running."""
+    successor_until_ms: int | None = None
+    vacated: list[tuple[Host, Host, str]] = field(default_factory=list[tuple[Host, Host, str]])
+    """Until a predecessor has exited: each of its hosts, the new one, and why the old one is given up, if it is."""
     incarnation: SupervisedIncarnation = field(default_factory=SupervisedIncarnation)
+
+    @property
+    def has_notice(self) -> bool:
+        """Whether one of its hosts has a preemption notice."""
+        return any(host.notice_ms is not None for host in self.hosts)
 
     @property
     def is_wanted(self) -> bool:

@@ -173,8 +173,69 @@ class Slow:
     """These three are as in ``Scale``."""
 
 
+@dataclass(frozen=True, slots=True)
+class Prepare:
+    """Kill a group's standby. With ``starts``, start a new one, even if the run file asks for none."""
+
+    replica_id: str
+    starts: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Retire:
+    """Make a group's incarnation leave after its step, so that its standby takes over."""
+
+    replica_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class DrainWanted:
+    """An operator wants a group off its hosts. The policy's ``answer`` with this ``id`` says whether it gets a successor."""
+
+    id: str
+    replica_id: str
+    in_sync: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A host will be taken away in ``within_ms``."""
+
+    host: str
+    within_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class TookOver:
+    """A group's successor is in a quorum without its predecessor."""
+
+    replica_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class SuccessorExited:
+    """A rank of a group's successor has exited before it took over, or its host is lost."""
+
+    replica_id: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class PredecessorGone:
+    """The incarnation that a ``PromoteSuccessor`` replaced has exited, or is being killed."""
+
+    replica_id: str
+
+
 PolicyEvent = (
-    RankExited
+    Prepare
+    | Retire
+    | DrainWanted
+    | Notice
+    | TookOver
+    | SuccessorExited
+    | PredecessorGone
+    | RankExited
     | GroupGone
     | Progressed
     | Finishing
@@ -274,8 +335,42 @@ class Emit:
     fields: dict[str, Any]
 
 
+@dataclass(frozen=True, slots=True)
+class StartSuccessor:
+    """Start a group's next incarnation on other ``hosts``, while the current one trains."""
+
+    replica_id: str
+    hosts: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class PromoteSuccessor:
+    """Make the successor the current incarnation. The previous one causes no more events, except ``PredecessorGone``."""
+
+    replica_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class KillSuccessor:
+    """Send SIGKILL to all ranks of a group's successor. They cause no more events."""
+
+    replica_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class GiveOrder:
+    """Have the Lighthouse make a group leave ("leave"), or all groups with a checkpoint ("stop")."""
+
+    order: str
+    replica_id: str
+
+
 PolicyEffect = (
-    Start
+    StartSuccessor
+    | PromoteSuccessor
+    | KillSuccessor
+    | GiveOrder
+    | Start
     | StartStandby
     | Promote
     | ReplaceRank

@@ -65,7 +65,10 @@ class Placement:
             for name, host in self.hosts.items()
         }
         groups = {name: [group.suspect.name, *group.host_names] for name, group in self.groups.items()}
-        return {"hosts": hosts, "groups": groups, "spares": self._spares.names}
+        successors = {
+            name: [host.name for host in group.successor_hosts] for name, group in self.groups.items()
+        }
+        return {"hosts": hosts, "groups": groups, "spares": self._spares.names, "successors": successors}
 
     def restore(self, saved: Snapshot, offset_ms: int) -> None:
         """Restore the state that ``save`` returned. Hosts that were added since become spares."""
@@ -76,7 +79,8 @@ class Placement:
             self.hosts[name].state = HostState.LOST if saved["hosts"][name]["lost"] else HostState.EXPECTED
         for name, group in self.groups.items():
             suspect, *own = saved["groups"][name]
-            for host in own:
+            next_hosts = saved.get("successors", {}).get(name, ())
+            for host in (*own, *next_hosts):
                 if host not in self.hosts:  # The backend no longer has it.
                     self.hosts[host] = self._new_host(host)
                     self.hosts[host].state = HostState.LOST
@@ -84,6 +88,7 @@ class Placement:
                 self.hosts.get(suspect, self._nowhere),
                 [self.hosts[host] for host in own],
             )
+            group.successor_hosts = [self.hosts[host] for host in next_hosts]
         self._spares = SpareHosts([self.hosts[name] for name in spares], self.window_ms)
 
     def add(self, name: str) -> None:
@@ -131,8 +136,16 @@ class Placement:
     def assign(self, group: SupervisedGroup, now_ms: int) -> None:
         """Give spares to a group without hosts, if there are enough."""
         if not group.hosts and self.has_room(now_ms):
-            group.hosts = [self._spares.take() for _ in range(self._size)]
+            group.hosts = self.reserve()
             group.suspect = group.hosts[0]
+
+    def reserve(self) -> list[Host]:
+        """Take the spares for a whole group. Requires ``has_room``."""
+        return [self._spares.take() for _ in range(self._size)]
+
+    def give_back(self, host: Host, free_from_ms: int) -> None:
+        """Make a spare of a host that a group or its successor has left."""
+        self._spares.add(host, free_from_ms)
 
     def has_room(self, now_ms: int) -> bool:
         """Return whether the free spares suffice for a whole group."""
@@ -198,11 +211,14 @@ class Placement:
         return [moved, *rechecks, Say(f"{group.replica_id} {why}: {text}.")]
 
     def replace_lost(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
-        """Replace the group's lost hosts with spares, while there are any. A lost host that returns becomes a spare."""
+        """Replace the group's hosts that are lost or have a notice, while there are spares. They become spares."""
         effects: list[PolicyEffect] = []
         for old in list(group.hosts):
-            if old.state is HostState.LOST and self._spares.count_free(now_ms):
-                effects.append(self._exchange(group, old, "has lost its host"))
+            is_lost = old.state is HostState.LOST
+            if (is_lost or old.notice_ms is not None) and self._spares.count_free(now_ms):
+                effects.append(
+                    self._exchange(group, old, "has lost its host" if is_lost else "has a preemption notice")
+                )
                 effects.append(
                     Say(f"{group.replica_id} moves from {old.name} to the spare {group.suspect.name}.")
                 )

@@ -68,6 +68,8 @@ class Agent(ABC):
         """Set by the training thread when ``Manager.shutdown`` begins. Until it leaves, a leader joins no new quorum."""
         self.on_overdue: Callable[[pb.OverdueCommand], None] = lambda command: None
         """Called on the agent thread of every rank when the group is overdue (rule M20). It must not block."""
+        self.on_handover: Callable[[bool], None] = lambda has_taken_over: None
+        """Likewise, when this group has replaced its predecessor (True), or its successor has replaced it (rule M26)."""
         self._silent_rank: int | None = None
         """The rank whose silence has ended this group, if any."""
         self._thread: threading.Thread | None = None
@@ -187,7 +189,11 @@ class Agent(ABC):
         """Carry out a command of the leader on this rank."""
         if command.HasField("overdue"):
             self.on_overdue(command.overdue)
+        elif command.HasField("take_over"):
+            self.on_handover(True)
         else:
+            if command.left.succeeded:
+                self.on_handover(False)
             self._dispatcher.deliver(command)
 
     def rank_lost(self, message: str) -> None:

@@ -92,23 +92,39 @@ class CommunicatorBuilder:
         self._failed = 0
         """The last quorum whose communicator could not be built."""
         self._threads: list[threading.Thread] = []
-        self._hosted: dict[int, pb.ConfigureCommand] = {}
-        """The quorums whose communicators used this group's own store for their rendezvous."""
+        self._hosted: list[tuple[int, pb.ConfigureCommand]] = []
+        """The builds that used this group's own store for their rendezvous, each with the quorum that it began under."""
+        self._prepared: Communicator | None = None
+        """The communicator that was built ahead of its quorum (rule M24)."""
+        self._preparation_cancelled = threading.Event()
 
     def configure(self, command: pb.ConfigureCommand) -> None:
         """Build the communicator of a quorum in the background; the communicator before it is retired."""
         with self._lock:
             self._wanted = command.quorum_id
             old, self._communicator = self._communicator, None
-            self._threads = [thread for thread in self._threads if thread.is_alive()]
             self._cancelled.set()
-            self._cancelled = threading.Event()
-            self._rendezvous = {
-                number: one for number, one in self._rendezvous.items() if number >= command.quorum_id
-            }
-            build = partial(self._build, command, self._rendezvous_of(command.quorum_id), self._cancelled)
+            cancelled = self._cancelled = threading.Event()
+            prepared, rendezvous = self._take_prepared(), self._begin(command)
         if old is not None:
             old.retire()
+        if command.prepared_id:
+            create = partial(self._adopt, command, prepared)
+        else:
+            create = partial(self._create, command, rendezvous, cancelled)
+            if prepared is not None:
+                prepared.retire()
+        build = partial(self._build, command, create, cancelled)
+        self._threads.append(self._system.spawn(f"communicator-{command.quorum_id}", build))
+
+    def prepare(self, command: pb.ConfigureCommand) -> None:
+        """Build a communicator in the background that a later ``configure`` may use. The current one stays in use."""
+        with self._lock:
+            prepared, rendezvous = self._take_prepared(), self._begin(command)
+            cancelled = self._preparation_cancelled = threading.Event()
+        if prepared is not None:
+            prepared.retire()
+        build = partial(self._build_ahead, command, rendezvous, cancelled)
         self._threads.append(self._system.spawn(f"communicator-{command.quorum_id}", build))
 
     def abort(self, quorum_id: int, reason: str) -> None:
@@ -158,11 +174,25 @@ class CommunicatorBuilder:
             self._fenced = self._wanted
             self._cancelled.set()
             communicator, self._communicator = self._communicator, None
-            threads = self._threads
-        if communicator is not None:
-            communicator.retire()
+            threads, prepared = self._threads, self._take_prepared()
+        for one in filter(None, (communicator, prepared)):
+            one.retire()
         for thread in threads:
             thread.join(min(self._timeouts.current.configure_ms, timeout_ms) / 1000)
+
+    def _take_prepared(self) -> Communicator | None:
+        self._preparation_cancelled.set()
+        prepared, self._prepared = self._prepared, None
+        return prepared
+
+    def _begin(self, command: pb.ConfigureCommand) -> MeshRendezvous:
+        """Note a new build, forget the earlier ones, and return its rendezvous. Call it with the lock held."""
+        self._threads = [thread for thread in self._threads if thread.is_alive()]
+        if command.replica_rank == 0 and command.replica_world_size > 1 and not command.prepared_id:
+            self._hosted.append((self._wanted, command))
+        rendezvous = self._rendezvous_of(command.quorum_id)
+        self._rendezvous = {command.quorum_id: rendezvous}
+        return rendezvous
 
     def _rendezvous_of(self, quorum_id: int) -> MeshRendezvous:
         def send(topic: str, value: bytes) -> None:
@@ -172,17 +202,64 @@ class CommunicatorBuilder:
 
         return self._rendezvous.setdefault(quorum_id, MeshRendezvous(send))
 
-    def _build(
+    def _create(
+        self,
+        command: pb.ConfigureCommand,
+        rendezvous: MeshRendezvous,
+        cancelled: threading.Event,
+        ahead: bool = False,
+    ) -> Communicator:
+        return self._backend.create(
+            replace(self._spec(command, cancelled), rendezvous=rendezvous, ahead=ahead)
+        )
+
+    def _build_ahead(
         self, command: pb.ConfigureCommand, rendezvous: MeshRendezvous, cancelled: threading.Event
+    ) -> None:
+        outcome = pb.RankConfigured(quorum_id=command.quorum_id, peer_rank=-1)
+        try:
+            communicator = self._create(command, rendezvous, cancelled, ahead=True)
+        except (DistError, RuntimeError, OSError, ValueError) as error:
+            outcome.failure = str(error) or type(error).__name__
+        else:
+            with self._lock:
+                if wanted := not (cancelled.is_set() or self._closed.is_set()):
+                    self._prepared = communicator
+            if not wanted:
+                communicator.retire()
+        if not cancelled.is_set():
+            self._report(pb.RankFrame(configured=outcome))
+
+    def _adopt(self, command: pb.ConfigureCommand, prepared: Communicator | None) -> Communicator:
+        """Make the communicator that was built ahead that of the quorum. Raises CommunicatorError."""
+        if prepared is None:  # This rank is closing.
+            raise CommunicatorError("the communicator that was built ahead is retired")
+        assert prepared.spec.quorum_id == command.prepared_id, (
+            "the leader names only what this rank has reported"
+        )
+        if prepared.error is not None:
+            prepared.retire()
+            raise prepared.error
+        prepared.spec = replace(
+            prepared.spec,
+            quorum_id=command.quorum_id,
+            report_failure=partial(self._report_failure, command.quorum_id),
+        )
+        self._backend.release()
+        logger.info("quorum %d uses the communicator that was built ahead", quorum_number(command.quorum_id))
+        return prepared
+
+    def _report_failure(self, quorum_id: int, reason: str) -> None:
+        self._report(
+            pb.RankFrame(configured=pb.RankConfigured(quorum_id=quorum_id, failure=reason, peer_rank=-1))
+        )
+
+    def _build(
+        self, command: pb.ConfigureCommand, create: Callable[[], Communicator], cancelled: threading.Event
     ) -> None:
         failure, peer_rank = "", -1
         try:
-            if command.replica_rank == 0 and command.replica_world_size > 1:
-                with self._lock:
-                    self._hosted[command.quorum_id] = command
-            communicator = self._backend.create(
-                replace(self._spec(command, cancelled), rendezvous=rendezvous)
-            )
+            communicator = create()
             with self._lock:
                 usable = command.quorum_id == self._wanted and command.quorum_id > self._fenced
                 if usable:
@@ -211,7 +288,8 @@ class CommunicatorBuilder:
     def _delete_keys_before(self, quorum_id: int) -> None:
         """Delete the keys of older quorums. A store never drops keys, and a month-long run has thousands of quorums."""
         with self._lock:
-            old = [self._hosted.pop(number) for number in list(self._hosted) if number < quorum_id]
+            old = [command for under, command in self._hosted if under < quorum_id]
+            self._hosted = [one for one in self._hosted if one[0] >= quorum_id]
         for command in old:
             with contextlib.suppress(RuntimeError):  # The leader is ending.
                 store = self._spec(command, self._closed).store
@@ -235,9 +313,5 @@ class CommunicatorBuilder:
             name=f"quorum {quorum_number(command.quorum_id)}",
             cancelled=cancelled,
             end_process=self._end_process,
-            report_failure=lambda reason: self._report(
-                pb.RankFrame(
-                    configured=pb.RankConfigured(quorum_id=command.quorum_id, failure=reason, peer_rank=-1)
-                )
-            ),
+            report_failure=partial(self._report_failure, command.quorum_id),
         )

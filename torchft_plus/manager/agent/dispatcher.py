@@ -32,6 +32,8 @@ class Dispatcher:
         if body == "configure":
             self._communicators.configure(command.configure)
             self._mailbox.put(command)
+        elif body == "prepare":
+            self._communicators.prepare(command.prepare)
         elif body == "abort":
             self._communicators.abort(command.abort.quorum_id, command.abort.reason)
             self._mailbox.wake()

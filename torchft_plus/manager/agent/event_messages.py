@@ -32,6 +32,7 @@ _MESSAGES = {
         logging.WARNING,
         "this group's gradients in step {step} were not finite, so its batch is dropped",
     ),
+    "spike": (logging.WARNING, "{text}"),
     "warning": (logging.WARNING, "{text}"),
 }
 

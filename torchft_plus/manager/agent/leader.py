@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from typing import Any
 
 import xxhash
@@ -20,6 +21,8 @@ from lighthouse.common.messages import (
     Head,
     Hello,
     Position,
+    Prepare,
+    Prepared,
     Probe,
     Probed,
     Process,
@@ -41,6 +44,7 @@ from torchft_plus.manager.agent.event_messages import log_event
 from torchft_plus.manager.agent.event_relay import EventRelay
 from torchft_plus.manager.agent.group_link import LeaderHub
 from torchft_plus.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
+from torchft_plus.manager.agent.preparation import Preparation
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.core.effects import (
     ConnectMesh,
@@ -55,12 +59,13 @@ from torchft_plus.manager.core.effects import (
 from torchft_plus.manager.core.relay import Relay
 from torchft_plus.manager.core.step_core import GroupInfo, StepCore
 from torchft_plus.manager.core.step_limit import FLOOR_MS
-from torchft_plus.manager.core.topology import DEFAULT_SHAPE
+from torchft_plus.manager.core.topology import DEFAULT_SHAPE, Topology
 from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
+_CONFIGURING_POLL_S = 0.02
 _STANDING_BY = Position(0, Head(), progress=Progress(phase=STANDBY))
 
 
@@ -102,6 +107,7 @@ class LeaderAgent(Agent):
         self.core: StepCore | None = None
         self._client: LighthouseClient | None = None
         self._mesh: Mesh | None = None
+        self._preparation: Preparation | None = None
         self._alarm = Alarm(self._tick)
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
@@ -217,6 +223,7 @@ class LeaderAgent(Agent):
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._mesh is not None:
             self._mesh.close()
+        self._end_preparation()
         self._service.close()
         if self._stop is not None and self._stop.is_set() and self.failure is None and self._graceful:
             self._notify_ranks_of_exit()
@@ -268,10 +275,15 @@ class LeaderAgent(Agent):
             busy_timeout_ms=settings.busy_timeout_ms,
             build_timeout_ms=settings.build_timeout_ms,
             max_nonfinite_steps=settings.max_nonfinite_steps,
+            on_spike=settings.on_spike,
+            spike_factor=settings.spike_factor,
             exact_sums=settings.exact_sums,
             early_eviction=settings.early_eviction,
             limit_floor_ms=self.limit_floor_ms,
             has_state=self.has_state,
+            version=settings.version,
+            canary=settings.canary,
+            predecessor=settings.predecessor,
             tree=self.tree,
             batch=readies[0].batch,
         )
@@ -287,10 +299,17 @@ class LeaderAgent(Agent):
             self._carry_out(core.heartbeat(self._progress(), self._now_ms()))
 
     def _greet(self) -> list[Up]:
-        if self.core is None:
-            return [Hello(_STANDING_BY, self._address, self._settings.group_world_size)]
-        self.core.progress = self._progress()
-        return self.core.greet()
+        settings = self._settings
+        messages: list[Up] = [Hello(_STANDING_BY, self._address, settings.group_world_size)]
+        if self.core is not None:
+            self.core.progress = self._progress()
+            messages = self.core.greet()
+        build_ms = (
+            max(settings.build_timeout_ms or 0, self._timeouts.current.configure_ms)
+            if settings.build_ahead
+            else 0
+        )
+        return [replace(one, build_ahead_ms=build_ms) if isinstance(one, Hello) else one for one in messages]
 
     def _heartbeat(self) -> Progress:
         if self.core is None:
@@ -363,9 +382,11 @@ class LeaderAgent(Agent):
         elif isinstance(message, Revoke):
             self._carry_out(core.revoke(message.quorum_id, message.now, message.reason))
         elif isinstance(message, Retired):
-            self._carry_out(core.retired(message.reason, message.left))
+            self._carry_out(core.retired(message.reason, message.left, message.succeeded))
         elif isinstance(message, Probe):
             self._spawn(self._probe(message))
+        elif isinstance(message, Prepare):
+            self._prepare(core, message)
         elif isinstance(message, Order):
             self._events.emit("ordered", order="stop" if message.stop else "drain")
             if message.stop:
@@ -386,6 +407,45 @@ class LeaderAgent(Agent):
         if self._client is not None:
             self._client.send(answer)
 
+    def _prepare(self, core: StepCore, order: Prepare) -> None:
+        """Start to build the next quorum's communicators (rule M24)."""
+        if self._preparation is not None and self._preparation.id == order.id:
+            self._preparation.repeat_answer()
+            return
+        self._end_preparation()
+        expected = Quorum(order.id, order.members, Head())
+        if (rank := expected.rank_of(self.process)) is not None:
+            mesh = self._new_mesh(expected, Topology(len(order.members), rank, self.tree))
+            self._preparation = Preparation(mesh, self._settings.group_world_size, self._send_prepared)
+            self._spawn(self._build_ahead(core, self._preparation))
+
+    async def _build_ahead(self, core: StepCore, preparation: Preparation) -> None:
+        # Until then, the ranks may still need the communicators of the previous preparation.
+        while core.is_configuring():
+            await asyncio.sleep(_CONFIGURING_POLL_S)
+        if preparation is not self._preparation:
+            return
+        hello = self._hello(core, preparation.id)
+        try:
+            hellos = await preparation.mesh.connect(self._service, hello, self._mesh_timeout_ms())
+        except MeshError as error:
+            preparation.fail(str(error))
+            return
+        if preparation is self._preparation and (command := preparation.command(hellos)) is not None:
+            self._send_commands([command] * self._settings.group_world_size)
+
+    def _send_prepared(self, prepared: Prepared) -> None:
+        if self._client is not None:
+            self._client.send(prepared)
+
+    def _preparing(self, preparation_id: int) -> Preparation | None:
+        return self._preparation if self._preparation and self._preparation.id == preparation_id else None
+
+    def _end_preparation(self) -> None:
+        if self._preparation is not None:
+            self._preparation.mesh.close()
+            self._preparation = None
+
     def _report(self, frame: pb.RankFrame) -> None:
         self._on_report(0, frame)
 
@@ -405,6 +465,8 @@ class LeaderAgent(Agent):
             self._rank_finished(rank)
         elif body == "rendezvous":
             self._share(rank, frame.rendezvous)
+        elif body == "configured" and (preparation := self._preparing(frame.configured.quorum_id)):
+            preparation.rank_built(rank, frame.configured)
         elif body == "leave_wanted":
             if self.core is None:
                 self._closing = True
@@ -445,10 +507,11 @@ class LeaderAgent(Agent):
 
     def _share(self, group_rank: int, value: pb.RendezvousValue) -> None:
         """Send a rendezvous value to all members. It does not affect the protocol, so it bypasses the core."""
-        if self._mesh is not None and self._mesh.quorum.id == value.quorum_id:
+        mesh = preparation.mesh if (preparation := self._preparing(value.quorum_id)) else self._mesh
+        if mesh is not None and mesh.quorum.id == value.quorum_id:
             value.group_rank = group_rank
-            self._mesh.send(pb.PeerFrame(rendezvous=value))
-            self._hand_down(self._mesh.rank, value)
+            mesh.send(pb.PeerFrame(rendezvous=value))
+            self._hand_down(mesh.rank, value)
 
     def _hand_down(self, replica_rank: int, value: pb.RendezvousValue) -> None:
         value.replica_rank = replica_rank
@@ -458,7 +521,10 @@ class LeaderAgent(Agent):
             self._hub.send(value.group_rank, pb.Command(rendezvous=value))
 
     def _on_peer_lost(self, quorum_id: int, rank: int, reason: str) -> None:
-        self._with_core(lambda core: core.peer_lost(quorum_id, rank, reason))
+        if preparation := self._preparing(quorum_id):
+            preparation.fail(f"the connection to replica rank {rank} broke: {reason}")
+        else:
+            self._with_core(lambda core: core.peer_lost(quorum_id, rank, reason))
 
     def _tick(self) -> None:
         self._with_core(lambda core: core.tick(self._now_ms()))
@@ -518,23 +584,25 @@ class LeaderAgent(Agent):
     def _connect_mesh(self, effect: ConnectMesh) -> None:
         if self._mesh is not None:
             self._mesh.close()
-        quorum = effect.quorum
-        relay = Relay(effect.topology, self._timeouts.current.vote_ms)
+        prepared_id = self._preparation.id_for(effect.quorum) if self._preparation else 0
+        self._end_preparation()
+        self._mesh = self._new_mesh(effect.quorum, effect.topology)
+        self._spawn(self._build_mesh(self._mesh, prepared_id))
+
+    def _new_mesh(self, quorum: Quorum, topology: Topology) -> Mesh:
+        relay = Relay(topology, self._timeouts.current.vote_ms)
         silence_limit_ms, security = self._timeouts.current.heartbeat_timeout_ms, self._settings.security
-        mesh = self._mesh = Mesh(
+        return Mesh(
             quorum, relay, self._on_peer_frame, self._on_peer_lost, silence_limit_ms, security, self._system
         )
-        self._spawn(self._build_mesh(mesh, quorum))
 
-    async def _build_mesh(self, mesh: Mesh, quorum: Quorum) -> None:
-        core = self.core
-        assert core is not None
+    def _hello(self, core: StepCore, quorum_id: int, prepared_id: int = 0) -> pb.PeerHello:
         layout = xxhash.xxh3_64(
             "|".join(self._readies[rank].layout_digest for rank in sorted(self._readies)).encode()
         ).hexdigest()
-        hello = pb.PeerHello(
+        return pb.PeerHello(
             job_id=self._settings.job_id,
-            quorum_id=quorum.id,
+            quorum_id=quorum_id,
             replica_id=self.process.replica_id,
             incarnation=self.process.incarnation,
             store_address=self._communicator_store_address,
@@ -543,7 +611,13 @@ class LeaderAgent(Agent):
             weight=self.weight,
             exact_recovery=core.exact_recovery,
             awaits_trial=core.awaits_trial,
+            prepared_id=prepared_id,
         )
+
+    async def _build_mesh(self, mesh: Mesh, prepared_id: int) -> None:
+        core, quorum = self.core, mesh.quorum
+        assert core is not None
+        hello = self._hello(core, quorum.id, prepared_id)
         try:
             hellos = await mesh.connect(self._service, hello, self._mesh_timeout_ms())
         except MeshError as error:
@@ -552,7 +626,7 @@ class LeaderAgent(Agent):
             self._carry_out(core.mesh_failed(quorum.id, str(error), error.peer_rank))
             return
         self._had_mesh = True
-        self._carry_out(core.mesh_ready(quorum.id, hellos, layout))
+        self._carry_out(core.mesh_ready(quorum.id, hellos, hello.layout_digest))
 
     def _mesh_timeout_ms(self) -> int:
         """Return the timeout for the mesh.

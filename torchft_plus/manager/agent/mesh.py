@@ -335,7 +335,7 @@ class Mesh:
             self._on_lost(self.quorum.id, rank, reason)
 
     def _name(self, rank: int) -> str:
-        return self.quorum.members[rank].process.replica_id
+        return self.quorum.members[rank].name
 
     def _now_ms(self) -> int:
         return int(1000 * self._loop.time())

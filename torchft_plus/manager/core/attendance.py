@@ -37,6 +37,8 @@ class Attendance:
         self.intent = Intent.STAYING
         self.drained = False
         """An operator has ordered the group to leave, once another group can continue without it."""
+        self.successor_is_ready = False
+        """The last commit of this quorum has shown that the group's successor can take over (rule M26)."""
         self.relieved = False
         """The drained group's quorum ended with a step that a staying holder committed. Reset by the next quorum."""
         self.change_wanted = False
@@ -122,7 +124,7 @@ class Attendance:
         The only holder of the state stays so that joiners can fetch it, instead of ending every quorum (F35). Without
         joiners it asks again, because the quorum may predate its request to leave.
         """
-        self.relieved = False
+        self.relieved = self.successor_is_ready = False
         self.kept_back = self.leaving and not others_hold
         self.change_wanted = self.leaving and (others_hold or alone)
 

@@ -21,7 +21,7 @@ MAX_PROGRESS = 2**42
 _IN_MESH = frozenset({"block", "vote", "fenced", "waiting", "rendezvous", "moving"})
 _IN_TREE = frozenset({"tally", "progress", "hellos", "fenced", "waiting", "rendezvous", "moving"})
 _IN_TOTAL = frozenset({"weight", "heaviest", "ranks", "scalars"})
-_IN_OWN = frozenset({"positions", "reader_states", "work", "speeds"})
+_IN_OWN = frozenset({"positions", "reader_states", "work", "speeds", "norms"})
 
 
 class FrameValidator:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -15,6 +15,8 @@ NOTE_PREFIX = "torchft_plus "
 """The name prefix of the scalars that the Manager adds for its own checks."""
 OFFER = "offer "
 """Follows ``NOTE_PREFIX`` in the names of scalars that count also from a member without weight."""
+NOT_DATA = "#"
+"""A position whose name starts with this holds a loader's own bookkeeping, and counts no samples."""
 MAX_BASES = 2
 """The most versions kept for joiners at once. Each costs memory once the donor has moved past it."""
 
@@ -50,12 +52,16 @@ class Summary:
     trial: bool
     """A member takes its first step after an exact recovery, and is checked in the next one."""
     speeds: tuple[pb.GroupSpeed, ...] = ()
+    spiked: bool = False
+    """A spike keeps a batch, or the whole step, from being applied (rule M23)."""
 
     @property
     def skip_reason(self) -> str:
         """A message that explains why the step is skipped."""
         if self.replaced:
             return "an allreduce whose result the script had already read was redone, so the step's batches are dropped"
+        if self.spiked:
+            return 'a gradient spike, with on_spike = "skip"'
         if self.contributors:
             return "a group's gradients were not finite, and with exact_sums no step is applied in part"
         return "no group's gradients were finite" if self.nonfinite else "no group contributed"
@@ -99,9 +105,13 @@ def for_verdict(blocks: Sequence[pb.ControlBlock]) -> Sequence[pb.ControlBlock]:
     return [by_rank[rank] for rank in range(len(by_rank))]
 
 
-def has_staying_holder(blocks: Sequence[pb.ControlBlock]) -> bool:
+def has_staying_holder(blocks: Sequence[pb.ControlBlock], successors: Collection[int] = ()) -> bool:
     """Return True if a member that is not about to leave has computed its part of the step (rule M21)."""
-    return any((block.weight > 0 or block.work) and not block.leaves for block in blocks)
+    return any(
+        (block.weight > 0 or any(one.replica_rank not in successors for one in block.work))
+        and not block.leaves
+        for block in blocks
+    )
 
 
 def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
@@ -116,7 +126,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
     positions: dict[str, int] = {}
     failed: list[int] = []
     total_weight, contributors = 0.0, 0  # Python's sum() rounds differently since 3.12.
-    replaced = stale = abstained = change_wanted = trial = has_joiners = False
+    replaced = stale = abstained = change_wanted = trial = has_joiners = spiked = False
     # This is one loop because it runs in every step with cold caches, where each call is expensive.
     for at, block in enumerate(blocks):
         replaced |= block.replaced
@@ -124,6 +134,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         abstained |= block.abstains
         change_wanted |= block.change_wanted
         trial |= block.returned
+        spiked |= block.spiked
         has_joiners |= block.fetch_failed or block.HasField("fetching")
         weight, finite = block.weight, block.finite
         if weight > 0:
@@ -139,8 +150,8 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
                 scalars[name] = scalars.get(name, 0.0) + own[name]
         if not finite:
             failed += ranks_of(blocks, at)
-        # Skip a batch whose gradients were not finite: reading it again would give the same result.
-        if (weight > 0 or not finite) and (ends := block.positions):
+        # Skip a batch whose gradients were not finite, or a spike: reading it again would give the same result.
+        if (weight > 0 or not finite or block.spiked) and (ends := block.positions):
             positions |= to_dict(ends)
     nonfinite = tuple(sorted(failed))
     bases, refetching = plan_fetches(blocks) if has_joiners else ((), ())
@@ -164,6 +175,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
         reader_states=tuple([state for block in contributing for state in block.reader_states[:]]),
         trial=trial,
         speeds=tuple([speed for block in blocks for speed in block.speeds[:]]),
+        spiked=spiked,
     )
 
 

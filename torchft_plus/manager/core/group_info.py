@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
-from torchft_plus.config.options import DEFAULT_NONFINITE_STEPS
+from torchft_plus.config.options import DEFAULT_NONFINITE_STEPS, DEFAULT_SPIKE_FACTOR
 from torchft_plus.manager.core.step_limit import FLOOR_MS
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE, TreeShape
 from torchft_plus.pb import peer_pb2 as pb
@@ -30,6 +30,9 @@ class GroupInfo:
     """The limit for building a quorum's communicators. None: ``Timeouts.configure_ms``."""
     max_nonfinite_steps: int = DEFAULT_NONFINITE_STEPS
     """The limit on consecutive steps with infinite or NaN gradients."""
+    on_spike: str = "report"
+    spike_factor: float = DEFAULT_SPIKE_FACTOR
+    """See ``Options`` for these two."""
     exact_sums: bool = False
     """A step that lacks a shard is skipped, since the missing ones depend on the assignment (rule M13)."""
     early_eviction: str = "auto"
@@ -38,5 +41,11 @@ class GroupInfo:
     """The least value of the learned limit (rule M20)."""
     has_state: bool = True
     """False if the group has not loaded or initialised a valid state, because it will fetch one from peers."""
+    version: int = 0
+    """The version of the program, or 0 if the run cannot be updated."""
+    canary: bool = False
+    """With a constant batch, the group must pass an audit before its gradients count (rule M14)."""
+    predecessor: str = ""
+    """The running incarnation of this group that this one will replace (rule M26), or empty."""
     tree: TreeShape = DEFAULT_SHAPE
     batch: pb.BatchPolicy = field(default_factory=pb.BatchPolicy)

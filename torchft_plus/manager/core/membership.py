@@ -12,6 +12,7 @@ from torchft_plus.manager.core.effects import Outbox, SendPeers, SendUp, TellEac
 from torchft_plus.manager.core.group_info import GroupInfo
 from torchft_plus.manager.core.replica import Replica
 from torchft_plus.manager.core.shards import assign
+from torchft_plus.manager.core.succession import Succession
 from torchft_plus.manager.core.topology import Topology
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.watch import Watch
@@ -32,6 +33,12 @@ class Standing(Enum):
 
 _IN_FORCE = (Standing.READY, Standing.CONFIGURING, Standing.TOO_FEW)
 _NO_QUORUM = Quorum(0, (), Head())
+
+
+def _agreed_preparation(hellos: Mapping[int, pb.PeerHello]) -> int:
+    """Return the id of the communicators that all members have built ahead, or 0 (rule M24)."""
+    ids = {hello.prepared_id for hello in hellos.values()}
+    return ids.pop() if len(ids) == 1 else 0
 
 
 class Membership:
@@ -56,7 +63,8 @@ class Membership:
         self.quorum = quorum
         self.rank = rank
         self.topology = Topology(len(quorum.members), rank, self.group.tree)
-        self.names = [member.process.replica_id for member in quorum.members]
+        self.names = [member.name for member in quorum.members]
+        self.succession = Succession(quorum, rank)
         self.hellos: Mapping[int, pb.PeerHello] = {}
         self.unconfigured = set(range(self.group.group_world_size))
         """Group ranks that have not built their communicator yet."""
@@ -83,10 +91,12 @@ class Membership:
         """Act under ``quorum`` from now on, as replica ``rank``."""
         self._set_quorum(quorum, rank)
         batch = self.group.batch
-        enough = len(quorum.members) >= max(self.group.min_replica_size, batch.shards if batch.wait else 0)
+        enough = quorum.groups >= max(self.group.min_replica_size, batch.shards if batch.wait else 0)
         self.standing = Standing.CONFIGURING if enough else Standing.TOO_FEW
         self.requested = False
         self._watch.new_quorum()
+        if self.group.predecessor and not self.succession.is_successor:
+            self._out.tell(pb.Command(take_over=pb.TakeOverCommand()))
         self._out.note(f"adopted quorum {quorum.id} of {len(quorum.members)} as rank {rank}: {quorum.reason}")
         self._out.emit(
             "quorum",
@@ -113,6 +123,7 @@ class Membership:
         self._replica.exact_recovery |= self.group.batch.wait
         self._replica.exact_recovery |= any(hello.exact_recovery for hello in hellos.values())
         holders = [rank for rank, member in enumerate(quorum.members) if member.contributor]
+        working = [rank for rank in holders if rank not in self.succession.successors]
         configure = pb.ConfigureCommand(
             quorum_id=quorum.id,
             replica_rank=self.rank,
@@ -122,7 +133,9 @@ class Membership:
             contributors=len(holders),
             base=from_head(quorum.base),
             scale_exponent=scale_exponent,
-            shards=assign(self.group.batch, dict.fromkeys(holders, ())).get(self.rank),
+            shards=assign(self.group.batch, dict.fromkeys(working, ())).get(self.rank),
+            successor=self.succession.is_successor,
+            prepared_id=_agreed_preparation(hellos),
         )
         self._out.tell(pb.Command(configure=configure))
         if self._replica.base is not None:
@@ -211,9 +224,10 @@ class Membership:
         self._out.emit("left", reason=reason)
         self._out.tell(self.left_command())
 
-    def left_command(self) -> pb.Command:
-        """Return the command that tells the ranks that the group has left."""
-        return pb.Command(left=pb.LeftCommand(asked=self._attendance.intent is not Intent.FINISHED))
+    def left_command(self, succeeded: bool = False) -> pb.Command:
+        """Return the command that tells the ranks that the group has left, and whether its successor has taken over."""
+        asked = self._attendance.intent is not Intent.FINISHED
+        return pb.Command(left=pb.LeftCommand(asked=asked, succeeded=succeeded))
 
     def end_fatally(self, reason: str, status: int = 0) -> None:
         """End the group with the exit ``status`` or, if that is 0, with an exception in every rank."""

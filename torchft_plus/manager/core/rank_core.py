@@ -27,6 +27,13 @@ class Begin:
 
 
 @dataclass(frozen=True, slots=True)
+class Reweigh:
+    """Change the reductions' weight for the new quorum, and keep their inputs."""
+
+    weight: float
+
+
+@dataclass(frozen=True, slots=True)
 class Post:
     """Post everything not yet posted in this attempt, and then call ``posted``."""
 
@@ -36,7 +43,7 @@ class Serve:
     """Serve the head's state to joiners, although the training thread is inside a step."""
 
 
-RankEffect = pb.RankFrame | pb.Command | Begin | Post | Serve
+RankEffect = pb.RankFrame | pb.Command | Begin | Reweigh | Post | Serve
 """A frame is sent to the leader. A command is carried out on the tensors."""
 
 
@@ -54,6 +61,8 @@ class _Step:
     """The state of one step across all its attempts. An attempt is identified by quorum id and round."""
 
     weight: float = 0.0
+    withheld: float = 0.0
+    """The weight that a successor gets if its predecessor leaves before the commit (rule M26)."""
     top_up: tuple[int, ...] = ()
     """Shards assigned to this group in addition to those of its plan."""
     opened: Sequence[int] = ()
@@ -105,6 +114,7 @@ class RankCore:
         self.coming: tuple[int, ...] = ()
         """Shards that this group gets once all its ranks have opened their readers."""
         self._pinned: int | None = None
+        self._audits_canary = False
         self._patience_ms = patience_ms
         self._round = 0
         self._step = _Step()
@@ -122,6 +132,19 @@ class RankCore:
     def weight(self) -> float:
         """This rank's weight in the running step."""
         return self._step.weight
+
+    @property
+    def audit_is_due(self) -> bool:
+        """Whether this group takes part in an audit in the step after the head (rule M14)."""
+        return (self._audits_canary or self._has_regular_audit()) and not self.catching_up
+
+    def _has_regular_audit(self) -> bool:
+        return self.batch.audit_every > 0 and (self.head.step + 1) % self.batch.audit_every == 0
+
+    @property
+    def is_successor(self) -> bool:
+        """Whether this group's predecessor is in its quorum, and computes the same share of the data (rule M26)."""
+        return self.quorum is not None and self.quorum.successor
 
     def deadline_ms(self) -> int | None:
         """Return when to call ``waits`` again, or None."""
@@ -148,6 +171,7 @@ class RankCore:
             self.leaving, self.digest_slices = command.commit.leaving, command.commit.digest_slices
             if self.batch.shards:
                 self.shards, self.coming = tuple(command.commit.shards[:]), tuple(command.commit.coming[:])
+                self._audits_canary = command.commit.audits_canary
             self.unverified, self.check_may_come = False, command.commit.joiners
             self.check_comes = command.commit.trial
             self.phase = RankPhase.BETWEEN_STEPS
@@ -160,6 +184,10 @@ class RankCore:
             if self.head.step == 0:
                 # Only the leader knows the digest by which joiners ask for this head (F13).
                 self.head = to_head(command.configure.base)
+            step = self._step
+            if step.withheld and self.phase is not RankPhase.BETWEEN_STEPS and not self.is_successor:
+                step.weight, step.withheld = step.withheld if step.abstention is None else 0.0, 0.0
+                return [command, Reweigh(step.weight)]
         elif body == "retry":
             self._round = command.retry.attempt.round
             if command.retry.rejected:
@@ -183,7 +211,7 @@ class RankCore:
                 command.join.epoch,
             )
             self.phase, self._reported_fetch, self.shards = RankPhase.BETWEEN_STEPS, None, ()
-            self.coming = ()
+            self.coming, self._audits_canary = (), False
         elif body == "boundary":
             self.catching_up, self._reported_fetch = not command.boundary.replay, None
             self.unverified = command.boundary.unverified
@@ -236,6 +264,8 @@ class RankCore:
         step = self._step
         is_spare = self.batch.shards and not (self.shards or step.top_up)
         step.weight = 0.0 if self.catching_up or is_spare or step.abstention is not None else weight
+        if self.is_successor and (self.batch.wait or not self.batch.shards):  # Otherwise it gets no shards.
+            step.weight, step.withheld = 0.0, step.weight
         step.begun_on = self.quorum_id if has_communicator else 0
         return [Begin(step.weight, has_communicator)]
 
@@ -250,6 +280,7 @@ class RankCore:
 
     def audited(self, fingerprint: pb.Fingerprint) -> None:
         """Record this rank's gradient fingerprint for the step's audit."""
+        fingerprint.for_canary = self._audits_canary and not self._has_regular_audit()
         self._step.fingerprint = fingerprint
 
     def opened(self, shards: Sequence[int]) -> None:

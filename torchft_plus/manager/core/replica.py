@@ -9,6 +9,7 @@ from lighthouse.common.messages import Head, Vote
 from torchft_plus.manager.core.control_blocks import Summary, from_head, same_head
 from torchft_plus.manager.core.effects import Outbox
 from torchft_plus.manager.core.shards import Coverage
+from torchft_plus.manager.core.spikes import Verdict
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -30,6 +31,7 @@ class OpenVote(NamedTuple):
     vote: Vote
     summary: Summary
     coverage: Coverage | None = None
+    norms: Verdict | None = None
 
 
 class Replica:

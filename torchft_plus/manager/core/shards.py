@@ -30,6 +30,8 @@ class Coverage:
     """Moves that follow once their targets have opened the readers."""
     awaited: Sequence[int] = ()
     """With ``policy.wait``, the shards that no in-sync member has. The round must not be voted on."""
+    audits_canary: bool = False
+    """Whether the next step has an audit, because a canary waits for one."""
 
     @property
     def is_final(self) -> bool:

@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M21 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+It follows rules M1-M23 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
 
     StallWatch    the learned limit, and whether the group is overdue
@@ -153,13 +153,24 @@ class StepCore:
 
     def greet(self) -> list[Up]:
         """The first messages on every new stream. They hold the whole state, so nothing depends on earlier ones."""
-        hello = Hello(self.position(), self.group.address, self.group.group_world_size, self.adopted)
+        group = self.group
+        hello = Hello(
+            self.position(),
+            group.address,
+            group.group_world_size,
+            self.adopted,
+            predecessor=group.predecessor,
+        )
         request = QuorumRequest(hello.position, self._attendance.leaving)
         return [hello, request] if self._member.requested else [hello]
 
     def in_force(self) -> bool:
         """True if there is a quorum under which this member may act."""
         return self._member.in_force()
+
+    def is_configuring(self) -> bool:
+        """True while the mesh or the communicators of the quorum in force are being built."""
+        return self._member.standing is Standing.CONFIGURING
 
     def story(self) -> list[str]:
         """Return the most recent decisions, one line each."""
@@ -243,12 +254,12 @@ class StepCore:
                 self._pins.expect(Head(attempt.step, quorum_id))
         return self._out.take()
 
-    def retired(self, reason: str, left: bool) -> list[Effect]:
-        """Handle this process's permanent removal by the Lighthouse. ``left`` means that it had asked to leave."""
+    def retired(self, reason: str, left: bool, succeeded: bool = False) -> list[Effect]:
+        """Handle this process's permanent removal by the Lighthouse. The arguments are those of ``Retired``."""
         if self.ended is None:
             self._member.end(reason)
             self._out.tell(
-                self._member.left_command()
+                self._member.left_command(succeeded)
                 if left
                 else fatal(f"the Lighthouse removed this process from the run: {reason}")
             )

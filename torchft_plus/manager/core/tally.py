@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from torchft_plus.pb import peer_pb2 as pb
 
-_ADDED = ("scalars", "positions", "reader_states", "work", "speeds")
+_ADDED = ("scalars", "positions", "reader_states", "work", "speeds", "norms")
 
 
 def tally_of(block: pb.ControlBlock, rank: int) -> pb.PeerTally:
@@ -29,7 +29,11 @@ def tally_of(block: pb.ControlBlock, rank: int) -> pb.PeerTally:
     total.ranks.append(rank)
     total.scalars.MergeFrom(block.scalars)
     cohort.own = pb.ControlBlock(
-        positions=block.positions, reader_states=block.reader_states, work=block.work, speeds=block.speeds
+        positions=block.positions,
+        reader_states=block.reader_states,
+        work=block.work,
+        speeds=block.speeds,
+        norms=block.norms,
     ).SerializeToString()
     return tally
 

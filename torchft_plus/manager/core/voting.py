@@ -1,4 +1,4 @@
-"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22). Pure."""
+"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22, M23). Pure."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from dataclasses import replace
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head, Vote
+from torchft_plus.manager.core import spikes
 from torchft_plus.manager.core.attempt import Attempt, Phase, Round
 from torchft_plus.manager.core.attendance import Attendance
 from torchft_plus.manager.core.audit import judge, suspect_ranks
+from torchft_plus.manager.core.canary import Trial, canaries_of, in_regular_audit, must_yield, try_canaries
 from torchft_plus.manager.core.control_blocks import (
     Summary,
     for_verdict,
@@ -31,6 +33,7 @@ from torchft_plus.manager.core.pins import Pins
 from torchft_plus.manager.core.replica import OpenVote, Replica, Sync
 from torchft_plus.manager.core.shards import Coverage, cover
 from torchft_plus.manager.core.speeds import Speedometer
+from torchft_plus.manager.core.spike_gate import SpikeGate
 from torchft_plus.manager.core.tally import blocks_of
 from torchft_plus.manager.core.verification import (
     MAX_DIGESTS,
@@ -66,10 +69,12 @@ class Voting:
         self._watch = watch
         self._out = out
         self._speed = Speedometer(member.group)
+        self._gate = SpikeGate(member.group, out)
         self.scale_exponent = 0
         """See ``reduce/scale.py``."""
         self._rounds: defaultdict[tuple[int, int], Round] = defaultdict(Round)
         """By step and round. Peers may be ahead of this group."""
+        self._is_canary = member.group.canary and member.group.batch.shards > 0
         self._retries = 0
         self._nonfinite_steps = self._nonfinite_skips = 0
         """Consecutive steps in which this group's gradients were not finite, and in which no group's were finite."""
@@ -105,6 +110,7 @@ class Voting:
             reason = f"this group was left behind at step {self._replica.head.step}"
             self._out.emit("refused", step=self.attempt.step, reason=reason)
         self._retries = 0
+        self._gate.forget_step()
         self._replica.join(base)
 
     # --- messages from other leaders ---
@@ -162,7 +168,7 @@ class Voting:
             member.end_fatally(fenced.ends, exit_status.REPLICAS_DIFFER)
         if fenced.condemned:
             watch.condemned = tuple(fenced.condemned)
-            self._replica.take_verdict(self._group.process.replica_id in fenced.condemned)
+            self._replica.take_verdict(member.names[member.rank] in fenced.condemned)
             if not self._replica.in_sync:
                 member.update_request()
 
@@ -207,6 +213,8 @@ class Voting:
             stale |= report.stale
             replaced |= report.replaced
             compares |= bool(report.digest_slices or report.evidence.options) and not report.warns
+        if member.succession.is_successor:
+            positions, abstains = {}, abstains or any(weights)
         if not compares:
             replica.returned_at = None  # This run tolerates replicas that differ.
         returned = replica.returned_at is not None
@@ -234,8 +242,10 @@ class Voting:
             returned=replica.returned_at == replica.head.step,
             on_trial=returned and replica.returned_at != replica.head.step,
         )
-        if self._attendance.drained or self._attendance.leaving:
+        if self._attendance.drained or self._attendance.leaving or self._attendance.successor_is_ready:
             block.leaves = True
+        if self._group.version:
+            block.version, block.canary = self._group.version, self._is_canary
         if attempt.checks and replica.computes:
             block.state.extend(report.state for report in reports)
         # Until this group's trial, a difference in its options must not count as a divergence without a majority.
@@ -250,6 +260,7 @@ class Voting:
                 fingerprints=[report.fingerprint for report in reports if report.HasField("fingerprint")],
             )
         self._speed.fill(block, reports, member.topology.members)
+        self._gate.fill(block, reports, member.rank)
         attempt.phase, attempt.since_ms = Phase.POSTED, now_ms
         attempt.heard.add_block(member.rank, block, member.topology.members)
         member.send(pb.PeerFrame(block=block))
@@ -284,12 +295,34 @@ class Voting:
         elif summary.stale or exponent != self.scale_exponent:
             self.scale_exponent = exponent
             self._retry(keep_recorded=not summary.abstained)
+        elif (norms := self._gate.judge(blocks, coverage)) and not self._passes_gate(norms):
+            return
         elif self._compare_replicas(blocks) in (Action.GO_ON, Action.WARN):
-            self._replica.open_vote = OpenVote(Vote(attempt.step, member.quorum.id), summary, coverage)
+            if norms and norms.action is spikes.Action.SKIPPED:
+                summary = replace(summary, skip=True, spiked=True)
+            self._replica.open_vote = OpenVote(Vote(attempt.step, member.quorum.id), summary, coverage, norms)
             attempt.phase, attempt.since_ms = Phase.VOTED, now_ms
             attempt.heard.yes |= 1 << member.rank
             vote = pb.PeerVote(quorum_id=member.quorum.id, step=attempt.step, round=attempt.round)
             member.send(pb.PeerFrame(vote=vote))
+
+    def _passes_gate(self, verdict: spikes.Verdict) -> bool:
+        """Act on the verdict about the gradients' norms (rule M23).
+
+        Returns:
+            True if the round may go on. Otherwise it is repeated without the outliers, or this group has ended.
+        """
+        member = self._member
+        if verdict.action in (spikes.Action.DROPPED, spikes.Action.SUSPECTED):
+            self._retry(keep_recorded=False, withdraws=self._gate.withdraws(verdict, member.rank))
+            return False
+        if verdict.action is spikes.Action.RECOMPUTED and (
+            text := self._gate.conclude(verdict, self.attempt.heard.blocks[member.rank], member.rank)
+        ):
+            where = f"{member.names[member.rank]} (leader at {self._group.address})"
+            member.end_fatally(f"{text}: test the hosts of {where}", exit_status.FAILED_AUDIT)
+            return False
+        return True
 
     def _is_in_phase(self, blocks: list[pb.ControlBlock]) -> bool:
         """Admit a member only at a step for which it and the others have drawn a batch (rule M22).
@@ -342,7 +375,8 @@ class Voting:
             self._out.tell(pb.Command(check=check))
             return False
         result = verify(blocks)
-        replica.exact_recovery |= result.differs
+        # A difference between two versions does not show that either one cannot be replayed.
+        replica.exact_recovery |= result.differs and len({block.version for block in blocks}) == 1
         rejected = self._member.rank in result.rejected
         if rejected:
             items = differing_items([attempt.posted[rank] for rank in sorted(attempt.posted)], blocks)
@@ -367,7 +401,9 @@ class Voting:
         """Return the shard coverage of a complete round, after applying its audit, if any (rules M13, M14)."""
         member, policy, step = self._member, self._group.batch, self.attempt.step
         work = sorted((one for block in blocks for one in block.work), key=lambda one: one.replica_rank)
-        verdict = judge(work, policy.audit_tolerance)
+        canaries = canaries_of(blocks)
+        audited = in_regular_audit(work, canaries)
+        verdict = judge(audited, policy.audit_tolerance)
         names = [member.names[rank] for rank in verdict.distrusted]
         if verdict.compared > 1 and not self.attempt.audited:
             self.attempt.audited = True
@@ -379,13 +415,42 @@ class Voting:
                 )
                 self._out.emit("warning", text=text)
         if verdict.has_majority and member.rank in verdict.distrusted:
-            ranks = suspect_ranks(work, verdict, member.rank, policy.audit_tolerance)
+            ranks = suspect_ranks(audited, verdict, member.rank, policy.audit_tolerance)
             member.end_fatally(
                 f"in the audit of step {step}, ranks {ranks} of {member.names[member.rank]} (leader at"
                 f" {self._group.address}) computed a gradient that differs from the majority's: test their hosts",
                 exit_status.FAILED_AUDIT,
             )
-        return cover(policy, work, verdict.distrusted, all(block.balances for block in blocks))
+        untried = self._try_canaries(work, canaries, verdict.distrusted) if canaries else set[int]()
+        work = [one for one in work if one.replica_rank not in member.succession.successors]
+        excluded = [one.replica_rank for one in work if one.replica_rank in untried and one.shards]
+        coverage = cover(policy, work, verdict.distrusted + excluded, all(block.balances for block in blocks))
+        return replace(coverage, audits_canary=True) if untried else coverage
+
+    def _try_canaries(self, work: list[pb.ShardWork], canaries: set[int], distrusted: list[int]) -> set[int]:
+        """Return the canaries whose gradients do not count in this round. If this group is one, act on its result."""
+        trials, step = (
+            try_canaries(work, canaries, distrusted, self._group.batch.audit_tolerance),
+            self.attempt.step,
+        )
+        own = trials.get(self._member.rank)
+        if own is Trial.PASSED:
+            self._is_canary = False
+            self._out.emit(
+                "audit", step=step, groups=sum(bool(one.fingerprints) for one in work), distrusted=[]
+            )
+        elif own is Trial.FAILED:
+            self._member.end_fatally(
+                f"the canary computed another gradient than the old code in step {step}. If that is intended, pass"
+                " --results-change; if the kernels are not deterministic, the run needs an audit_tolerance",
+                exit_status.FAILED_AUDIT,
+            )
+        elif own is Trial.ALONE:
+            self._member.end_fatally(
+                f"the canary cannot be audited, because no other group has the state of step {step - 1}",
+                exit_status.TRY_AGAIN,
+            )
+        return {rank for rank, trial in trials.items() if trial is not Trial.PASSED}
 
     def _next_round(self) -> pb.Attempt:
         audited = self.attempt.audited
@@ -399,13 +464,14 @@ class Voting:
         inspect: pb.SliceDigest | None = None,
         coverage: Coverage | None = None,
         rejected: bool = False,
+        withdraws: bool = False,
     ) -> None:
         """Reduce the gradients again, in the same step and quorum.
 
         All recorded reductions have succeeded by now, and their inputs are unchanged. Scripts may have seen their
         results, so these are kept (P1) unless a member withdraws its contribution.
         """
-        abstains = self.attempt.heard.blocks[self._member.rank].abstains
+        abstains = withdraws or self.attempt.heard.blocks[self._member.rank].abstains
         retry = pb.RetryCommand(
             attempt=self._next_round(),
             abstains=abstains,
@@ -428,7 +494,16 @@ class Voting:
         finding, events = self._watch.examine(for_verdict(blocks), member.names, step)
         for kind, fields in events:
             self._out.emit(kind, **fields)
-        if finding.action is Action.INSPECT:
+        if finding.action is Action.INSPECT and must_yield(blocks, self.attempt.heard.blocks[member.rank]):
+            what = (
+                "state" if finding.inspect and finding.inspect.slices else "learning rate or another option"
+            )
+            member.end_fatally(
+                f"after step {step}, the {what} of version {self._group.version} differs from the old version's."
+                " An update cannot change the optimizer's step or its schedule",
+                exit_status.NOT_REPRODUCIBLE,
+            )
+        elif finding.action is Action.INSPECT:
             self._out.note(
                 f"replicas differ at step {step}: repeating the round to find the tensors that differ"
             )
@@ -444,8 +519,9 @@ class Voting:
         """Commit after every member has voted yes, and apply the changes deferred to this boundary (rules M3, M11)."""
         heard = self.attempt.heard
         drained = self._attendance.drained and heard.blocks[self._member.rank].leaves
-        if drained and has_staying_holder(heard.complete or ()):
+        if drained and has_staying_holder(heard.complete or (), self._member.succession.successors):
             self._attendance.staying_holder_committed(open_vote.summary.change_wanted)
+        self._member.succession.committed(heard.complete or (), self._attendance)
         self._commit(open_vote)
         member, summary, head = self._member, open_vote.summary, self._replica.head
         if summary.hopeless:
@@ -455,6 +531,11 @@ class Voting:
         elif summary.contributors and self._nonfinite_steps >= self._group.max_nonfinite_steps:
             reason = f"{self._nonfinite_message('this group')}, while those of other groups were finite"
             member.end_fatally(f"{reason}: check this group's host and data", exit_status.TRY_AGAIN)
+        elif summary.contributors and self._gate.dropped_in_a_row >= spikes.MAX_IN_A_ROW:
+            reason = f"this group's gradient was a spike in {spikes.MAX_IN_A_ROW} steps in a row, up to step {head.step}"
+            member.end_fatally(
+                f"{reason}: check its host and data, or raise spike_factor", exit_status.TRY_AGAIN
+            )
         elif summary.change_wanted:
             member.fence("the membership changes after this step")
         elif member.gone:
@@ -471,7 +552,7 @@ class Voting:
         )
 
     def _commit(self, open_vote: OpenVote) -> None:
-        (vote, summary, coverage), attempt = open_vote, self.attempt
+        (vote, summary, coverage, norms), attempt = open_vote, self.attempt
         shares = coverage.next_step if coverage else {}
         head = Head(vote.step, vote.quorum_id)
         contributed = attempt.heard.blocks[self._member.rank].weight > 0
@@ -497,20 +578,28 @@ class Voting:
             trial=summary.trial and not summary.skip,
             joiners=bool(summary.bases),
             speeds=summary.speeds,
+            history=norms.history if norms else None,
         )
         sharing: dict[str, object] = {}
         if coverage:
-            command.micro_batches = coverage.covered
+            command.micro_batches, command.audits_canary = coverage.covered, coverage.audits_canary
             command.shards.extend(shares.get(self._member.rank, ()))
             self._follow_moves(coverage, command)
+            if self._replica.in_sync:
+                self._member.succession.inherit(attempt.heard.complete or (), shares, command)
             spare = shares.get(self._member.rank) == [] and not command.coming
             sharing = {"micro_batches": coverage.covered, "spare": spare}
+        if self._group.version:
+            on_trial = self._is_canary or self._replica.returned_at is not None or not self._replica.in_sync
+            sharing |= {"version": self._group.version, "on_trial": on_trial}
         self._follow_fetches(head, summary)
         states, ranks = summary.reader_states, self._group.group_world_size
         self._out.add(
             TellEach(commits(command, states, ranks)) if states else Tell(pb.Command(commit=command))
         )
         self._count_nonfinite(summary, contributed)
+        self._gate.conclude(norms, attempt.heard.blocks[self._member.rank], self._member.rank)
+        self._gate.forget_step()
         if summary.skip:
             self._out.emit("skip", step=head.step, reason=summary.skip_reason)
         self._out.emit(

@@ -1,18 +1,21 @@
 """Keeps the ranks of one group consistent, for a given ``Layout``: it averages their gradients and compares their copies.
 
-Rank r is averaged with rank r of the other groups, as for any layout. After the commit the ranks of each group average those
-results among themselves. So a retry, a top-up and a recovery never involve the collectives inside a group.
+Rank r is reduced with rank r of the other groups, as for any layout. Ranks that are declared as replicas send only a shard
+of their group's sum (``reduce/sharded.py``). Everything else is sent whole, and averaged within the group after the commit,
+by an all-to-all, a sum in rank order and an all-gather: an allreduce may round differently on another group's hardware.
 
-The stage has its own communicator, so ``torch.distributed`` is optional. It runs an all-to-all, a sum in rank order and
-an all-gather, because an allreduce may round differently on another group's hardware.
+These stages have their own communicator, so ``torch.distributed`` is optional.
 """
+
+# The reducer's part in the sum within a group is not public.
+# pyright: reportPrivateUsage=false
 
 from __future__ import annotations
 
 import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -27,6 +30,7 @@ from torchft_plus.reduce.local_tensors import gradient_entry, local_gradient
 from torchft_plus.reduce.model_buffers import BufferPlace
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
+from torchft_plus.reduce.sharded import GroupShards
 from torchft_plus.reduce.within_group import WithinGroup
 from torchft_plus.sentinel.ranks import Copy, RankComparison, differ_in_every_group, differences, is_strict
 
@@ -63,11 +67,37 @@ class GroupRanks(StepObserver):
         self._layout = Layout()
         self._comparison = RankComparison()
         self._group: WithinGroup | None = None
+        self._shards: GroupShards | None = None
+        self._sharded: list[GradientReducer] = []
 
     def declare(self, layout: Layout) -> None:
         """Follow ``layout`` from now on. It has no effect in a group of one rank."""
         if self.size > 1:
             self._layout, self._comparison = layout, RankComparison(layout.copies)
+
+    def shard_gradients(self, attached: Sequence[AttachedReduction]) -> None:
+        """Send only shards between groups, if the layout averages all trained parameters. A collective, before the first step."""
+        reducers = [one for one in attached if isinstance(one, GradientReducer)]
+        parameters = [one._shardable() for one in reducers]
+        covered = {id(one): one.device for some in parameters for one in some}
+        possible = (
+            len(reducers) == len(attached)
+            and all(parameters)
+            and len(set(covered.values())) == 1
+            and len(covered) == sum(map(len, parameters))
+            and covered.keys() <= {id(one) for _, one in self._layout.averaged}
+        )
+        own = [one.digest() for one in reducers] if possible else None
+        if self.exchange("shards", own) != [own] * self.size or not possible:
+            return
+        self._shards = GroupShards(self.collectives(), self.size, parameters[0][0].device)
+        self._sharded = reducers
+        for reducer in reducers:
+            reducer._shard(self._shards)
+        self._layout = replace(
+            self._layout, averaged=[named for named in self._layout.averaged if id(named[1]) not in covered]
+        )
+        self._runtime.loop.without_communicator = self._scatter_rest
 
     def exchange(self, topic: str, value: object, timeout_ms: int | None = None) -> list[Any]:
         """Return the JSON values of all ranks. This also works before the first step.
@@ -98,6 +128,12 @@ class GroupRanks(StepObserver):
     def notes(self) -> Mapping[str, float]:
         return self._comparison.scalars()
 
+    def step_finished(self, outcome: StepOutcome) -> None:
+        if self._shards is not None and outcome.refused:
+            self._shards.abandon_round()
+        elif self._shards is not None:
+            self._shards.next_round()
+
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         """Average within the group what the groups have averaged.
 
@@ -106,18 +142,28 @@ class GroupRanks(StepObserver):
         """
         if self.size > 1 and differ_in_every_group(notes, outcome.contributors):
             self._report_differences(outcome.head.step - 1)
-        if self._layout.averaged:
+        if self._shards is not None:
+            self._shards.gather()
+            for reducer in self._sharded:
+                reducer._write_gathered()
+        if self._layout.averaged or (self._sharded and self._layout.buffers):
             self._average()
 
     def close(self, wait: bool) -> None:
         if self._group is not None:
             self._group.close(wait)
+        if self._shards is not None:
+            self._shards.close()
+
+    def _scatter_rest(self) -> None:
+        for reducer in self._sharded:
+            reducer._scatter_rest()
 
     def _average(self) -> None:
         group, averaged = self.collectives(), self._layout.averaged
         share = 1.0 if self.reducer is None else self.reducer.share
         has_gradient = [share > 0 and parameter.grad is not None for _, parameter in averaged]
-        used = group.on_any_rank(has_gradient, averaged[0][1].device)
+        used = group.on_any_rank(has_gradient, averaged[0][1].device) if averaged else []
         tensors: list[torch.Tensor] = []
         for (name, parameter), is_used in zip(averaged, used, strict=True):
             if not is_used:

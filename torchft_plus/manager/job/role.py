@@ -50,4 +50,5 @@ class Role:
         self.members = () if quorum is None else tuple(quorum.members)
         self.writer = self.members[0] if self.members else ""
         self.head, self.committed, self.term = Head(head.step, head.quorum_id), committed, 0
-        self.holds_state = holds_state
+        # The board knows one process for each name, so a successor leaves all writing to the others.
+        self.holds_state = holds_state and not (quorum is not None and quorum.successor)

@@ -23,7 +23,7 @@ from torchft_plus.manager.training.readers import Readers
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.state.errors import StateError
-from torchft_plus.state.joiner.catch_up import CatchUp
+from torchft_plus.state.joiner.catch_up import LEAST_STEPS, CatchUp
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.state.model.movement import describe_moves
@@ -135,7 +135,15 @@ class Healing:
         reshard_all()
         self._start_over_if_invalidated()
         self._replay_ahead(spare_ms)
-        if not self._loop.boundary(self._must_wait, self._needs_all, self._has_data, patient=self._windowed):
+        if self._is_full() and self._fetcher.report is None and not self._fetcher.failed:
+            logger.warning(
+                "the recorded steps have filled catch_up_max_mb with %.0f%% of the state received. This time, all "
+                "groups will wait for the download to finish",
+                100 * self._fetcher.share,
+            )
+        if not self._loop.boundary(
+            self._must_wait, self._needs_all, self._has_data, self._make_room, patient=self._windowed
+        ):
             return None
         report = self._fetcher.report
         if report is None or not self._take_values() or not self._replay(report):
@@ -161,15 +169,34 @@ class Healing:
             self._catch_up.take_values(0)
         elif not self._catch_up.values_taken:
             self._take_manifest()
-        return self._catch_up.values_taken and self._readers.have_arrived()
+        core = self._loop.core
+        return self._catch_up.values_taken and self._readers.have_arrived(
+            core.head.step if core.is_successor else None
+        )
 
     def _needs_all(self) -> bool:
-        return bool(self._obstacles) and not self._catch_up.abandoned
+        # A longer record must not hold the group: another rank would wait for a step before it replays more.
+        cannot_make_room = self._is_full() and (self._windowed or self._catch_up.peak[0] <= LEAST_STEPS)
+        return cannot_make_room or (bool(self._obstacles) and not self._catch_up.abandoned)
+
+    def _is_full(self) -> bool:
+        return not self._catch_up.abandoned and self._catch_up.is_full()
+
+    def _make_room(self) -> None:
+        """Replay steps until the record can take another one, if this rank may replay on its own."""
+        report = self._fetcher.report
+        while (
+            report is not None and self._is_full() and not (self._windowed or self._catch_up.nearly_in_sync)
+        ):
+            self._replay(report, 0)
+            self._loop.recovering(pb.RankRecovery.WAITING)
 
     def _must_wait(self) -> bool:
         """Return True if the next step must wait for the state."""
         if self._catch_up.abandoned:
             return False
+        if self._is_full():
+            return True
         if self._obstacles or self._windowed or self._catch_up.values_taken:
             return bool(self._obstacles)
         return not self._take_manifest() or bool(self._obstacles)
@@ -242,7 +269,8 @@ class Healing:
     ) -> None:
         """Queue the step that was just committed, if recording.
 
-        If the queue overflows, the group fetches the state again while the others wait, which needs no queue.
+        A full queue normally holds the boundary before this step. If it overflows anyway, as when this step is larger
+        than all before it, the group fetches the state again while the others wait, which needs no queue.
 
         Args:
             optimizers: As for ``CatchUp.record``; empty for a skipped step.

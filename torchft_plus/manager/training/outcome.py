@@ -46,7 +46,7 @@ class StepOutcome:
     applied: bool = False
     """The step was committed. Gradients hold the averages, and the optimizer steps (or records, while catching up)."""
     skipped: bool = False
-    """The step was committed as empty, because no group contributed finite gradients, or it was ``replaced``.
+    """The step was committed as empty, because no group contributed finite gradients, for a spike, or as ``replaced``.
 
     Optimizer and schedule do not advance, but the data does.
     """
@@ -78,6 +78,8 @@ class StepOutcome:
 
     They are reported in every tenth step and in every sync of DiLoCo or LocalSGD. In other steps this is empty.
     """
+    _as_successor: bool = field(default=False, repr=False)
+    """This group had no weight, because its predecessor was still a member (rule M26)."""
 
 
 class ManagerError(RuntimeError):

@@ -15,6 +15,7 @@ from torchft_plus.pb import peer_pb2 as pb
 logger = logging.getLogger(__name__)
 
 MAX_STATE_BYTES = 1 << 20
+SHORT_SEEK_STEPS = 2
 
 
 class ReaderState(NamedTuple):
@@ -56,6 +57,8 @@ class Readers:
         """The reader states as of the last committed step."""
         self._thread: threading.Thread | None = None
         self._moving = False
+        self._sought_at: int | None = None
+        """For a successor, the step at which the last seek began."""
         self._failure: Exception | None = None
         self._too_large: set[str] = set()
 
@@ -107,8 +110,11 @@ class Readers:
         for seek in self._plans():
             seek()
 
-    def have_arrived(self) -> bool:
+    def have_arrived(self, successor_step: int | None = None) -> bool:
         """Return True if all readers are at their positions. Otherwise make sure that a background seek is running.
+
+        A successor passes its step. Its predecessor advances the positions in every step, so a background seek always
+        ends behind them. Once a seek has been short, the rest is read on this thread.
 
         Raises:
             Exception: Whatever a reader raised while seeking.
@@ -117,7 +123,13 @@ class Readers:
             return False
         if self._failure is not None:
             raise self._failure
-        plans = self._plans()
+        plans, before = self._plans(), self._sought_at
+        if plans and successor_step is not None:
+            self._sought_at = successor_step
+            if before is not None and successor_step - before <= SHORT_SEEK_STEPS:
+                for seek in plans:
+                    seek()
+                return True
         if plans:
             device = torch.accelerator.current_device_index() if torch.cuda.is_initialized() else None
             self._moving = True

@@ -41,6 +41,11 @@ class ShardStep:
         self._touch("compute")
         self._loop.weigh(weight, last)
 
+    @property
+    def audit_is_due(self) -> bool:
+        """Whether this group takes part in an audit in the running step."""
+        return self._loop.core.audit_is_due
+
     def audited(self, fingerprint: pb.Fingerprint) -> None:
         """Record this rank's gradient fingerprint for the audit's micro-batch."""
         self._loop.core.audited(fingerprint)
@@ -91,13 +96,6 @@ class TurnCalls(ShardStep):
     def balances(self) -> bool:
         """Whether shards are assigned by the time of ``computing``."""
         return self._loop.core.batch.balance
-
-    @property
-    def audit_is_due(self) -> bool:
-        """Whether this group takes part in an audit in the running step."""
-        core = self._loop.core
-        every = core.batch.audit_every
-        return every > 0 and not core.catching_up and (core.head.step + 1) % every == 0
 
     @property
     def audit_has_tolerance(self) -> bool:

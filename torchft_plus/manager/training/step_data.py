@@ -6,12 +6,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from lighthouse.common.events import EventLog
+from torchft_plus.manager.core.control_blocks import NOT_DATA as NOT_DATA
 from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
 
-NOT_DATA = "#"
-"""A position whose name starts with this holds a loader's own bookkeeping, and counts no samples."""
 MAX_LOOP_PHASE = 256
 """A loop that has taken this many steps since its last draw is taken to have left its loader."""
 

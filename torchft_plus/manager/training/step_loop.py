@@ -23,11 +23,12 @@ from torchft_plus.manager.agent.builder import CommunicatorBuilder
 from torchft_plus.manager.agent.mailbox import Mailbox
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.core.control_blocks import to_dict, to_head
-from torchft_plus.manager.core.rank_core import Begin, Post, RankCore, RankEffect, RankPhase, done
+from torchft_plus.manager.core.rank_core import Begin, Post, RankCore, RankEffect, RankPhase, Reweigh, done
 from torchft_plus.manager.training.exact_step import ExactStep
 from torchft_plus.manager.training.fetcher import Fetcher
 from torchft_plus.manager.training.outcome import Ended, Left, ManagerError, Speed, StepOutcome
 from torchft_plus.manager.training.retrier import Retrier
+from torchft_plus.manager.training.spike_support import NormHistory
 from torchft_plus.manager.training.step_meter import StepMeter
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.recorded import RecordedOperations
@@ -106,8 +107,11 @@ class StepLoop:
         self.core = RankCore(round(1000 * PATIENCE_S))
         """This rank's state machine."""
         self.meter = StepMeter(system.now_s)
+        self.norms = NormHistory()
         self.exact: ExactStep | None = None
         """Set if and only if the run has ``exact_sums``."""
+        self.without_communicator: Callable[[], None] = lambda: None
+        """Called while a finished step waits for a communicator, to post what does not need one."""
         self._recorded = recorded
         recorded.clock = system.now_s
         self.reductions: list[Reduction] = [recorded]
@@ -141,6 +145,7 @@ class StepLoop:
         wait_for_state: Callable[[], bool],
         whole: Callable[[], bool],
         has_data: Callable[[], bool],
+        make_room: Callable[[], None],
         patient: bool = False,
     ) -> bool:
         """While catching up, wait before the next step until the leader releases all ranks of the group.
@@ -149,6 +154,7 @@ class StepLoop:
             wait_for_state: While this returns True, wait for the state even if other groups have to wait.
             whole: Returns True if a replay cannot update this rank, so no rank may take a step without the state.
             has_data: Returns True if this rank's readers are at their positions.
+            make_room: Called once the state has arrived, to replay steps if the record is full.
             patient: Wait until the state has arrived or another group has posted its part of the step.
 
         Returns:
@@ -160,6 +166,8 @@ class StepLoop:
             if command is None:
                 # After a failed fetch the step is taken without the state, and its commit restarts the fetch.
                 arrived = self._fetcher.report is not None
+                if arrived:
+                    make_room()
                 fetch_ended, ready = arrived or self._fetcher.failed, has_data() and arrived
                 if fetch_ended or not wait_for_state():
                     fetched = ready and (patient or self._catch_up.nearly_in_sync)
@@ -296,6 +304,8 @@ class StepLoop:
                 if not core.catching_up:
                     self._server.publish(core.head, update_follows=True)
                 communicator = self._communicator()
+                if communicator is None:
+                    self.without_communicator()
                 self._carry_out(
                     self._breakage() if communicator is None else core.communicator_ready(), communicator
                 )
@@ -417,6 +427,10 @@ class StepLoop:
             elif isinstance(effect, Begin):
                 for reduction in self.reductions:
                     reduction.begin(communicator if effect.at_once else None, effect.weight)
+            elif isinstance(effect, Reweigh):
+                for reduction in self.reductions:
+                    # Only a reduction whose ``begin`` forgets its inputs needs a ``reweigh``.
+                    getattr(reduction, "reweigh", partial(reduction.begin, None))(effect.weight)
             elif isinstance(effect, Post):
                 assert communicator is not None
                 self._post(communicator)
@@ -427,14 +441,17 @@ class StepLoop:
 
     def _post(self, communicator: Communicator) -> None:
         operations: list[Operation] = []
-        stale, finite = False, True
+        stale, finite, norm = False, True, 0.0
         for reduction in self.reductions:
             part = reduction.post(communicator)
             operations += part.operations
             stale, finite = stale or part.stale, finite and (part.finite or part.stale)
+            norm = math.hypot(norm, part.norm)
         report = pb.RankPosted(
             stale=stale,
             finite=finite,
+            norm=norm,
+            history=self.norms.newest,
             replaced=self._recorded.replaces_shown(),
             reposts=self._recorded.reposts,
         )
@@ -486,6 +503,7 @@ class StepLoop:
 
     def _commit(self, command: pb.CommitCommand) -> StepOutcome:
         self.meter.restart(self._recorded.waited_s)
+        self.norms.update(command.history)
         if command.contributed:
             # Free a shard kept from the last incarnation. A fetch would use it up, but a group that resumed from a
             # checkpoint made none.
@@ -507,6 +525,7 @@ class StepLoop:
             replaced=command.replaced,
             catching_up=self.core.catching_up,
             contributed=command.contributed,
+            _as_successor=self.core.is_successor,
             contributors=command.contributors,
             total_weight=total_weight,
             retries=command.retries,

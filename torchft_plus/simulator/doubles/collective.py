@@ -46,6 +46,8 @@ class Seat:
     def post(self, gradient: Gradient | None, label: str, tensor: torch.Tensor | None = None) -> Operation:
         """Start an allreduce."""
         operation = Operation(gradient, label, tensor)
+        if self.spec.ahead and not self.operations:
+            self.life.world.hit("a communicator that was built ahead is used")
         if self.error is not None:
             operation.finish(self.error)
         else:
@@ -53,7 +55,7 @@ class Seat:
             self.collective.posted(len(self.operations) - 1)
         return operation
 
-    def allreduce(self, tensor: torch.Tensor, op: object = None) -> Operation:
+    def allreduce(self, tensor: torch.Tensor, op: object = None, place: object = None) -> Operation:
         return self.post(None, f"part {tensor.numel()}", tensor)
 
     def progress(self) -> int:
@@ -85,7 +87,7 @@ class Collective:
         seat = self.seats[spec.rank] = Seat(self, life, spec)
         if len(self.seats) == spec.world_size:
             for other in self.seats.values():
-                other.life.after(self._world.between((0, 10)), self._build, other)
+                other.life.after(self._world.between(self._world.settings.pace.build_ms), self._build, other)
         return seat
 
     def posted(self, index: int) -> None:
@@ -126,6 +128,8 @@ class Collective:
         if self.is_hindered(seat) and self._world.chance(0.8):
             seat.life.after(RETRY_MS, self._finish, seat, index)
             return
+        if len({other.spec.quorum_id for other in self.seats.values()}) > 1:
+            self._world.fail("M24", "the members of one communicator use it under different quorums")
         inputs = [other.operations[index] for other in self.seats.values()]
         if any(one.label != operation.label for one in inputs):
             self._world.fail(

@@ -9,6 +9,8 @@ from torchft_plus.simulator.content import Gradient
 from torchft_plus.simulator.doubles.collective import Operation, Seat
 from torchft_plus.simulator.world import World
 
+SPIKE = 10_000.0
+
 
 class Gradients:
     """Test double for ``GradientReducer``. During the fault phase, it sometimes posts stale or non-finite gradients."""
@@ -17,9 +19,11 @@ class Gradients:
         self._world = world
         self._dropped = dropped
         self._weight = 0.0
-        self._flaw = ""
+        self._flaw, self._norm = "", 1.0
         self._posted_on: Seat | None = None
         self.own: Gradient | None = None
+        self.spikes = 0
+        """The number of batches in ``own`` whose gradient is huge."""
         self.begun_on: Seat | None = None
         self.operation: Operation | None = None
         """The most recently posted operation."""
@@ -36,12 +40,15 @@ class Gradients:
         if self.operation is None or communicator is not self._posted_on:
             own, draw = self.own if self._weight else None, self._world.random.random()
             self._flaw = "" if self._world.calm or draw > 0.03 else "stale" if draw > 0.01 else "not finite"
+            self._norm = 1.0 if own is None else 1 + SPIKE * self.spikes / len(own.batches)
+            if own is not None and self.spikes:
+                own = replace(own, flaw="spike")
             if own is not None and self._flaw:
                 own = replace(own, flaw=self._flaw)
                 if self._flaw == "not finite":
                     self._dropped.update(own.positions.items())
             self._posted_on, self.operation = communicator, communicator.post(own, "gradients")
-        return Posted((self.operation,), stale=self._flaw == "stale", finite=self._flaw != "not finite")
+        return Posted((self.operation,), self._flaw == "stale", self._flaw != "not finite", self._norm)
 
     def retry(self) -> None:
         self._posted_on = None

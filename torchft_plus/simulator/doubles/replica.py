@@ -77,7 +77,7 @@ class CatchUp:
     def reset(self) -> None:
         self.base: Head | None = None
         self.values_taken = self.abandoned = self._loaded = self._wrong = False
-        self.applied_steps = 0
+        self.applied_steps, self.peak = 0, (0, 0)
         self._steps: list[tuple[Gradient, ...]] = []
 
     def begin(self, base: Head) -> None:
@@ -103,6 +103,11 @@ class CatchUp:
             raise StateError("the record is full")
         self._steps += optimizers
         self.applied_steps += len(optimizers)
+        self.peak = max(self.peak, (len(self._steps), 0))
+
+    def is_full(self) -> bool:
+        limit = self._life.world.settings.max_recorded_steps
+        return limit is not None and len(self._steps) >= max(1, limit)
 
     @property
     def nearly_in_sync(self) -> bool:

@@ -86,7 +86,7 @@ class QuorumOracle:
 
     def _check_members(self, lighthouse: LighthouseView, quorum: Quorum) -> None:
         """Check that replica ids are unique and that no member has been evicted."""
-        names = [member.process.replica_id for member in quorum.members]
+        names = [member.name for member in quorum.members]
         if len(set(names)) < len(names):
             self.world.fail("L7", f"quorum {quorum.id} has a duplicate replica id: {quorum.members}")
         for member in quorum.members:

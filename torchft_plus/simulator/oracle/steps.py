@@ -34,10 +34,15 @@ class StepOracle:
         self.lost_gradients = 0
         """Number of gradients that a live group computed for a step that was then refused."""
         self.dropped: set[tuple[str, int]] = set()
-        """Positions after batches whose gradients were not finite."""
+        """Positions after batches whose gradients were not finite, or were a spike."""
         self.replaced: set[Head] = set()
         """Steps for which a rank posted a different result than its script had seen."""
         self.miscomputing: set[Process] = set()
+        self.canaries: dict[Process, bool] = {}
+        """The canaries of updates, each with whether its code computes other gradients."""
+        self.bad_batches: dict[tuple[str, int], bool] = {}
+        """By the position after it, whether a batch gives a spike in every group."""
+        self.spiked_steps: set[int] = set()
         self._quorums = quorums
         self._positions: dict[Key, dict[str, int]] = {}
         self._contents: dict[Key, str] = {}
@@ -127,6 +132,12 @@ class StepOracle:
             self.world.hit("an audit ends a group")
             if rank.group.process not in self.miscomputing:
                 self.world.fail("M14", f"{rank.name} computed correctly but failed the audit: {reason}")
+        if "the canary computed" in (reason or ""):
+            self.world.hit("an audit ends a canary")
+        if "this host is at fault" in (reason or ""):
+            self.world.hit("a spike ends a group")
+            if rank.group.process not in self.miscomputing:
+                self.world.fail("M23", f"{rank.name} computed correctly but is blamed for a spike: {reason}")
         if reason is not None and not rank.core.ended and not reason.startswith(SHELL_ENDS):
             self.world.fail("shell", f"{rank.name} stopped unexpectedly: {reason}")
 
@@ -154,11 +165,18 @@ class StepOracle:
             self.world.fail("M15", f"a gradient of a wrongly replayed state is committed: {what}")
         if not outcome.catching_up and rank.replica.content.startswith(WRONG):
             self.world.fail("M15", f"a wrongly replayed state is kept: {what}")
-        if any(gradient.flaw for gradient in result):
+        if any(gradient.flaw == "changed code" for gradient in result):
+            self.world.fail("M14", f"the gradient of a canary that computes otherwise is committed: {what}")
+        if outcome.contributed and rank.group.process in self.canaries:
+            self.world.hit("a canary's gradient counts")
+        if outcome.applied and any(gradient.flaw == "spike" for gradient in result):
+            self.world.fail("M23", f"a spike is applied: {what}")
+        if any(gradient.flaw not in ("", "spike") for gradient in result):
             self.world.fail("M1", f"a stale or non-finite gradient is committed: {what}")
         if (
             outcome.skipped
             and outcome.total_weight
+            and outcome.head.step not in self.spiked_steps
             and not (outcome.replaced and outcome.head in self.replaced)
         ):
             self.world.fail("P10", f"a step is skipped for no reason: {what}")
@@ -182,7 +200,7 @@ class StepOracle:
             self.world.fail("P1", f"{rank.name}: {outcome.head} has {own}, others have {first}")
 
     def _spares(self, outcome: StepOutcome) -> int:
-        policy, members = self.world.settings.batch, len(self._quorums[outcome.head.quorum_id].members)
+        policy, members = self.world.settings.batch, self._quorums[outcome.head.quorum_id].groups
         return max(0, members - min(policy.shards or members, policy.active_groups or members))
 
     def _count_calm(self, groups: int) -> None:
@@ -192,6 +210,8 @@ class StepOracle:
     def _check_accounts(self, outcome: StepOutcome, contributions: tuple[tuple[str, int], ...]) -> None:
         """Check that each batch of each replica is committed once, in order (P10)."""
         moved = {replica_id: batch + 1 for replica_id, batch in contributions}
+        if len(moved) < len(contributions):
+            self.world.fail("P10", f"step {outcome.head} commits a batch twice: {contributions}")
         moved.update(outcome.positions.items() & self.dropped)
         if outcome.applied and moved != outcome.positions:
             self.world.fail(

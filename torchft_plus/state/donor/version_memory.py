@@ -70,6 +70,8 @@ class VersionMemory:
     ) -> None:
         self.live = True
         """Whether the version still refers to the memory of training tensors."""
+        self.may_grow = True
+        """Whether an optimizer may still allocate its state, for which copies on a GPU must leave room."""
         self._version = version
         self._segments = segments
         self._needs = needs
@@ -265,7 +267,8 @@ class VersionMemory:
         """Whether the GPU has room for the copies. First evaluated after a backward, so the step's peak usage is known."""
         there = [memory for memory in self._live_tensors().values() if not lies_on_host(memory)]
         return all(
-            has_headroom(device, sum(map(len, there))) for device in {memory.device for memory in there}
+            has_headroom(device, sum(map(len, there)), self.may_grow)
+            for device in {memory.device for memory in there}
         )
 
     def _for_host(self, tensors: dict[int, torch.Tensor]) -> list[tuple[int, ...]]:

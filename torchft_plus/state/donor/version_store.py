@@ -397,6 +397,8 @@ class VersionStore:
             self._pins.pop(head, None)
             self._forget(head, f"its state could not be read: {type(error).__name__}: {error}")
             return
+        optimizers = self._registry.optimizers()
+        version.memory.may_grow = not (optimizers and all(getattr(one, "state", None) for one in optimizers))
         self._layout = DataLayout.of(version.specs)
         version.pin = self._pins.get(head)
         self._versions[head] = version

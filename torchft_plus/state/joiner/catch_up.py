@@ -7,6 +7,7 @@ import itertools
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -21,6 +22,7 @@ from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.collective import may_be_collective
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.joiner.loaded import check_loaded
+from torchft_plus.state.model.copies import spare_bytes
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import head_name
 from torchft_plus.state.model.memory import lies_on_host
@@ -39,7 +41,7 @@ class _Sharding:
 
 @dataclass(frozen=True, slots=True)
 class _Gradient:
-    """A host copy of a gradient, or of a DTensor gradient's local shard."""
+    """A copy of a gradient, or of a DTensor gradient's local shard."""
 
     local: torch.Tensor
     device: torch.device
@@ -56,17 +58,42 @@ class _Gradient:
         )
 
 
-def _save_gradient(gradient: torch.Tensor | None) -> _Gradient | None:
+class _Copier:
+    """Copies the gradients of one recovery: on their GPU while it has room, and then to the host.
+
+    The room is measured once, at the first copy. By then the optimizer's state is allocated, and a script that computes
+    while it catches up has run a backward pass.
+
+    Args:
+        step_bytes: Returns the size of one step's gradients, which is left free for the replay.
+    """
+
+    def __init__(self, step_bytes: Callable[[], int]) -> None:
+        self._step_bytes = step_bytes
+        self._room: dict[torch.device, int] = {}
+
+    def copy(self, tensor: torch.Tensor) -> torch.Tensor:
+        if tensor.is_cuda and tensor.layout is torch.strided:
+            if tensor.device not in self._room:
+                self._room[tensor.device] = spare_bytes(tensor.device) - self._step_bytes()
+            if tensor.nbytes <= self._room[tensor.device]:
+                self._room[tensor.device] -= tensor.nbytes
+                with suppress(torch.OutOfMemoryError):
+                    return tensor.clone()
+        return _to_host(tensor)
+
+
+def _save_gradient(gradient: torch.Tensor | None, copier: _Copier) -> _Gradient | None:
     if gradient is None:
         return None
     if not isinstance(gradient, DTensor):
-        return _Gradient(_to_host(gradient.detach()), gradient.device, None)
+        return _Gradient(copier.copy(gradient.detach()), gradient.device, None)
     layout = _Sharding(
         gradient.device_mesh, tuple(gradient.placements), gradient.shape, tuple(gradient.stride())
     )
     with torch.no_grad():
         local = gradient.to_local()
-    return _Gradient(_to_host(local), local.device, layout)
+    return _Gradient(copier.copy(local), local.device, layout)
 
 
 def _to_host(tensor: torch.Tensor) -> torch.Tensor:
@@ -132,12 +159,12 @@ def _record_bytes(optimizer: Optimizer) -> int:
     return sum(size if on_host else 1 << (size - 1).bit_length() for size, on_host in sizes)
 
 
-def _save_part(optimizer: Optimizer) -> _Part:
+def _save_part(optimizer: Optimizer, copier: _Copier) -> _Part:
     # A scheduler warns if it steps before optimizer.step() was called. That call is only deferred here.
     vars(optimizer)["_opt_called"] = True
     return _Part(
         optimizer,
-        tuple(_save_gradient(parameter.grad) for parameter in _parameters(optimizer)),
+        tuple(_save_gradient(parameter.grad, copier) for parameter in _parameters(optimizer)),
         tuple(_copy_options(group) for group in optimizer.param_groups),
         _record_bytes(optimizer),
     )
@@ -174,7 +201,7 @@ class CatchUp:
 
     Args:
         registry: The state to bring in sync.
-        max_bytes: Memory limit for the recorded steps. Each holds a host copy of the gradients.
+        max_bytes: Memory limit for the recorded steps. Each holds a copy of the gradients.
         buffers: Returns the buffers that every committed step sets. They are recorded with the step.
         checks_load: If True, reject a version after step 0 that a script's load function did not restore exactly.
 
@@ -214,7 +241,8 @@ class CatchUp:
         self._values_taken = False
         self._loaded: Head | None = None
         self._overflown = self._collective = False
-        self._applied = 0
+        self._applied = self._largest_bytes = 0
+        self._copier = _Copier(self._registry.gradient_bytes)
         self._clear()
         self._peak_bytes = self._most_steps = 0
         self._advanced.clear()
@@ -315,7 +343,7 @@ class CatchUp:
             return
         if self._size_bytes + sum(map(_record_bytes, optimizers)) > self.max_bytes:
             self._overflow()
-        update = _Update(tuple(_save_part(optimizer) for optimizer in optimizers), container)
+        update = _Update(tuple(_save_part(optimizer, self._copier) for optimizer in optimizers), container)
         self._collective = self._collective or may_be_collective(optimizers, container)
         last = self._steps[-1] if self._steps else None
         if last is not None and head is not None and last.head == head:
@@ -328,8 +356,13 @@ class CatchUp:
             self._steps.append(last)
             self._applied += 1 if optimizers else 0
         self._size_bytes += last.size_bytes() - before
+        self._largest_bytes = max(self._largest_bytes, last.size_bytes())
         self._most_steps = max(self._most_steps, len(self._steps))
         self._peak_bytes = max(self._peak_bytes, self._size_bytes)
+
+    def is_full(self) -> bool:
+        """Return whether another step as large as the largest so far would exceed ``max_bytes``."""
+        return self._size_bytes + self._largest_bytes > self.max_bytes
 
     def _overflow(self) -> NoReturn:
         steps = len(self._steps) + 1

@@ -284,6 +284,9 @@ class _Fetch:
 
     def connect(self, address: str) -> DonorConnection:
         """Open a connection to a donor, which is aborted when the fetch ends. Raises OSError."""
+        return self._connect(address, self._transport)
+
+    def _connect(self, address: str, transport: PieceTransport | None) -> DonorConnection:
         connection = DonorConnection(address, self._head, self._reader, self._stall_ms, self._security)
         with self._changed:
             self._open.add(connection)
@@ -291,8 +294,8 @@ class _Fetch:
             if self.stopped:
                 raise ConnectionAbortedError("the fetch has ended")
             connection.open()
-            if self._transport is not None:
-                connection.use(self._transport)
+            if transport is not None:
+                connection.use(transport)
         except (OSError, StateError):
             self.disconnect(connection)
             raise
@@ -335,11 +338,13 @@ class _Fetch:
                 self.rest(pause_s)
 
     def _try_to_meet(self, address: str, left_ms: int) -> DonorConnection:
-        connection = self.connect(address)
+        connection = self._connect(address, None)
         try:
             text = connection.manifest(max(0, min(left_ms, self._stall_ms // 2)))
             with _kept_alive(connection, self.stall_s / 2):
                 self._accept(address, parse_manifest(text, self._head))
+            if self._transport is not None:  # Only now, because the other groups wait for the manifest.
+                connection.use(self._transport)
             return connection
         except BaseException:
             self.disconnect(connection)

@@ -46,16 +46,24 @@ def written(memory: Iterable[torch.Tensor]) -> tuple[torch.Event, ...]:
     return tuple(map(record_event, devices))
 
 
-def has_headroom(device: torch.device, size_bytes: int) -> bool:
-    """Return whether a copy of ``size_bytes`` can stay on the GPU while training continues.
+def spare_bytes(device: torch.device) -> int:
+    """Return how much of a GPU's memory copies may take while training continues. It may be negative.
 
     Only memory that torch's allocator has never reserved counts, because the next forward needs the cached memory.
-    Three times the size must be free, because the first optimizer step allocates state twice as large as the
-    parameters, plus a tenth of the GPU's memory.
+    A tenth of the GPU's memory stays free.
     """
     free_bytes, total_bytes = torch.cuda.mem_get_info(device)
     given_back_bytes = torch.cuda.max_memory_reserved(device) - torch.cuda.memory_reserved(device)
-    return free_bytes - given_back_bytes >= 3 * size_bytes + total_bytes // 10
+    return free_bytes - given_back_bytes - total_bytes // 10
+
+
+def has_headroom(device: torch.device, size_bytes: int, may_grow: bool) -> bool:
+    """Return whether a copy of ``size_bytes`` can stay on the GPU.
+
+    If the state ``may_grow``, three times the size must be spare, because the first optimizer step allocates state
+    twice as large as the parameters.
+    """
+    return spare_bytes(device) >= (3 if may_grow else 1) * size_bytes
 
 
 def copy_on_device(memory: torch.Tensor) -> torch.Tensor:

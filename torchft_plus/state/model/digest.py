@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import accumulate
 
 import torch
 import xxhash
@@ -83,6 +84,15 @@ def device_digest(data: torch.Tensor) -> torch.Tensor:
     sums = chunk_sums(data)
     places = torch.arange(len(sums), dtype=torch.int64, device=data.device)
     return _mix(sums ^ _mix(places)).sum()
+
+
+def digests_from_sums(parts: Sequence[torch.Tensor]) -> list[int]:
+    """Return the unsigned ``device_digest`` for each result of ``chunk_sums``, with one read. All share a device."""
+    lengths = [len(part) for part in parts]
+    places = torch.tensor([place for n in lengths for place in range(n)], dtype=torch.int64, device="cpu")
+    mixed = _mix(torch.cat(list(parts)).cpu() ^ _mix(places)).numpy()
+    ends = accumulate(lengths)
+    return [unsigned(sum(mixed[end - n : end].tolist())) for n, end in zip(lengths, ends, strict=True)]
 
 
 def chunk_sums(data: torch.Tensor, lane: int = 0) -> torch.Tensor:

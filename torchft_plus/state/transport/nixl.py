@@ -10,8 +10,10 @@ from __future__ import annotations
 import importlib
 import secrets
 import struct
+import threading
 import time
-from collections.abc import Generator, Iterator, Sequence
+import weakref
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -40,31 +42,58 @@ class Transport:
         # The first agent loads the plugins, which takes half a second. That is better spent now than in a donor's step.
         with _as_os_error():
             _nixl.nixlAgent("probe", _nixl.nixlAgentConfig()).createBackend("UCX", {})
+        self._lock = threading.Lock()
+        self._reader: Callable[[], _Agent | None] = lambda: None
+        """The agent that this process's receiving channels share. It is freed with the last of them."""
 
     def offer(self, stream: Stream) -> tuple[_Channel, bytes]:
         with _as_os_error():
-            channel = _Channel(stream, _SLOTS)
-            return channel, channel.agent.getLocalMD()
+            agent = _Agent(serves=True)
+            return _Channel(stream, agent, _SLOTS), agent.native.getLocalMD()
 
     def accept(self, stream: Stream, offer: bytes) -> _Channel:
         with _as_os_error():
-            channel = _Channel(stream, 1)
-            channel.peer = channel.agent.loadRemoteMD(offer)
-            return channel
+            with self._lock:
+                agent = self._reader() or _Agent(serves=False)
+                self._reader = weakref.ref(agent)
+            return _Channel(stream, agent, 1, agent.call("loadRemoteMD", offer))
+
+
+class _Agent:
+    """A NIXL agent, which is not thread-safe, and the rings that are registered with it."""
+
+    def __init__(self, serves: bool) -> None:
+        config = _nixl.nixlAgentConfig()
+        config.useProgThread, config.pthrDelay = serves, _IDLE_US
+        self.lock = threading.Lock()
+        self._rings: list[Any] = []
+        """They live as long as the agent, because an abandoned read may still write to one."""
+        self.native: Any = _nixl.nixlAgent(secrets.token_hex(8), config)
+        self.native.createBackend("UCX", {})
+
+    def __del__(self) -> None:
+        self.native = None  # The agent must be freed before the rings.
+
+    def new_ring(self, slots: int) -> Any:
+        ring = np.empty((slots, PIECE_BYTES), np.uint8)
+        with self.lock:
+            self._rings.append(ring)
+            self.native.registerMem(
+                _nixl.nixlRegDList(_nixl.DRAM_SEG, [(ring.ctypes.data, ring.nbytes, 0, "")]), []
+            )
+        return ring
+
+    def call(self, name: str, *arguments: object) -> Any:
+        with self.lock:
+            return getattr(self.native, name)(*arguments)
 
 
 class _Channel:
-    def __init__(self, stream: Stream, slots: int) -> None:
-        self._stream = stream
-        self._ring = np.empty((slots, PIECE_BYTES), np.uint8)
+    def __init__(self, stream: Stream, agent: _Agent, slots: int, peer: bytes = b"") -> None:
+        self._stream, self._peer = stream, peer
+        self._agent: Any = agent
+        self._ring = agent.new_ring(slots)
         self._sent = 0
-        config = _nixl.nixlAgentConfig()
-        config.useProgThread, config.pthrDelay = slots > 1, _IDLE_US
-        self.peer = b""
-        self.agent: Any = _nixl.nixlAgent(secrets.token_hex(8), config)
-        self.agent.createBackend("UCX", {})
-        region = (self._ring.ctypes.data, self._ring.nbytes, 0, "")
-        self.agent.registerMem(_nixl.nixlRegDList(_nixl.DRAM_SEG, [region]), [])
 
     def body_bytes(self, size_bytes: int, pieces: int) -> int:
         return pieces * _ADDRESS.size
@@ -87,24 +116,24 @@ class _Channel:
             seen(view)
 
     def close(self) -> None:
-        self.agent = None  # The agent must be freed before the ring.
+        self._agent = None
 
     def _read(self, address: int, size_bytes: int) -> None:
         here, there = (
             _nixl.nixlXferDList(_nixl.DRAM_SEG, [(at, size_bytes, 0)])
             for at in (self._ring.ctypes.data, address)
         )
-        request = self.agent.createXferReq(_nixl.NIXL_READ, here, there, self.peer, b"", [])
+        request = self._agent.call("createXferReq", _nixl.NIXL_READ, here, there, self._peer, b"", [])
         started_s = time.monotonic()
         try:
-            status = self.agent.postXferReq(request, b"")
+            status = self._agent.call("postXferReq", request, b"")
             while status != _nixl.NIXL_SUCCESS:
                 self._stream.check_wait(started_s)
                 time.sleep(_POLL_S)  # The library has no blocking wait.
-                status = self.agent.getXferStatus(request)
+                status = self._agent.call("getXferStatus", request)
         finally:
             with suppress(OSError), _as_os_error():
-                self.agent.releaseXferReq(request)
+                self._agent.call("releaseXferReq", request)
 
 
 def _places(memory: Sequence[memoryview], slot: Any) -> Iterator[tuple[memoryview, Any]]:

@@ -38,6 +38,8 @@ class SavedHead:
     """Number of torchtitan steps per committed step."""
     metrics: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The id and the counters of the run."""
+    norms: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    """The history of gradient norms."""
 
     def for_shares(self, shares: int, may_restart: bool) -> SavedHead:
         """Adapt to a run with ``shares`` data shares. With another number, ``may_restart`` drops the data positions.
@@ -75,6 +77,7 @@ class SavedHead:
                 "positions": dict(self.positions),
                 "steps_per_commit": self.steps_per_commit,
                 "metrics": dict(self.metrics),
+                **({"norms": dict(self.norms)} if self.norms else {}),
             }
         )
 
@@ -95,6 +98,7 @@ class SavedHead:
             positions,
             int(value.get("steps_per_commit", 1)),
             value.get("metrics", {}),
+            value.get("norms", {}),
         )
 
 

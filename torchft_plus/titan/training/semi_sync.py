@@ -192,7 +192,7 @@ class Windows:
             # We do not read its batches again, because they would give the same result.
             for optimizer in self._port.optimizers:
                 optimizer.state.clear()
-        elif self._partial and not outcome.contributed:
+        elif (self._partial or outcome._as_successor) and not outcome.contributed:  # pyright: ignore[reportPrivateUsage]
             self._take_over()
         self._partial = False
         self._clear_losses()

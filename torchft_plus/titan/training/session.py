@@ -185,6 +185,7 @@ class Session:
                 manager.rely_on_peers()
             if (saved := self._saved) is not None:
                 manager.restore_head(Head(saved.step, saved.quorum_id), saved.positions, self._saved_readers)
+                manager._loop.norms.set_values(saved.norms)  # pyright: ignore[reportPrivateUsage]
             self._mode.metrics.join({} if saved is None else saved.metrics)
 
     @property
@@ -322,7 +323,8 @@ class Session:
         self._checkpoints.note_saved()
         positions = {} if manager is None else dict(manager.positions)
         saved = SavedHead(head.step, head.quorum_id, self._shares, positions, self._mode.steps_per_commit)
-        state = {KEY: replace(saved, metrics=self._mode.metrics.to_save()).to_text()}
+        norms = {} if manager is None else manager._loop.norms.get_values()  # pyright: ignore[reportPrivateUsage]
+        state = {KEY: replace(saved, metrics=self._mode.metrics.to_save(), norms=norms).to_text()}
         if self._checkpoints.expects_readers:
             readers = {} if manager is None else manager.reader_states
             state[f"{READERS}{dist.get_rank()}"] = to_stored(self._data_layout, readers)

@@ -8,12 +8,14 @@ from torchft_plus.torchft_api.process_group.nested import (
     FakeProcessGroupWrapper,
     ProcessGroupWrapper,
 )
+from torchft_plus.torchft_api.process_group.reconfigure import ReconfigureOptions
 from torchft_plus.torchft_api.process_group.wrappers import (
     ProcessGroup,
     ProcessGroupDummy,
     ProcessGroupGloo,
     ProcessGroupNCCL,
     create_store_client,
+    reconfigure_with_store,
 )
 
 _ErrorSwallowingWork = SwallowingWork
@@ -43,7 +45,9 @@ __all__ = [
     "ProcessGroupGloo",
     "ProcessGroupNCCL",
     "ProcessGroupWrapper",
+    "ReconfigureOptions",
     "SwallowingWork",
     "_ErrorSwallowingWork",
     "create_store_client",
+    "reconfigure_with_store",
 ]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -24,13 +24,15 @@ from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+_NATIVE = {"gloo": "torch_gloo", "nccl2": "torch_nccl"}
+"""Our backend for each prefix of torch's reconfigure handles."""
 
 
 class ChosenGroup(StepObserver):
     """The Manager's ``Backend``. It also gives each quorum's communicator to the process group.
 
     Args:
-        pg: the script's process group, or None to follow the model.
+        pg: the script's process group, or None to follow the model. One of torch's only selects the backend.
         optimized: returns the parameters of the wrapped optimizers.
         current: returns the newest quorum's communicator, if it is usable.
 
@@ -41,10 +43,11 @@ class ChosenGroup(StepObserver):
 
     def __init__(
         self,
-        pg: ProcessGroup | None,
+        pg: ProcessGroup | dist.ProcessGroup | None,
         optimized: Callable[[], Sequence[torch.Tensor]],
         current: Callable[[], Communicator | None],
     ) -> None:
+        pg = pg if pg is None or isinstance(pg, ProcessGroup) else _in_place_of(pg)
         self._pg, self._optimized, self._current = pg, optimized, current
         self._expected = _expected_backend() if pg is None else pg.backend_name
         self._reduced: list[torch.device] = []
@@ -91,11 +94,26 @@ class ChosenGroup(StepObserver):
     def _backend_name(self, on_gpu: bool) -> str:
         if on_gpu:
             return self._expected if _needs_gpu(self._expected) else "nccl"
-        if not self._reduced:
-            return self._expected  # Such a script may pass tensors of any device to allreduce.
+        if not self._reduced or not _needs_gpu(self._expected):
+            return (
+                self._expected
+            )  # Without a wrapped model, a script may pass tensors of any device to allreduce.
         if _needs_gpu(os.environ.get(VARIABLE, "")):
             logger.warning("process_group is %r, but the model is on the CPU: using gloo", self._expected)
         return "gloo"
+
+
+def _in_place_of(native: Any) -> ProcessGroup:
+    """Return a group on the same library as torch's ``native``, which cannot be used because its store is fixed."""
+    if not getattr(native, "supports_reconfigure", False):
+        raise SettingsError(
+            f"pg is a {type(native).__name__} that cannot be reconfigured: pass ProcessGroupGloo(), ProcessGroupNCCL(), or"
+            " a group of torch's that was created with enable_reconfigure=True"
+        )
+    library = native.get_reconfigure_handle().partition(":")[0]
+    if library not in _NATIVE:
+        raise SettingsError(f"pg uses {library[:40]!r}, for which there is no backend: use gloo or nccl")
+    return ProcessGroup(backend_name=_NATIVE[library])
 
 
 def _expected_backend() -> str:

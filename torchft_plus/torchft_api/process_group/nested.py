@@ -27,7 +27,7 @@ class ProcessGroupWrapper(ProcessGroup):
         if pg is None:
             raise ValueError("pg is None: pass the process group to be wrapped")
         self._pg = pg
-        self.backend_name = pg.backend_name
+        self.backend_name, self._identity = pg.backend_name, pg._identity
 
     @property
     def parent(self) -> ProcessGroup:
@@ -68,6 +68,14 @@ class ProcessGroupWrapper(ProcessGroup):
         self._pg.configure(
             store_addr, replica_id, rank, world_size, quorum_id, group_rank, group_world_size, global_ranks
         )
+
+    def get_reconfigure_handle(self) -> str:
+        """Return the inner group's handle."""
+        return self._pg.get_reconfigure_handle()
+
+    def reconfigure(self, opts: Any) -> Any:
+        """Reconfigure the inner group. See ``ProcessGroup.reconfigure``."""
+        return self._pg.reconfigure(opts)
 
     def abort(self, errored: bool = True) -> None:
         """Abort the inner group."""
@@ -125,6 +133,11 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
         """Clear the error, and configure the inner group."""
         self._first_error = None
         super().configure(store_addr, *arguments, **named)
+
+    def reconfigure(self, opts: Any) -> Any:
+        """Clear the error, and reconfigure the inner group."""
+        self._first_error = None
+        return super().reconfigure(opts)
 
     def error(self) -> Exception | None:
         """Return the first failure since ``configure``, or None."""

@@ -5,6 +5,7 @@ The Manager installs the communicator of each quorum. For direct use ``configure
 
 from __future__ import annotations
 
+import secrets
 import threading
 from collections.abc import Sequence
 from datetime import timedelta
@@ -28,9 +29,11 @@ from torch.distributed import ReduceOp
 from lighthouse.common.addresses import parse_address
 from torchft_plus.communicators.backends import backend
 from torchft_plus.communicators.base import Backend, Communicator, CommunicatorSpec
+from torchft_plus.communicators.bind import bind_address
 from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.works import OperationWork, TorchWork, as_sum
+from torchft_plus.communicators.works import FinishedWork, OperationWork, TorchWork, as_sum
 from torchft_plus.compat.old_names import with_old_names
+from torchft_plus.torchft_api.process_group.reconfigure import Identity, ReconfigureOptions
 from torchft_plus.torchft_api.process_group.registered import Registrable
 
 Tensors = list[torch.Tensor]
@@ -49,6 +52,7 @@ class ProcessGroup(Registrable):
     """
 
     backend_name = ""
+    supports_reconfigure = True
 
     def __init__(self, timeout: timedelta = timedelta(seconds=60), *, backend_name: str = "") -> None:
         super().__init__()
@@ -59,6 +63,7 @@ class ProcessGroup(Registrable):
         self._owned = False
         self._last_quorum_id = 0
         self._communicator_lock = threading.Lock()
+        self._identity = Identity()
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Set the timeout for building and using communicators. It applies from the next communicator on.
@@ -130,6 +135,30 @@ class ProcessGroup(Registrable):
         )
         self._replace(self.backend().create(spec), owned=True)
 
+    def set_rank_info(
+        self, replica_id: str, group_rank: int, group_world_size: int, global_rank: int | None = None
+    ) -> None:
+        """Name this rank for messages and for its handle. ``group_rank`` and ``group_world_size`` are ignored."""
+        del group_rank, group_world_size
+        self._identity.replica_id, self._identity.global_rank = replica_id, global_rank
+
+    def get_reconfigure_handle(self) -> str:
+        """Return the string that identifies this group in its peers' ``reconfigure``. The first call starts a TCP store."""
+        return self._identity.handle(self._timeout_ms)
+
+    def reconfigure(self, opts: Any) -> Any:
+        """Like ``configure``, with the peers in ``opts.handles``, a list in rank order. Return a completed ``Work``.
+
+        ``opts.uuid`` must be new in each call. The group's own timeout applies, as in torchft.
+
+        Raises:
+            ValueError: the handles are invalid.
+            CommunicatorError: a peer did not arrive.
+        """
+        address, rank, world_size = self._identity.place(opts)
+        self.configure(address, self._identity.replica_id, rank, world_size)
+        return FinishedWork([])
+
     def _replace(self, communicator: Communicator | None, owned: bool) -> None:
         with self._communicator_lock:
             old, old_owned = self._communicator, self._owned
@@ -159,6 +188,7 @@ class ProcessGroup(Registrable):
     def shutdown(self) -> None:
         """Release the current communicator."""
         self._replace(None, owned=False)
+        self._identity.close()
         if self._backend is not None:
             self._backend.release()
 
@@ -312,6 +342,7 @@ class ProcessGroupDummy(ProcessGroup):
         self._dummy_rank = rank
         self._dummy_world = world
         self.configure_count = 0
+        self.reconfigure_count = 0
 
     def configure(
         self,
@@ -327,6 +358,12 @@ class ProcessGroupDummy(ProcessGroup):
         """Count the call in ``configure_count``. There are no peers to connect to."""
         del store_addr, replica_id, rank, world_size, quorum_id, group_rank, group_world_size, global_ranks
         self.configure_count += 1
+
+    def reconfigure(self, opts: Any) -> Any:
+        """Count the call in ``reconfigure_count``."""
+        del opts
+        self.reconfigure_count += 1
+        return FinishedWork([])
 
     def size(self) -> int:
         return self._dummy_world
@@ -353,6 +390,33 @@ def create_store_client(store_addr: str, timeout: timedelta) -> PrefixStore:
         ValueError: ``store_addr`` is not of that form.
     """
     return _connect_store(store_addr, round(timeout.total_seconds() * 1000))
+
+
+def reconfigure_with_store(
+    pg: Any, store_addr: str, rank: int, world_size: int, timeout: timedelta = timedelta(seconds=60)
+) -> None:
+    """Exchange handles through a store and call ``pg.reconfigure``, for a group that is used without a Manager.
+
+    Args:
+        pg: a ``ProcessGroup``, or one of torch's that was created with ``enable_reconfigure=True``.
+        store_addr: "host:port/prefix" of a TCP store. Use a different prefix for each call.
+        rank, world_size: this process's rank in the new group, and the group's size.
+        timeout: limit for the exchange, and for the reconfiguration of one of torch's groups.
+
+    Raises:
+        ValueError: ``store_addr`` is not of that form.
+        RuntimeError: a peer did not arrive.
+    """
+    store = create_store_client(store_addr, timeout)
+    if isinstance(pg, ProcessGroup):
+        pg._identity.host = bind_address(store)  # pyright: ignore[reportPrivateUsage]
+    store.set(f"handle/{rank}", pg.get_reconfigure_handle())
+    if rank == 0:
+        store.set("uuid", str(secrets.randbits(63)))
+    options = ReconfigureOptions()
+    options.handles = [store.get(f"handle/{peer}").decode() for peer in range(world_size)]
+    options.uuid, options.timeout = int(store.get("uuid")), timeout
+    pg.reconfigure(options).wait()
 
 
 def _connect_store(address: str, timeout_ms: int) -> PrefixStore:

@@ -1,0 +1,36 @@
+"""Kills and returns with the other ways to build a communicator."""
+
+from __future__ import annotations
+
+import pytest
+from cluster import MakeCluster, finish, started
+
+pytestmark = pytest.mark.e2e
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_torchs_reconfigurable_gloo_survives_a_kill_and_a_return(
+    make_cluster: MakeCluster, ranks: int
+) -> None:
+    cluster = started(make_cluster, ["a", "b", "c"], ranks, process_group="torch_gloo")
+    killed = cluster.kill("a")  # Its leader hosts the store.
+    cluster.until_step("b", cluster.step("b") + 3)
+    cluster.start("a", ranks)
+    cluster.until_event("a", "in_sync", 120, after=killed)
+    finish(cluster, ["a", "b", "c"], ["b", "c"], ranks)
+    assert "could not find gloo's sockets" not in cluster.logs()
+
+
+@pytest.mark.timeout(240)
+def test_a_return_uses_the_communicator_that_was_built_ahead(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TORCHFT_PLUS_BUILD_AHEAD", "true")
+    cluster = started(make_cluster, ["a", "b"], timeout_ms=60_000)
+    killed = cluster.kill("a")
+    cluster.until_step("b", cluster.step("b") + 3)
+    cluster.start("a")
+    cluster.until_event("a", "in_sync", 120, after=killed)
+    finish(cluster, ["a", "b"], ["b"])
+    assert all("was built ahead" in (cluster.folder / f"{group}.0.log").read_text() for group in "ab")

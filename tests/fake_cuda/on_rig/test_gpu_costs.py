@@ -1,0 +1,35 @@
+"""What the fake runtime counts and charges for torch's allocations and copies."""
+
+from __future__ import annotations
+
+import torch
+from fake_cuda.control import Fake
+from rank_processes import Rank, run_ranks
+
+MB = 1 << 20
+
+
+def _pin_and_copy(_: Rank) -> None:
+    fake, values = Fake(), torch.ones(MB, dtype=torch.uint8, device="cuda")
+    for resource in ("pin", "pageable", "to_host", "to_device"):
+        fake[f"{resource}_bytes_per_s"] = 100 * MB
+    for _ in range(2):  # The second tensor comes from torch's cache.
+        pinned = torch.empty(MB, dtype=torch.uint8, pin_memory=True)
+        del pinned
+    assert fake["pinned_bytes"] == fake["pinned_bytes_held"] == fake["pinned_bytes_by_trainer"] == MB
+    pinned = torch.zeros(MB, dtype=torch.uint8, pin_memory=True)
+    with fake.holding(0):
+        pinned.copy_(values, non_blocking=True)
+        values.copy_(pinned, non_blocking=True)
+        assert not pinned.any() and fake["host_syncs"] == 0
+    assert values.cpu().all() and pinned.all() and fake["host_syncs"] == 1
+    assert (fake["bytes_to_host"], fake["bytes_to_device"], fake["bytes_to_pageable"]) == (2 * MB, MB, MB)
+    for resource in ("pin", "pageable", "to_host", "to_device"):
+        assert fake[f"{resource}_charged_us"] == 10_000
+    del pinned
+    torch.accelerator.empty_host_cache()
+    assert (fake["pinned_bytes"], fake["pinned_bytes_held"]) == (MB, 0)
+
+
+def test_new_pinned_memory_and_copies_are_counted_and_charged() -> None:
+    run_ranks(_pin_and_copy, 1)

@@ -1,0 +1,78 @@
+"""A successor catches up beside its predecessor, and takes over without a short step (rules M26, L11)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from scripted import Scripted
+
+from torchft_plus.manager.core.rank_core import RankCore
+from torchft_plus.manager.core.succession import Succession
+from torchft_plus.manager.core.topology import TreeShape
+from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.simulator.world import Violation
+
+MODES: dict[str, dict[str, Any]] = {
+    "elastic": {"ranks": 2},
+    "results shown to the script": {"operations": 2},
+    "constant": {"batch": pb.BatchPolicy(shards=3, top_up=True, balance=True, audit_every=4), "ranks": 2},
+    "constant without top-ups": {"batch": pb.BatchPolicy(shards=3)},
+    "wait": {"batch": pb.BatchPolicy(shards=3, wait=True)},
+    "windows": {"window": 3, "compute_ms": (10, 40)},
+    "tree": {"tree": TreeShape(2, 1)},
+    "all groups are needed": {"min_replicas": 3, "min_replica_size": 3},
+    "one group": {"groups": 1},
+}
+
+
+def migrating(**changes: Any) -> Scripted:
+    run = Scripted(**{"groups": 3, "transfer_ms": (300, 400), "slices": 2, **changes})
+    run.world.calm = True
+    run.once(0, "commit", lambda: run.launcher.start_successor("replica_0"), step=3)
+    return run
+
+
+def play(run: Scripted, steps: int = 25) -> None:
+    run.play(30_000, lambda: run.cluster.quorums.lineage.last_step >= steps)
+    assert run.cluster.quorums.lineage.last_step >= steps
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_every_step_has_all_groups(mode: str) -> None:
+    run = migrating(**MODES[mode])
+    play(run)
+    assert run.world.hits["a successor takes over"] == 1 and len(run.events("left")) == 1
+    assert run.events("in_sync")[0].at_ms < run.events("left")[0].at_ms
+    commits = {(one.fields["contributors"], one.fields["skipped"]) for one in run.events("commit")}
+    assert commits == {(run.world.settings.groups, False)}
+    assert not run.events("top_up") and not run.events("refused")
+
+
+def test_the_predecessor_stays_if_its_successor_dies() -> None:
+    run = migrating()
+    run.once(0, "catching_up", lambda: run.launcher.successors["replica_0"].end("killed"))
+    play(run)
+    assert len(run.launcher.all) == 4 and not run.events("left")
+    assert {one.fields["contributors"] for one in run.events("commit")} == {3}
+
+
+@pytest.mark.parametrize("mode", ["elastic", "constant", "wait"])
+def test_a_successor_in_sync_completes_the_step_of_a_dead_predecessor(mode: str) -> None:
+    run = migrating(**MODES[mode])
+    run.once(0, "in_sync", lambda: run.group(0).end("killed"))
+    play(run)
+    assert {one.fields["contributors"] for one in run.events("commit")} == {3}
+
+
+def test_the_oracle_notices_a_successor_with_weight(monkeypatch: pytest.MonkeyPatch) -> None:
+    build = Succession.__init__
+
+    def ordinary_member(self: Succession, *arguments: Any) -> None:
+        build(self, *arguments)
+        self.is_successor, self._other = False, None
+
+    monkeypatch.setattr(Succession, "__init__", ordinary_member)
+    monkeypatch.setattr(RankCore, "is_successor", False)
+    with pytest.raises(Violation, match="commits a batch twice"):
+        play(migrating())

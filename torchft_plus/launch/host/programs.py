@@ -1,0 +1,30 @@
+"""What a host starts for each version of the run's program. Each has its own zygote, which holds that version's imports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from torchft_plus.config import RunFile
+from torchft_plus.launch.host.rank_environment import common_environment, preload_of, rank_command
+from torchft_plus.launch.host.zygote import python_arguments, script_arguments
+from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
+
+
+class Program:
+    """The command of a rank, and the zygote that can fork it. See ``ZygoteKeeper`` for ``log`` and ``on_change``."""
+
+    def __init__(
+        self,
+        run: RunFile,
+        environment: Mapping[str, str],
+        log: Path,
+        on_change: Callable[[int, str, str], None],
+    ) -> None:
+        self.run, self.command = run, rank_command(run)
+        self.zygote: ZygoteKeeper | None = None
+        common, arguments = common_environment(environment, run), python_arguments(self.command)
+        if run.launch.patch_trainers:
+            arguments = arguments or script_arguments(self.command, common.get("PATH"))
+        if run.launch.zygote and arguments:
+            self.zygote = ZygoteKeeper(arguments, preload_of(run), common, log, on_change)

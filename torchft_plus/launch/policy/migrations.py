@@ -1,0 +1,202 @@
+"""Moves groups off drained hosts and hosts with a preemption notice, with a successor if spares are free. Pure.
+
+The groups arrange the handover themselves (rule M26). This module decides when a successor starts, and what happens if
+it fails or a deadline comes first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from torchft_plus.launch.policy.budgets import Host, HostState
+from torchft_plus.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
+from torchft_plus.launch.policy.interface import (
+    DrainWanted,
+    Emit,
+    GiveOrder,
+    KillSuccessor,
+    Limits,
+    Notice,
+    PolicyEffect,
+    PromoteSuccessor,
+    StartSuccessor,
+)
+from torchft_plus.launch.policy.placement import Placement
+
+MOST_OVERTIME_MS = 60_000
+"""A host that outlives its notice is used again after the length of that notice, or after this time."""
+
+
+class Migrations:
+    """Part of the restart policy.
+
+    Args:
+        placement: the groups and their hosts.
+        limits: the run file's restart settings.
+        do: takes each effect.
+    """
+
+    def __init__(self, placement: Placement, limits: Limits, do: Callable[[PolicyEffect], None]) -> None:
+        self._placement, self._limits, self._do = placement, limits, do
+        self._timeout_ms = round(1000 * limits.restarts.successor_timeout_s)
+        self.is_active = False
+        """False if ``review`` has nothing to do."""
+        self.deadline_ms: int | None = None
+        """When to call ``review`` if no event comes first."""
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether groups are leaving with a checkpoint. None may start before that is written."""
+        groups = self._placement.groups.values()
+        return self.is_active and any(one.incarnation.saves and one.phase in ACTIVE for one in groups)
+
+    def resume(self) -> None:
+        """Call after an earlier launcher's groups and hosts have been restored."""
+        groups, hosts = self._placement.groups.values(), self._placement.hosts.values()
+        self.is_active = any(one.successor_hosts or one.incarnation.saves for one in groups) or any(
+            host.notice_ms is not None for host in hosts
+        )
+
+    def drain(self, order: DrainWanted, now_ms: int) -> None:
+        """Start a successor if that is possible. After a refusal, the Lighthouse drains the group at once."""
+        group, text = self._placement.groups.get(order.replica_id), ""
+        if group is not None and group.successor_hosts:
+            group.incarnation.drain_wanted, text = True, "its successor has already been started"
+        elif group is not None and order.in_sync and self._may_start(group, now_ms):
+            group.incarnation.drain_wanted = True
+            self._start(group, now_ms)
+            text = f"it will leave once its successor on {_names(group.successor_hosts)} has caught up"
+        self._do(Emit("answer", {"id": order.id, "refused": not text, "text": text, "order": "drain"}))
+
+    def notice(self, event: Notice, now_ms: int) -> SupervisedGroup | None:
+        """Record a notice, unless the host already has an earlier deadline. Return the group that must leave the host."""
+        host = self._placement.hosts.get(event.host)
+        if host is None or (host.notice_ms is not None and host.notice_ms <= now_ms + event.within_ms):
+            return None
+        host.notice_ms, host.half_time_ms = now_ms + event.within_ms, now_ms + event.within_ms // 2
+        host.spared_ms = host.notice_ms + min(event.within_ms, MOST_OVERTIME_MS)
+        host.free_from_ms, self.is_active = max(host.free_from_ms, host.spared_ms), True
+        if (group := self._placement.group_on(host)) is not None:
+            self._log(group, "notice", f"must leave {host.name} within {event.within_ms / 1000:g} s")
+        return group
+
+    def fail(self, group: SupervisedGroup, why: str, now_ms: int) -> None:
+        """Give up the group's successor. The group then leaves as it would without a spare."""
+        self._cancel(group, why, now_ms)
+        if group.incarnation.drain_wanted and group.phase is Phase.RUNNING:
+            self._do(GiveOrder("leave", group.replica_id))
+
+    def take_over(self, group: SupervisedGroup, now_ms: int) -> None:
+        """Make the successor's hosts the group's. The old ones stay unused until ``release``, and for good after a drain."""
+        is_drained = group.incarnation.drain_wanted or group.incarnation.drained
+        self._log(group, "done", f"has moved from {_names(group.hosts)} to {_names(group.successor_hosts)}")
+        self._do(PromoteSuccessor(group.replica_id))
+        reason = "is drained" if is_drained else "has a preemption notice"
+        for old, new in zip(group.hosts, group.successor_hosts, strict=True):
+            group.vacated.append((old, new, reason if is_drained or old.notice_ms is not None else ""))
+            if not is_drained:
+                self._placement.give_back(old, now_ms + self._limits.busy_timeout_ms)
+        group.hosts, group.successor_hosts, group.successor_until_ms = group.successor_hosts, [], None
+        group.suspect, group.failures = group.hosts[0], 0
+
+    def release(self, group: SupervisedGroup, now_ms: int) -> None:
+        """Free the hosts of a predecessor that has exited. A backend may now replace them."""
+        for old, new, reason in group.vacated:
+            old.free_from_ms = max(now_ms, old.spared_ms or 0)
+            if reason:
+                fields = {"replica_id": group.replica_id, "left": old.name, "host": new.name}
+                self._do(Emit("moved", fields | {"reason": reason}))
+        group.vacated = []
+
+    def review(self, now_ms: int, is_ending: bool) -> list[SupervisedGroup]:
+        """Apply all rules to the current state. Return the groups that must now be asked to leave."""
+        groups, hosts = self._placement.groups.values(), self._placement.hosts.values()
+        for host in hosts:
+            if host.spared_ms is not None and (now_ms >= host.spared_ms or host.state is HostState.LOST):
+                host.notice_ms = host.half_time_ms = host.spared_ms = None
+        for group in (one for one in groups if one.successor_hosts):
+            self._review_successor(group, now_ms, is_ending)
+        noticed = [one for one in groups if one.phase is Phase.RUNNING and one.has_notice and not is_ending]
+        noticed = [one for one in noticed if not one.incarnation.finishing]
+        for group in noticed:
+            if not group.incarnation.had_successor and self._may_start(group, now_ms):
+                self._start(group, now_ms)
+        times = [*self._save_if_none_stays(noticed, now_ms), *map(self._leave_ms, noticed)]
+        times += [*(one.successor_until_ms for one in groups), *(host.spared_ms for host in hosts)]
+        self.deadline_ms = min((one for one in times if one is not None and one > now_ms), default=None)
+        self.is_active = self.deadline_ms is not None or self.is_saving
+        due = [one for one in noticed if now_ms >= self._leave_ms(one)]
+        for group in due:
+            self._log(group, "leaving", "leaves its hosts, because their notice ends")
+        # A group that is still starting gets no order from the Lighthouse, and has loaded an older checkpoint.
+        starting = (one for one in groups if one.phase is Phase.RUNNING and not one.trains)
+        return due + [one for one in starting if one.incarnation.saves and one not in due]
+
+    def _review_successor(self, group: SupervisedGroup, now_ms: int, is_ending: bool) -> None:
+        if is_ending or not group.is_live or group.incarnation.finishing:
+            self._cancel(group, "the group is ending", now_ms)
+        elif any(host.notice_ms is not None for host in group.successor_hosts):
+            group.incarnation.had_successor = False  # Other spares may be free.
+            self.fail(group, "its host has a notice too", now_ms)
+        elif now_ms >= (group.successor_until_ms or 0):
+            limit = f"launch.successor_timeout_s = {self._timeout_ms / 1000:g}"
+            self.fail(group, f"it did not take over within {limit}", now_ms)
+
+    def _save_if_none_stays(self, noticed: list[SupervisedGroup], now_ms: int) -> list[int]:
+        """Make all groups leave with a checkpoint if all have a notice. Return the time to which that is put off, if it is."""
+        groups = self._placement.groups.values()
+        if not any(one.trains for one in noticed) or self.is_saving:
+            return []
+        staying = (one for one in groups if one.phase is Phase.RUNNING and not one.has_notice)
+        if any(one.trains or one.incarnation.took_over for one in staying):
+            return []
+        save_ms = min(
+            host.half_time_ms for one in noticed for host in one.hosts if host.half_time_ms is not None
+        )
+        if now_ms < save_ms and any(one.successor_hosts for one in noticed):
+            return [save_ms]
+        for group in (one for one in groups if one.phase in ACTIVE):
+            if group.successor_hosts:
+                self._cancel(group, "it did not take over in half of the notice's time", now_ms)
+            group.incarnation.saves = True
+            self._log(
+                group, "saving", "is asked to save a checkpoint and leave, because all groups have a notice"
+            )
+        self._do(GiveOrder("stop", ""))
+        return []
+
+    def _leave_ms(self, group: SupervisedGroup) -> int:
+        """Return when a group with a notice gets SIGTERM. That must not overtake the order to save."""
+        margin_ms = 0 if group.incarnation.saves else self._limits.stop_grace_ms
+        return min(
+            max(host.half_time_ms or 0, host.notice_ms - margin_ms)
+            for host in group.hosts
+            if host.notice_ms is not None
+        )
+
+    def _may_start(self, group: SupervisedGroup, now_ms: int) -> bool:
+        one = group.incarnation
+        is_leaving = one.drained or one.removed or one.saves or one.finishing or one.ended_ranks
+        is_free = group.trains and not (is_leaving or group.successor_hosts or group.vacated)
+        return bool(self._timeout_ms) and is_free and self._placement.has_room(now_ms)
+
+    def _start(self, group: SupervisedGroup, now_ms: int) -> None:
+        group.successor_hosts, group.successor_until_ms = self._placement.reserve(), now_ms + self._timeout_ms
+        group.incarnation.had_successor = self.is_active = True
+        self._do(StartSuccessor(group.replica_id, tuple(host.name for host in group.successor_hosts)))
+        self._log(group, "started", f"gets a successor on {_names(group.successor_hosts)}")
+
+    def _cancel(self, group: SupervisedGroup, why: str, now_ms: int) -> None:
+        self._do(KillSuccessor(group.replica_id))
+        self._log(group, "failed", f"has lost its successor: {why}")
+        for host in group.successor_hosts:
+            self._placement.give_back(host, now_ms)
+        group.successor_hosts, group.successor_until_ms = [], None
+
+    def _log(self, group: SupervisedGroup, state: str, text: str) -> None:
+        name = group.replica_id
+        self._do(Emit("migration", {"replica_id": name, "state": state, "text": f"{name} {text}"}))
+
+
+def _names(hosts: Sequence[Host]) -> str:
+    return ", ".join(host.name for host in hosts)

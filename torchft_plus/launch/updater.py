@@ -1,0 +1,176 @@
+"""Carries out ``torchft-plus update``: takes requests from the run folder, and connects the rollout to the restart policy."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from lighthouse.common import exit_status
+from lighthouse.history.event import Event
+from lighthouse.history.run import RunHistory
+from torchft_plus.launch import versions
+from torchft_plus.launch.incarnations import Incarnation, Incarnations
+from torchft_plus.launch.policy.core import RestartPolicy
+from torchft_plus.launch.policy.groups import ACTIVE, Phase
+from torchft_plus.launch.policy.interface import PolicyEvent, Prepare, RankExited
+from torchft_plus.launch.policy.rollout import Action, GroupState, Report, Rollout
+
+logger = logging.getLogger(__name__)
+
+_LOOK_S = 0.25
+
+
+class Updater:
+    """Runs the updates of a run with ``launch.copy_code``.
+
+    Args:
+        folder: the run folder's ``versions``.
+        least: the run file's least number of groups.
+        decide: passes an event to the policy.
+        emit: logs an event ``update`` with these fields, and shows its text.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        least: int,
+        history: RunHistory,
+        policy: RestartPolicy,
+        incarnations: Incarnations,
+        decide: Callable[[PolicyEvent], None],
+        emit: Callable[..., None],
+    ) -> None:
+        self._folder, self._least, self._history = folder, least, history
+        self._policy, self._incarnations, self._decide, self._emit = policy, incarnations, decide, emit
+        self._saved = versions.read(folder / versions.STATE) or {}
+        self._rollout = Rollout(**self._saved)
+        self._lines: list[str] = []
+        self._look_s = 0.0
+        incarnations.version_for = self._rollout.version_for
+        self._apply([])
+
+    def feed(self, event: Event) -> None:
+        """Note that an incarnation has passed its checks. Call after the history has the event."""
+        one = self._incarnations.current.get(event.replica_id)
+        if (
+            event.kind == "commit"
+            and one is not None
+            and event.did_its_part
+            and not event.fields.get("on_trial")
+        ):
+            one.proven |= self._history.progress.replicas[one.replica_id].logged_incarnation == one.id
+
+    def judge_exit(self, incarnation: Incarnation, event: RankExited, cause: str) -> RankExited:
+        """Revert if the new version is at fault, and return the exit as the policy should see it.
+
+        Such an exit must not end the run, or count against the group or its host.
+        """
+        disagrees = event.status in (exit_status.FAILED_AUDIT, exit_status.NOT_REPRODUCIBLE)
+        is_running = (
+            self._policy.groups[event.replica_id].phase is Phase.RUNNING and not self._policy.is_ending
+        )
+        if (
+            incarnation.version <= self._rollout.stable
+            or not is_running
+            or (incarnation.proven and not disagrees)
+        ):
+            return event
+        self._fail(f"{event.replica_id} failed on version {incarnation.version}: {cause}")
+        return replace(event, status=exit_status.TRY_AGAIN, finished=False, injected=True)
+
+    def standby_failed(self, standby: Incarnation, cause: str) -> None:
+        """Revert if the standby ran the new version."""
+        if standby.version == self._rollout.target:
+            self._fail(f"{standby.replica_id} did not start on version {standby.version}: {cause}")
+
+    def tick(self, now_s: float) -> None:
+        """Take a request, and advance the update."""
+        rollout = self._rollout
+        if now_s >= self._look_s:
+            self._look_s = now_s + _LOOK_S
+            self._take_request()
+        if rollout.stage and self._policy.is_ending:
+            self._apply(rollout.abandon("the run is ending"))
+        elif rollout.stage:
+            self._apply(rollout.advance(self._groups(), self._least_groups(), time.time()))
+
+    def _least_groups(self) -> int:
+        return max(1, self._least, self._history.min_replica_size, self._history.needed_groups)
+
+    def _groups(self) -> dict[str, GroupState]:
+        progress, found = self._history.progress, dict[str, GroupState]()
+        out_of_sync = progress.out_of_sync
+        for name, group in self._policy.groups.items():
+            one, standby = self._incarnations.current.get(name), self._incarnations.standbys.get(name)
+            if group.is_live and one is not None and name in progress.replicas:
+                found[name] = GroupState(
+                    one.version if group.phase in ACTIVE else 0,
+                    group.trains and one.proven and not (group.incarnation.drained or name in out_of_sync),
+                    progress.replicas[name].furthest_step,
+                    standby.version if standby else 0,
+                    standby is not None and standby.is_ready,
+                    group.phase is Phase.RUNNING and not one.proven,
+                )
+        return found
+
+    def _take_request(self) -> None:
+        if (request := versions.read(self._folder / versions.REQUEST)) is None:
+            return
+        try:
+            (self._folder / versions.REQUEST).unlink()
+        except OSError:  # The command has withdrawn it.
+            return
+        if refusal := self._refusal():
+            self._answer(request["version"], "refused", [f"nothing was changed, because {refusal}"])
+            return
+        self._lines = []
+        self._apply(
+            self._rollout.begin(request["version"], request["audits"], request["timeout_s"], time.time())
+        )
+
+    def _refusal(self) -> str:
+        least, count = self._least_groups(), sum(group.is_live for group in self._policy.groups.values())
+        if self._policy.is_ending:
+            return "the run is ending"
+        if self._rollout.stage:
+            return f"the update to version {self._rollout.target} is in progress"
+        if not self._history.progress.step:
+            return "the run has not committed a step yet: try again when it has"
+        if count <= least:
+            return f"the run has {count} and needs {least} of its groups while one is replaced: add a group first"
+        return ""
+
+    def _fail(self, reason: str) -> None:
+        self._apply(self._rollout.fail(reason.rstrip("."), time.time()))
+
+    def _apply(self, actions: list[Action]) -> None:
+        rollout = self._rollout
+        if (state := asdict(rollout)) != self._saved:
+            self._saved = state
+            try:
+                versions.write(self._folder / versions.STATE, state)
+            except OSError as error:
+                logger.warning("The launcher cannot save the update's state for a successor: %s.", error)
+        for action in actions:
+            if isinstance(action, Report):
+                step = self._history.progress.step
+                self._emit(version=rollout.target, state=action.state, step=step, text=action.text)
+                self._lines.append(action.text)
+                self._answer(rollout.target, action.state, self._lines)
+                self._drop_outdated()
+            else:
+                self._decide(action)
+
+    def _drop_outdated(self) -> None:
+        """Kill the standbys of another version than a restart would run, so that they are never promoted."""
+        for name, standby in list(self._incarnations.standbys.items()):
+            if standby.version != self._rollout.version_for(name, False)[0]:
+                self._decide(Prepare(name, starts=False))
+
+    def _answer(self, number: int, state: str, lines: list[str]) -> None:
+        with contextlib.suppress(OSError):
+            versions.write(self._folder / str(number) / versions.STATUS, {"state": state, "lines": lines})

@@ -1,0 +1,125 @@
+"""Judges the gradient norms in the blocks of a round (rule M23). Pure, with the same result on every member.
+
+The blocks also carry the history of norms, so a member that has just joined or missed steps judges like the others.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from enum import Enum
+from typing import NamedTuple
+
+from torchft_plus.manager.core.border import MAX_PROGRESS, MAX_WEIGHT
+from torchft_plus.pb import peer_pb2 as pb
+
+WARM_UP_STEPS = 10
+"""Nothing is a spike until this many steps have been measured."""
+PERIOD = 50
+"""The history holds the largest norm of the current period of this many steps, and that of the one before."""
+MAX_IN_A_ROW = 10
+"""After this many consecutive spikes, the large norms are the usual ones, or a group that is left out ends."""
+
+
+class Action(Enum):
+    """What happens to a gradient that is a spike. The values appear in the ``spike`` event."""
+
+    APPLIED = "applied"
+    DROPPED = "dropped"
+    """The group abstains, and its data position advances."""
+    SUSPECTED = "suspected"
+    """The group abstains, and other groups compute its shards."""
+    RECOMPUTED = "recomputed"
+    """Those shards gave a normal gradient in the other groups, so the group's host is at fault."""
+    SKIPPED = "skipped"
+    """No group applies the step."""
+
+
+class Verdict(NamedTuple):
+    """The result for one round."""
+
+    history: pb.NormHistory
+    """The history after this step, if the round is committed."""
+    action: Action = Action.APPLIED
+    outliers: Sequence[pb.GroupNorm] = ()
+    usual: float = 0.0
+    """The largest norm of recent steps."""
+    alone: bool = False
+    """Most other groups had normal gradients, and the data is not known to be at fault."""
+
+
+def judge_norms(
+    blocks: Sequence[pb.ControlBlock], factor: float, skips: bool, recomputes: bool, is_covered: bool
+) -> Verdict | None:
+    """Compare the norms of a complete round with recent steps and with each other. Return None if there are none.
+
+    Args:
+        blocks: The blocks of all members or cohorts.
+        factor: A norm is a spike if it is this many times the largest of recent steps.
+        skips: Whether spikes are kept out of the step.
+        recomputes: Whether the other groups compute the shards of one that abstains.
+        is_covered: Whether the round has all shards of a constant batch.
+    """
+    measured: list[pb.GroupNorm] = []
+    suspects: list[pb.GroupNorm] = []
+    history, heaviest = blocks[0].history, 0.0
+    for block in blocks:
+        if block.history.steps > history.steps:
+            history = block.history
+        for one in block.norms[:]:
+            if one.suspect:
+                suspects.append(one)
+            elif one.norm > 0 and 0 < one.weight <= MAX_WEIGHT:
+                measured.append(one)
+                heaviest = max(heaviest, one.weight)
+    if not (measured or suspects):
+        return None
+    usual = max(history.peak, history.earlier_peak)
+    limit = factor * usual if history.steps >= WARM_UP_STEPS and usual > 0 else math.inf
+    outliers: list[pb.GroupNorm] = []
+    normal_peak = finite_peak = 0.0
+    for one in measured:
+        # The mean gradient of a smaller batch is noisier, and counts for less in the average.
+        norm = one.norm * math.sqrt(one.weight / heaviest)
+        if norm > limit:
+            outliers.append(one)
+        if norm < math.inf:
+            finite_peak = max(finite_peak, norm)
+            normal_peak = normal_peak if norm > limit else max(normal_peak, norm)
+    if not (outliers or suspects):
+        return Verdict(_after(history, normal_peak, 0))
+    alone = 2 * len(outliers) <= len(measured)
+    if history.in_a_row >= MAX_IN_A_ROW:
+        return Verdict(_after(history, finite_peak, 0), Action.APPLIED, outliers, usual, alone)
+    if not skips:
+        action = Action.APPLIED
+    elif suspects:
+        is_host = is_covered and not outliers and _is_refuted(suspects[0], measured)
+        action, outliers = Action.RECOMPUTED if is_host else Action.SKIPPED, suspects
+    elif recomputes:
+        helpers = sum(not one.abstains for block in blocks for one in block.work) - 1
+        action = Action.SUSPECTED if len(outliers) == 1 and helpers > 0 else Action.SKIPPED
+    else:
+        action = Action.DROPPED if alone else Action.SKIPPED
+    alone = action is not Action.SKIPPED and (alone or skips)
+    return Verdict(_after(history, normal_peak, history.in_a_row + 1), action, outliers, usual, alone)
+
+
+def _is_refuted(suspect: pb.GroupNorm, measured: Sequence[pb.GroupNorm]) -> bool:
+    """Return True if all that the other groups have added is too small to contain the suspect's gradient.
+
+    Their norms alone would not show that, because their own micro-batches dilute a bad one.
+    """
+    added = 0.0
+    for one in measured:
+        added += one.added
+    return 2 * added < suspect.norm * suspect.weight
+
+
+def _after(history: pb.NormHistory, norm: float, in_a_row: int) -> pb.NormHistory:
+    steps, peak, earlier_peak = history.steps, history.peak, history.earlier_peak
+    if steps % PERIOD == 0:
+        peak, earlier_peak = 0.0, peak
+    return pb.NormHistory(
+        steps=min(steps + 1, MAX_PROGRESS), peak=max(peak, norm), earlier_peak=earlier_peak, in_a_row=in_a_row
+    )

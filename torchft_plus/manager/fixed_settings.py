@@ -1,0 +1,166 @@
+"""Refuses an update that changes a setting which the other groups fix (docs/updates.md).
+
+A joiner takes its optimizers' options and its schedulers' state from a donor, so a new learning rate would be overwritten
+without a trace. The ranks of version 1 therefore record the values that their program has built, and the ranks of a later
+version compare theirs before they join.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import logging
+import os
+import uuid
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, cast
+
+import torch
+from torch.optim import Optimizer, lr_scheduler
+from torch.optim.lr_scheduler import LRScheduler
+
+from lighthouse.common.versions import PROTOCOL
+from torchft_plus.manager.core.shards import common_policy
+from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.process import version
+from torchft_plus.process.heap import instances_of
+from torchft_plus.state.model.registry import StateRegistry
+
+logger = logging.getLogger(__name__)
+
+_LAYOUT = "layout"
+_NAMED, _MOST_CHARS = 4, 80
+_as_built: weakref.WeakKeyDictionary[object, dict[str, str]] = weakref.WeakKeyDictionary()
+"""The values of the optimizers and schedulers that have since loaded a checkpoint."""
+
+
+@functools.cache
+def watch_loads() -> None:
+    """From now on, keep the values of each optimizer and scheduler before a checkpoint overwrites them."""
+    for kind in {Optimizer, *(one for one in vars(lr_scheduler).values() if _is_scheduler_class(one))}:
+        if "load_state_dict" in vars(kind):
+            kind.load_state_dict = _keeping(kind.load_state_dict)
+
+
+def check(settings: Settings, state: StateRegistry, ready: pb.RankReady) -> None:
+    """In version 1, record this rank's settings. In a later version, compare them with that record.
+
+    Raises:
+        SettingsError: a setting differs, or there is no record.
+    """
+    path = Path(os.environ.get(version.FOLDER_VARIABLE, ""), f"settings.{settings.group_rank}.json")
+    own = settings_of(state, ready)
+    if settings.version == 1:
+        _record(path, own)
+        return
+    try:
+        recorded = json.loads(path.read_bytes())
+    except (OSError, ValueError) as error:
+        raise SettingsError(f"the settings of the running program cannot be read: {error}") from error
+    if changes := differences(recorded, own):
+        more = f" and {len(changes) - _NAMED} more" if len(changes) > _NAMED else ""
+        raise SettingsError(
+            f"an update cannot change {', '.join(changes[:_NAMED])}{more}, because all groups share that: restore it,"
+            " or stop the run and resume it from a checkpoint"
+        )
+
+
+def settings_of(state: StateRegistry, ready: pb.RankReady) -> dict[str, str]:
+    """Return, by name, what a joiner takes from a donor or must have in common with it."""
+    found = {"the torchft-plus protocol": str(PROTOCOL), **state.signature()}
+    policy = common_policy(ready.batch)
+    found |= {f"the batch's {one.name}": str(getattr(policy, one.name)) for one in policy.DESCRIPTOR.fields}
+    optimizers = state.optimizers()
+    groups = {id(group) for one in optimizers for group in one.param_groups}
+    for index, optimizer in enumerate(optimizers):
+        owner = f"optimizer {index}" if len(optimizers) > 1 else "the optimizer"
+        found |= {f"{key} of {owner}": text for key, text in _values_of(optimizer).items()}
+    merged: defaultdict[str, set[str]] = defaultdict(set)  # The heap has no order.
+    for scheduler in instances_of(LRScheduler):
+        if any(
+            id(group) in groups for group in getattr(vars(scheduler).get("optimizer"), "param_groups", ())
+        ):
+            for key, text in _values_of(scheduler).items():
+                merged[f"{key} of {type(scheduler).__name__}"].add(text)
+    found |= {name: "; ".join(sorted(texts)) for name, texts in merged.items()}
+    return found | {_LAYOUT: ready.layout_digest}
+
+
+def differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+    """Describe each setting that both have, with different values."""
+    names = [name for name in new if old.get(name, new[name]) != new[name]]
+    if names == [_LAYOUT]:
+        return ["the model's parameters, the registered state or the way in which gradients are reduced"]
+    return [
+        f"{name} ({old[name][:_MOST_CHARS]} to {new[name][:_MOST_CHARS]})"
+        for name in names
+        if name != _LAYOUT
+    ]
+
+
+def _record(path: Path, own: Mapping[str, str]) -> None:
+    partial = path.with_suffix(f".{uuid.uuid4().hex}")
+    try:
+        if not path.exists():
+            partial.write_text(json.dumps(own, indent=1), encoding="utf-8")
+            partial.replace(path)
+    except OSError as error:
+        logger.warning("this run cannot be updated, because %s cannot be written: %s", path, error.strerror)
+
+
+def _is_scheduler_class(one: Any) -> bool:
+    return isinstance(one, type) and issubclass(one, LRScheduler)
+
+
+def _keeping(load: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(load)
+    def load_state_dict(self: Optimizer | LRScheduler, *args: Any, **kwargs: Any) -> Any:
+        with contextlib.suppress(TypeError):  # A subclass may be unhashable.
+            _as_built[self] = _values_of(self)
+        return load(self, *args, **kwargs)
+
+    return load_state_dict
+
+
+def _values_of(owner: Optimizer | LRScheduler) -> dict[str, str]:
+    """Return the values with which ``owner`` was built. Those that training may have changed by now are left out."""
+    with contextlib.suppress(TypeError):
+        if owner in _as_built:
+            return _as_built[owner]
+    if not isinstance(owner, Optimizer):
+        is_fresh = getattr(owner, "last_epoch", 0) <= 0
+        values = {key: one for key, one in vars(owner).items() if key not in ("_last_lr", "base_lrs")}
+        return dict(_plain(values)) if is_fresh else {}
+    found = dict(_plain(getattr(owner, "defaults", {})))
+    # A scheduler moves the rate that the script has chosen to "initial_lr".
+    groups = [
+        dict(_plain({**group, "lr": group.get("initial_lr", group.get("lr")), "params": ()}))
+        for group in owner.param_groups
+    ]
+    is_fresh = not getattr(owner, "state", None)
+    for key in list(found) if is_fresh else ():
+        # Options that only repeat the default would name one change twice.
+        own = [group.get(key, found[key]) for group in groups]
+        found[f"{key} by parameter group"] = ", ".join("default" if one == found[key] else one for one in own)
+    return found
+
+
+def _plain(values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    for key, value in values.items():
+        if isinstance(value, torch.Tensor) and value.numel() == 1:
+            yield key, repr(value.item())
+        elif _is_plain(value):
+            yield key, repr(value)
+
+
+def _is_plain(value: object) -> bool:
+    if isinstance(value, dict):
+        return all(map(_is_plain, cast("dict[object, object]", value).items()))
+    if isinstance(value, list | tuple):
+        return all(map(_is_plain, cast("list[object]", value)))
+    return value is None or isinstance(value, int | float | str)

@@ -1,0 +1,33 @@
+"""Keeps two incarnations of a group that run at the same time out of each other's event log (docs/operations.md).
+
+A successor logs into a subfolder until it has taken over, and its predecessor does so from then on. Nothing here imports torch.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lighthouse.common.events import EventLog
+
+VARIABLE = "TORCHFT_PLUS_PREDECESSOR"
+"""The launcher sets it to the incarnation that this one will replace."""
+FOLDER = "handover"
+
+_overlaps: list[bool] = []
+
+
+def overlaps() -> bool:
+    """Return whether another incarnation writes to this group's event log."""
+    return _overlaps[0] if _overlaps else bool(os.environ.get(VARIABLE))
+
+
+def log_aside(events: EventLog, name: str) -> None:
+    """Write ``events`` to a file that the launcher and the Lighthouse do not read."""
+    _overlaps[:] = [True]
+    events.close()
+    events.open_from_environment(f"{FOLDER}/{name}")
+
+
+def take_over() -> None:
+    """Record that the predecessor has left."""
+    _overlaps[:] = [False]

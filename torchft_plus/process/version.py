@@ -1,0 +1,10 @@
+"""How the launcher tells a rank which version of the program it runs (docs/updates.md). Nothing here imports torch."""
+
+from __future__ import annotations
+
+VARIABLE = "TORCHFT_PLUS_VERSION"
+"""The version's number, from 1. It is set only in a run that can be updated."""
+CANARY_VARIABLE = "TORCHFT_PLUS_CANARY"
+"""Not empty if this incarnation must pass an audit before its gradients count."""
+FOLDER_VARIABLE = "TORCHFT_PLUS_VERSIONS"
+"""The folder in which the ranks of version 1 record the settings that later versions must keep."""
