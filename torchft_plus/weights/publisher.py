@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -14,6 +15,7 @@ from lighthouse.common.addresses import NAME_RULE, is_name
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
+from torchft_plus.device.threads import become_helper, record_event
 from torchft_plus.state.errors import StateError
 from torchft_plus.weights.link import Link, held
 from torchft_plus.weights.manifest import Manifest, Version, digest_of, identity
@@ -47,7 +49,8 @@ class Publisher:
     """Offers one set of weights to ``WeightReader``s. ``Manager.publish`` creates it.
 
     It keeps two copies in host memory and overwrites one of them, so readers always find a version. The training
-    thread only copies. Checksums, reports to the Lighthouse and downloads run on other threads.
+    thread only copies, and on a GPU only queues the copies. Checksums, reports to the Lighthouse and downloads run on
+    other threads.
     """
 
     def __init__(
@@ -132,18 +135,25 @@ class Publisher:
     def _copy(self, head: Head) -> None:
         self._finish_hashing()
         layout, tensors = self._lay_out()
-        published_s, memory = time.monotonic(), self._free_memory(layout)
+        gpus = {tensor.device for _, tensor in tensors if tensor.is_cuda}
+        published_s, memory = time.monotonic(), self._free_memory(layout, pin=bool(gpus))
         saved = {identity(buffer): before for buffer, before in self._before_step()}
         with torch.inference_mode():
             for shard, tensor in tensors:
-                shard.view(memory).copy_(saved.get(identity(tensor), tensor) if saved else tensor)
+                source = saved.get(identity(tensor), tensor) if saved else tensor
+                # A non-blocking copy casts on the GPU. It runs on the training stream, ahead of the next update.
+                shard.view(memory).copy_(source, non_blocking=tensor.is_cuda)
+        copied = [record_event(gpu) for gpu in gpus]
         self._head = head
         self._hashing = threading.Thread(
-            target=self._offer, args=(head, published_s, layout, memory), name="weights-hash", daemon=True
+            target=self._offer,
+            args=(head, published_s, layout, memory, copied),
+            name="weights-hash",
+            daemon=True,
         )
         self._hashing.start()
 
-    def _free_memory(self, layout: Manifest) -> torch.Tensor:
+    def _free_memory(self, layout: Manifest, pin: bool) -> torch.Tensor:
         """Withdraw one of two copies, and return memory for the next one.
 
         The older copy stays while it is being downloaded. Otherwise a reader that needs longer than two intervals
@@ -156,9 +166,24 @@ class Publisher:
             if freed.part.manifest.shards == layout.shards:
                 return freed.part.memory
             del freed
-        return allocate(layout.size_bytes)  # The gaps between tensors must be zero in all groups.
+        # The gaps between tensors must be zero in all groups.
+        if pin:
+            with contextlib.suppress(RuntimeError):  # Too much memory is already pinned.
+                return torch.zeros(layout.size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+        return allocate(layout.size_bytes)
 
-    def _offer(self, head: Head, published_s: float, layout: Manifest, memory: torch.Tensor) -> None:
+    def _offer(
+        self,
+        head: Head,
+        published_s: float,
+        layout: Manifest,
+        memory: torch.Tensor,
+        copied: list[torch.Event],
+    ) -> None:
+        if copied:
+            become_helper("weights")
+        for event in copied:
+            event.synchronize()
         data, pieces = memory.numpy().data, range(-(-layout.size_bytes // layout.piece_bytes))
         checksums = [xxhash.xxh3_128_hexdigest(data[layout.piece(index)]) for index in pieces]
         manifest = replace(layout, checksums=checksums)
