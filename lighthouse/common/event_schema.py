@@ -99,6 +99,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     },
     "not_compared": {"reason": str},
     "fixed_split": {"reason": str, "needed_groups": int | None},
+    "program": {"parts": dict, "version": int},
     "own_share": {"loader": str, "groups": int},
     "ordered": {"order": str},
     "left": {"reason": str},

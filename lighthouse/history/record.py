@@ -10,6 +10,7 @@ from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind, is_crash_while_leaving
 from lighthouse.history.output import Output
+from lighthouse.history.programs import Programs
 from lighthouse.history.saves import Saves
 from lighthouse.history.shares import OwnShares
 from lighthouse.history.stack_text import REQUESTED, Finding, finding_of
@@ -56,6 +57,7 @@ class RunRecord:
         self.digests = Digests()
         self.workers = WorkerRecords()
         self.shares = OwnShares()
+        self.programs = Programs()
         self.saves = Saves()
         self.output = Output()
         self.incidents: dict[str, Incident] = {}
@@ -122,6 +124,8 @@ class RunRecord:
         self.shares.add(event)
         self.saves.add(event)
         self.output.add(event)
+        if difference := self.programs.add(event):
+            self._count(event, difference)
         self._follow_survivors(event)
         self._follow_leavers(event)
         if event.kind == "chaos":

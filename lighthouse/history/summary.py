@@ -196,7 +196,7 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
         if one.kind == "batches_skipped"
     ]
     found += ["batches were dropped for gradient spikes"] * ("dropped" in record.spikes)
-    found += record.output.reservations()
+    found += record.output.reservations() + record.programs.reservations()
     if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
         found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was detected")
     found += [f"{name} kept the others waiting for {s:.1f} s" for name, s in summary.stragglers.items()]

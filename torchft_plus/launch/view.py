@@ -12,6 +12,7 @@ from rich.text import Text
 
 from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
+from lighthouse.history.programs import Programs
 from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress, RunProgress
 from lighthouse.history.run import RunHistory
 from lighthouse.history.slowdown import Slowdown
@@ -178,7 +179,7 @@ class View:
         self._began = time.time()
         self._shown_at = 0.0
         self._skipped_step = 0
-        self._slowdown = Slowdown()
+        self._slowdown, self._programs = Slowdown(), Programs()
         self._done_step: int | None = None
         """The step at which a script has finished, until a later step is committed."""
         self._live = (
@@ -203,7 +204,7 @@ class View:
     def see(self, event: Event) -> None:
         """Print an event's message, if it has one."""
         text = message_of(event, "sync" if self._steps_per_commit > 1 else "step")
-        text = self._slowdown.add(event) or text
+        text = self._slowdown.add(event) or self._programs.add(event) or text
         if event.kind == "batches_skipped":
             if (step := event.integer("step")) > self._skipped_step + 1 or not self._skipped_step:
                 text = f"from step {step} on, the batches of absent groups are skipped"

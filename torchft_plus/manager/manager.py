@@ -19,7 +19,7 @@ import xxhash
 from lighthouse.common.messages import Head
 from torchft_plus.communicators.base import Backend
 from torchft_plus.device.threads import note_training_thread
-from torchft_plus.manager import fixed_settings, process_end, verify_observer
+from torchft_plus.manager import fixed_settings, process_end, same_program, verify_observer
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.shards import common_policy
@@ -45,7 +45,7 @@ from torchft_plus.manager.training.spike_support import prepare_reductions
 from torchft_plus.manager.training.step_data import DataOfSteps, StepData
 from torchft_plus.manager.training.warm_up import without_trace
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.process import scaling, standby
+from torchft_plus.process import loaded_program, scaling, standby
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.codec import codec as codec_named
 from torchft_plus.reduce.layout import MEBIBYTE
@@ -985,6 +985,8 @@ class Manager:
         ready = self._ready_report()
         if self._runtime.settings.version:
             fixed_settings.check(self._runtime.settings, self.state, ready)
+        loaded_program.note_modules()
+        same_program.check(self._runtime.settings)
         if standby.is_waiting():
             self._runtime.stand_by(ready, standby.wait)
         else:
@@ -992,6 +994,7 @@ class Manager:
         self.started = True
         single_use.note_training(self._runtime.settings)
         scaling.report_untracked_splits(self.events)
+        same_program.report(self._runtime.settings, self.events)
 
     def _refuse_unregistered(self) -> None:
         """Raise RegistrationError if a recovering group could not receive some tensors, and would keep its own."""

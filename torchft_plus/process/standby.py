@@ -11,6 +11,7 @@ import os
 import threading
 
 from lighthouse.common import exit_status
+from torchft_plus.process import loaded_program
 
 VARIABLE = "TORCHFT_PLUS_STANDBY"
 """``launch.standby_memory``: "full" or "none"."""
@@ -34,6 +35,7 @@ def is_waiting() -> bool:
 
 def wait_before_building() -> None:
     """Call ``wait`` if this standby must not allocate device memory before it takes over."""
+    loaded_program.note_modules()
     if os.environ.get(VARIABLE) == "none":
         wait()
 

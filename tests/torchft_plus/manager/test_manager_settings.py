@@ -106,6 +106,7 @@ CHOSEN = Options(
     outage_limit_ms=8_000,
     digest_every=0,
     on_divergence="warn",
+    on_program_change="refuse",
     catch_up_max_mb=1.5,
     catch_up_max_steps=8,
     state_interfaces=("ib0", "ib1"),

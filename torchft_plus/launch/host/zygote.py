@@ -27,7 +27,7 @@ from typing import Any
 
 from torchft_plus.device.environment import driver_is_initialised
 from torchft_plus.launch.host import prctl
-from torchft_plus.process import heap
+from torchft_plus.process import heap, loaded_program
 
 READY = b"ready"
 ORDER_BYTES = 1 << 17
@@ -67,6 +67,7 @@ def main(launcher_pid: int, preload: list[str], arguments: list[str]) -> None:
         os.dup2(empty.fileno(), 0)
     for name in preload:
         importlib.import_module(name)
+    loaded_program.note_modules()
     if obstacle := _obstacle():
         print(obstacle, file=sys.stderr, flush=True)
         os._exit(1)  # Python would wait for such a thread.

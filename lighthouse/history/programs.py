@@ -1,0 +1,58 @@
+"""Finds the groups that run another program than the run began with. Pure, with bounded memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import cast
+
+from lighthouse.history.event import Event
+
+_NAMED = 4
+_MOST_PARTS = 100_000
+_MOST_GROUPS = 64
+
+
+def changed_parts(first: Mapping[str, object], own: Mapping[str, object]) -> list[str]:
+    """Return the parts that both fingerprints have, with different values. Groups may import different modules."""
+    return sorted(name for name, value in own.items() if first.get(name, value) != value)
+
+
+def some(names: Iterable[str]) -> str:
+    """List the first few of ``names``."""
+    listed = sorted(names)
+    more = len(listed) - _NAMED
+    return ", ".join(listed[:_NAMED]) + (f" and {more} more" if more > 0 else "")
+
+
+class Programs:
+    """Compares the ranks' ``program`` events. Each version of an updated run is compared only with itself."""
+
+    def __init__(self) -> None:
+        self._first: dict[int, dict[str, object]] = {}
+        """By version, the value with which each part was first reported."""
+        self._groups: set[str] = set()
+        self._changed: set[str] = set()
+
+    def add(self, event: Event) -> str | None:
+        """Process one event, and return a message if it shows a difference."""
+        found = event.fields.get("parts") if event.kind == "program" else None
+        if not isinstance(found, dict):
+            return None
+        parts, first = cast("dict[str, object]", found), self._first.setdefault(event.integer("version"), {})
+        changed = changed_parts(first, parts)
+        if len(first) < _MOST_PARTS:
+            first.update({name: value for name, value in parts.items() if name not in first})
+        if not changed:
+            return None
+        if len(self._groups) < _MOST_GROUPS:
+            self._groups.add(event.replica_id)
+        self._changed.update(changed)
+        return (
+            f"{event.replica_id} runs another program than the run began with: it differs in {some(changed)}"
+        )
+
+    def reservations(self) -> list[str]:
+        """Return the caveat for the verdict."""
+        if not self._groups:
+            return []
+        return [f"{some(self._groups)} ran another program, which differs in {some(self._changed)}"]

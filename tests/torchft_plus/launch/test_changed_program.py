@@ -1,0 +1,108 @@
+"""A group that restarts after its source was edited is named, or refused."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from lighthouse.history.event import Event
+from lighthouse.history.programs import Programs
+
+ROOT = Path(__file__).parents[3]
+SCRIPT = """
+import os, signal, time
+from pathlib import Path
+import torch, torchft_plus as ft
+from recipe import loss
+
+manager, model = ft.Manager(), torch.nn.Linear(2, 1)
+model, optimizer = ft.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=0.001))
+for step in manager.steps(600):
+    if "replica_1" in os.environ.values() and step >= 3 and not Path("killed").exists():
+        Path("killed").touch()
+        Path("recipe/loss.py").write_text("FACTOR = 22")
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.zero_grad()
+    (loss.FACTOR * model(torch.ones(2)).square().sum()).backward()
+    optimizer.step()
+    Path(f"factor-{loss.FACTOR}").touch()
+    if not (Path("factor-22").exists() or "differs from" in Path("run/logs/replica_1.0.log").read_text()):
+        time.sleep(0.3)  # Leave time for the restart.
+manager.shutdown()
+"""
+PRINT = "import json, pytest, helper; from torchft_plus.process.loaded_program import *; print(json.dumps(fingerprint()))"
+
+
+def python(folder, *arguments):
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
+
+
+def run_with_an_edit(folder, action):
+    (folder / "recipe").mkdir()
+    (folder / "recipe/loss.py").write_text("FACTOR = 1")
+    (folder / "train.py").write_text(SCRIPT)
+    (folder / "run.toml").write_text(
+        f'[fault_tolerance]\nenable = true\non_program_change = "{action}"\n'
+        '[launch]\nreplicas = 2\nmax_restarts = 1\nfolder = "run"\ncommand = ["python", "train.py"]\n'
+    )
+    ended = python(folder, "-m", "torchft_plus", "run", "run.toml")
+    return (
+        ended.returncode,
+        " ".join(ended.stdout.split()),
+        sorted(one.name for one in folder.glob("factor-*")),
+    )
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(300)
+def test_the_output_and_the_verdict_name_the_edited_file(tmp_path):
+    status, output, factors = run_with_an_edit(tmp_path, "warn")
+    assert (status, factors) == (0, ["factor-1", "factor-22"]), output
+    assert "replica_1 runs another program than the run began with: it differs in recipe/loss.py" in output
+    assert (
+        "replica_1 ran another program, which differs in recipe/loss.py"
+        in output.rpartition("Exit status")[2]
+    )
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_a_refused_group_never_trains_and_the_other_finishes(tmp_path):
+    _, output, factors = run_with_an_edit(tmp_path, "refuse")
+    assert factors == ["factor-1"] and "differs from the run's in recipe/loss.py" in output, output
+    assert json.loads((tmp_path / "run/summary.json").read_text())["steps"] == 600
+    assert "ran another program" not in output
+
+
+def test_the_fingerprint_follows_sources_packages_and_training_settings(tmp_path):
+    def parts(helper="", rate=1, replicas=2):
+        (tmp_path / "helper.py").write_text(helper)
+        (tmp_path / "run.toml").write_text(
+            f'token = "secret"\noptimizer.lr = {rate}\nlaunch.replicas = {replicas}'
+        )
+        return json.loads(python(tmp_path, "-c", PRINT, "--config=run.toml").stdout)
+
+    first = parts()
+    assert first["package pytest"] == pytest.__version__ and "secret" not in first.values()
+    assert [name for name in first if name.endswith(".py")] == ["helper.py"]
+    changed = parts("x = 1", rate=2, replicas=3).items() ^ first.items()
+    assert {name for name, _ in changed} == {"helper.py", "optimizer.lr in run.toml"}
+
+
+def test_only_shared_parts_of_the_same_version_are_compared():
+    programs = Programs()
+
+    def add(group, version, parts):
+        return programs.add(Event(group, 0, 0.0, "program", fields={"parts": parts, "version": version}))
+
+    assert add("a", 1, {"train.py": "1", "package wandb": "2"}) is None
+    assert add("b", 1, {"train.py": "1", "late.py": "3"}) is None
+    assert add("b", 2, {"train.py": "4"}) is None and programs.reservations() == []
+    assert add("c", 1, {"train.py": "1", "late.py": "5"}).endswith("differs in late.py")
+    assert programs.reservations() == ["c ran another program, which differs in late.py"]
