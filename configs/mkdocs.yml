@@ -37,7 +37,7 @@ nav:
       - Hangs: hangs.md
       - Gradient spikes: spikes.md
       - Scaling and slow groups: scaling.md
-      - Update the code: updates.md
+      - Updates and preemption: updates.md
       - Security: security.md
   - Observe:
       - Monitoring: monitoring.md

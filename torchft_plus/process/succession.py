@@ -1,4 +1,4 @@
-"""Keeps two incarnations of a group that run at the same time out of each other's event log (docs/operations.md).
+"""Keeps two incarnations of a group that run at the same time out of each other's event log (docs/updates.md).
 
 A successor logs into a subfolder until it has taken over, and its predecessor does so from then on. Nothing here imports torch.
 """
