@@ -52,7 +52,7 @@ PRELOAD = (
 _DEADLINE_S = 200
 
 
-def _without_noise(file):
+def without_noise(file):
     """triton lists what it has leaked when a process exits."""
     return re.sub(r"(?ms)^nanobind: leaked.*?refleaks.html", "", file.read_text()).rstrip()
 
@@ -62,13 +62,11 @@ class Run:
 
     def __init__(self, folder, status):
         self.folder, self.status = folder, status
-        self.console = _without_noise(folder / "console.txt")
+        self.console = without_noise(folder / "console.txt")
         summary = folder / "run/summary.json"
         self.summary = json.loads(summary.read_text()) if summary.exists() else {}
         self.verdict = " ".join(self.console.splitlines()[-2:])
-        self.logs = {
-            file.stem: _without_noise(file) for file in sorted(folder.glob("run/logs/replica_*.log"))
-        }
+        self.logs = {file.stem: without_noise(file) for file in sorted(folder.glob("run/logs/replica_*.log"))}
 
     def __repr__(self):
         logs = "".join(f"\n== {name}\n{text[-2000:]}" for name, text in self.logs.items())

@@ -30,6 +30,13 @@ class Texts(Dataset):
         return {"input_ids": tokens, "labels": labels}
 
 
+class FixedTexts(Texts):
+    """The same samples in every epoch."""
+
+    def set_epoch(self, epoch):
+        pass
+
+
 class RunningStream(IterableDataset):
     """Nothing tells it the epoch: its generator runs on."""
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from contract_rig import ENVIRONMENT
+from contract_rig import ENVIRONMENT, without_noise
 from contract_rig import PRELOAD as WITH_FRAMEWORKS
 from forks import Forked
 from ports import free_port
@@ -39,12 +39,20 @@ def run_python(arguments, folder, deadline_s=300):
         process.wait()
 
 
-def run_stock(script, world_size, options, folder, deadline_s=300):
-    """Run ``script`` under torchrun, and return its result."""
+def run_torchrun(script, world_size, options, folder, deadline_s=300):
+    """Run ``script`` under torchrun. If it fails, show the end of its output, which names the exception."""
     torchrun = ["-m", "torch.distributed.run", f"--nproc-per-node={world_size}", "--start-method=fork"]
     torchrun += ["--master-addr=127.0.0.1", f"--master-port={free_port()}", "--run-path"]
     arguments = [*torchrun, HERE / script, json.dumps(options | {"folder": str(folder)})]
-    assert run_python(arguments, folder, deadline_s) == 0, (folder / "console.txt").read_text()
+    if status := run_python(arguments, folder, deadline_s):
+        lines = [line.strip() for line in without_noise(folder / "console.txt").splitlines()]
+        end = "\n".join(line for line in lines if line.strip("^=-"))[-1500:]
+        pytest.fail(f"the stock job in {folder} exited with {status}:\n{end}", pytrace=False)
+
+
+def run_stock(script, world_size, options, folder, deadline_s=300):
+    """Run ``script`` under torchrun, and return its result."""
+    run_torchrun(script, world_size, options, folder, deadline_s)
     return torch.load(folder / "result.pt")
 
 
@@ -80,11 +88,8 @@ class Run:
         self.status = run_python(
             [HERE / "contract_launcher.py", "run", folder / "run.toml"], folder, deadline_s
         )
-        lines = (folder / "console.txt").read_text().splitlines()
-        self.console = "\n".join(
-            line for line in lines if not line.startswith(("nanobind", " - ", "See https"))
-        )
-        self.logs = "".join(file.read_text() for file in sorted(folder.glob("run/logs/replica_*.log")))
+        self.console = without_noise(folder / "console.txt")
+        self.logs = "\n".join(map(without_noise, sorted(folder.glob("run/logs/replica_*.log"))))
         self.steps = read_lines(folder / "steps.jsonl")
         self.results = [torch.load(file) for file in folder.glob("result-*.pt")]
 

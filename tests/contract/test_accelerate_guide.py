@@ -1,14 +1,12 @@
 """The diff of docs/accelerate.md: through kills and a resume, the port leaves on disk what the original does."""
 
-import json
 import shutil
 
 import pytest
 import safetensors.torch
 import torch
 from contract_rig import ENVIRONMENT
-from ports import free_port
-from same_result_rig import HERE, Run, run_python
+from same_result_rig import Run, run_torchrun
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
@@ -22,10 +20,7 @@ WRONG_COUNTER = "any step counter of the script's own"
 
 def run_original(folder, world_size):
     folder.mkdir(exist_ok=True)
-    torchrun = ["-m", "torch.distributed.run", f"--nproc-per-node={world_size}", "--start-method=fork"]
-    torchrun += ["--master-addr=127.0.0.1", f"--master-port={free_port()}", "--run-path"]
-    script = [HERE / "same_result_job.py", json.dumps({"framework": "guide", "folder": str(folder)})]
-    assert run_python([*torchrun, *script], folder) == 0, (folder / "console.txt").read_text()
+    run_torchrun("same_result_job.py", world_size, {"framework": "guide"}, folder)
     return folder
 
 

@@ -36,8 +36,8 @@ def launch(folder, framework, **options):
 
 
 def assert_equals(run, stock, world_size=None):
-    expected = stock(world_size or run.world_size, run.options)
     assert run.status == 0 and run.results, run
+    expected = stock(world_size or run.world_size, run.options)
     for own in run.results:
         torch.testing.assert_close(own, expected, rtol=0, atol=1e-12 if run.options.get("float64") else 1e-5)
     assert len(list(run.folder.glob("fault-*"))) == len(run.options.get("faults", [])), run
