@@ -144,10 +144,10 @@ class ConstantBatch(Generic[B]):
             ManagerError: this group cannot continue.
         """
         self._tokens = self._loss_sum = 0.0
-        if self._step.audit_is_due:
+        loop = self._manager._loop  # pyright: ignore[reportPrivateUsage]
+        if loop.core.audit_is_due:
             self._audit(plan.step)
-        committed, positions = self._manager.positions, dict[str, int]()
-        exact = self._manager._loop.exact  # pyright: ignore[reportPrivateUsage]
+        committed, positions, exact = self._manager.positions, dict[str, int](), loop.exact
         self._buffers.step_begins()
 
         def finish() -> StepOutcome:

@@ -41,11 +41,6 @@ class ShardStep:
         self._touch("compute")
         self._loop.weigh(weight, last)
 
-    @property
-    def audit_is_due(self) -> bool:
-        """Whether this group takes part in an audit in the running step."""
-        return self._loop.core.audit_is_due
-
     def audited(self, fingerprint: pb.Fingerprint) -> None:
         """Record this rank's gradient fingerprint for the audit's micro-batch."""
         self._loop.core.audited(fingerprint)
@@ -96,6 +91,11 @@ class TurnCalls(ShardStep):
     def balances(self) -> bool:
         """Whether shards are assigned by the time of ``computing``."""
         return self._loop.core.batch.balance
+
+    @property
+    def audit_is_due(self) -> bool:
+        """Whether this group takes part in an audit in the running step."""
+        return self._loop.core.audit_is_due
 
     @property
     def audit_has_tolerance(self) -> bool:
