@@ -19,7 +19,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import torch
 
@@ -28,6 +27,7 @@ from torchft_plus.communicators.base import Communicator
 from torchft_plus.communicators.gloo_sockets import break_connections, connections
 from torchft_plus.manager.hangs import Hang
 from torchft_plus.process import fault_orders
+from torchft_plus.process.patching import replaced
 from torchft_plus.state.donor import session
 from torchft_plus.state.model.memory import bytes_of, local_tensor
 from torchft_plus.state.model.registry import StateRegistry
@@ -192,13 +192,13 @@ def _corrupt(for_s: float) -> None:
         spent.set()
         return right(damaged)
 
-    with mock.patch.object(session, "trailer", trailer):
+    with replaced(session, trailer=trailer):
         spent.wait(for_s)
 
 
 def _jump_clock(for_s: float) -> None:
     right = time.time
-    with mock.patch.object(time, "time", lambda: right() + CLOCK_JUMP_S):
+    with replaced(time, time=lambda: right() + CLOCK_JUMP_S):
         time.sleep(for_s)
 
 

@@ -9,11 +9,11 @@ from dataclasses import replace
 from importlib.metadata import version as installed
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.strict_table import override_value, parse_overrides, respell
 from torchft_plus.config.urls import protocol_problem
+from torchft_plus.process.patching import replaced
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import TitanConfig, read, share_batch
@@ -48,7 +48,7 @@ def check_run(
         return [f"what {config.function} returns"]
     # Search for the user's modules where the ranks will find them.
     folders = [os.getcwd(), *run.launch.env.get("PYTHONPATH", "").split(os.pathsep), *sys.path]
-    with mock.patch.object(sys, "path", folders):
+    with replaced(sys, path=folders):
         config = complete(config, version)
         check_layout(config, version, run.launch.ranks_per_replica if run.has_launch else None)
         check_checkpoint_folder(config, version, elsewhere)

@@ -12,15 +12,18 @@ import logging
 import os
 import runpy
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn, cast
-from unittest import mock
 
 import torch
+import torch._utils
 import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
+
+from torchft_plus.process.patching import replaced
 
 logger = logging.getLogger(__name__)
 
@@ -159,9 +162,8 @@ class _CpuDevice(ModuleType):
 def _import_utilities_for_cpu() -> None:
     """Import torchtitan.tools.utils with torch patched to report "cpu". Without a GPU, torchtitan assumes "cuda"."""
     device = _CpuDevice()
-    with (
-        mock.patch("torch._utils._get_available_device_type", lambda: "cpu"),
-        mock.patch("torch._utils._get_device_module", lambda _: device),
+    with replaced(
+        torch._utils, _get_available_device_type=lambda: "cpu", _get_device_module=lambda _: device
     ):
         importlib.import_module("torchtitan.tools.utils")
 
@@ -212,6 +214,22 @@ def _exchange_unequal_lists() -> None:
     dist.all_to_all = all_to_all
 
 
+@contextmanager
+def _placeholder_triton() -> Generator[None]:
+    """Let a file define triton kernels that will never be called, whether or not triton is installed."""
+    language = SimpleNamespace(constexpr=object)
+    triton = SimpleNamespace(jit=lambda kernel: kernel, language=language)
+    placeholders: dict[str, Any] = {"triton": triton, "triton.language": language}
+    before = {name: sys.modules[name] for name in placeholders if name in sys.modules}
+    sys.modules.update(placeholders)
+    try:
+        yield
+    finally:
+        for name in placeholders:
+            del sys.modules[name]
+        sys.modules.update(before)
+
+
 @functools.cache
 def _route_tokens_on_cpu() -> None:
     """Patch the experts of torchtitan 0.2, whose integer histogram and triton sort both need a GPU."""
@@ -225,7 +243,7 @@ def _route_tokens_on_cpu() -> None:
     torch.histc = histogram
     # The kernel's file also has a CPU implementation, which torchtitan never selects.
     file = Path(importlib.import_module("torchtitan").__path__[0], "models", "moe", "kernels.py")
-    with mock.patch.dict(sys.modules, {"triton": mock.Mock(), "triton.language": mock.Mock()}):
+    with _placeholder_triton():
         permute = runpy.run_path(str(file))["generate_permute_indices"]
     utilities: Any = importlib.import_module("torchtitan.models.moe.utils")
     utilities.generate_permute_indices = functools.partial(permute, use_cpu=True)

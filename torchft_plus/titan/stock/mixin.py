@@ -10,13 +10,13 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, cast
-from unittest import mock
 
 import torch
 from torch.distributed._composable.replicate import DDP
 from torch.distributed.checkpoint.stateful import Stateful
 
 from torchft_plus.manager.manager import Manager
+from torchft_plus.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.seam import connect
 from torchft_plus.titan.setup_errors import setting_up
@@ -238,7 +238,7 @@ class _Port(StockPort):
 
     def warm_up(self, batch: Batch) -> None:
         """Bypass the ``forward_backward_step`` of subclasses, which may expect a Manager."""
-        with mock.patch.object(self._trainer, "forward_backward_step", self._trainer.compute_micro_batch):
+        with replaced(self._trainer, forward_backward_step=self._trainer.compute_micro_batch):
             super().warm_up(batch)
 
     def gradients_change_late(self) -> bool:

@@ -6,11 +6,11 @@ import itertools
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Any
-from unittest import mock
 
 import torch
 
 from torchft_plus.manager.manager import Manager
+from torchft_plus.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.training.data import Batch
@@ -88,8 +88,8 @@ class StockPort(TrainerPort):
 
     def warm_up(self, batch: Batch) -> None:
         with (
-            mock.patch.object(self.schedulers, "step", lambda: None),
-            mock.patch.object(self._trainer.metrics_processor, "should_log", lambda step: False),
+            replaced(self.schedulers, step=lambda: None),
+            replaced(self._trainer.metrics_processor, should_log=lambda step: False),
         ):
             self.run_step(1, itertools.repeat(batch))
         self._optim.optimizers.zero_grad(set_to_none=True)

@@ -7,9 +7,10 @@ from collections.abc import Callable, Generator, Iterable
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
-from unittest import mock
 
 import torch
+
+from torchft_plus.process.patching import replaced
 
 logger = logging.getLogger(__name__)
 
@@ -43,5 +44,5 @@ def drawing_zeros() -> Generator[None]:
     with ExitStack() as patches:
         for name in _DRAWS:
             if draw := getattr(torch.nn.init, name, None):
-                patches.enter_context(mock.patch.object(torch.nn.init, name, partial(zero_or, draw)))
+                patches.enter_context(replaced(torch.nn.init, **{name: partial(zero_or, draw)}))
         yield

@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any
-from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -16,6 +15,7 @@ from torchtitan.distributed import utils as dist_utils
 from torchtitan.models.common.aux_loss import AuxLoss
 
 from torchft_plus.manager.manager import Manager
+from torchft_plus.process.patching import replaced
 from torchft_plus.titan.stock.port import StockPort
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Loader
@@ -122,10 +122,10 @@ class Port(StockPort):
         # The SDC replayer can check only a backward that starts without gradients.
         first = all(one.grad is None for part in self.model_parts for one in part.parameters())
         with (
-            mock.patch.object(self._optim, "zero_grad", lambda **_: None),
-            mock.patch.object(self._engine, "sdc_replayer", self._engine.sdc_replayer if first else None),
+            replaced(self._optim, zero_grad=lambda **_: None),
+            replaced(self._engine, sdc_replayer=self._engine.sdc_replayer if first else None),
             # optim_step exits unless this attribute is finite, so it must keep the placeholder's zero.
-            mock.patch.object(self._engine, "loss", self._engine.loss),
+            replaced(self._engine, loss=self._engine.loss),
         ):
             return self.compute(
                 microbatch_groups=[list(batches)],

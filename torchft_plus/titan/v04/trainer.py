@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest import mock
 
 import torch
 import torchtitan.train as entry
@@ -18,6 +17,7 @@ from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.manager import Manager
+from torchft_plus.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation
 from torchft_plus.titan.setup_errors import setting_up
@@ -189,5 +189,5 @@ def settings(config: TitanConfig) -> Any:
 
 def train(config: TitanConfig, settings: Any) -> None:
     """Train with the stock entry point."""
-    with mock.patch.object(entry, "ConfigLoader", lambda: SimpleNamespace(load=lambda: settings)):
+    with replaced(entry, ConfigLoader=lambda: SimpleNamespace(load=lambda: settings)):
         entry.main()
