@@ -9,7 +9,7 @@ from seeding import RANDOM_SEED
 
 from torchft_plus.process import heap
 
-pytest_plugins = ["forbid_skips", "object_store", "pytester"]
+pytest_plugins = ["forbid_skips", "object_store", "parts", "pytester"]
 
 # No deadline: on a busy machine an example of a millisecond sometimes takes a second.
 # No database: a run must not depend on the runs before it.

@@ -7,6 +7,10 @@ on:
         description: --ci or --long
         required: true
         type: string
+      part:
+        description: K/N runs one of N parts of the tier
+        default: 1/1
+        type: string
 
 permissions:
   contents: read
@@ -29,6 +33,7 @@ jobs:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run "$TIER"
+      - run: .ci/run "$TIER" "--part=$PART"
         env:
           TIER: ${{ inputs.tier }}
+          PART: ${{ inputs.part }}
