@@ -124,11 +124,12 @@ def forward(module: str, homes: str, renamed: Mapping[str, str] | None = None) -
 
     def look_up(name: str) -> Any:
         new = (renamed or {}).get(name, name)
-        for home in homes.split() if not name.startswith("_") else ():
-            found = importlib.import_module(home)
-            if hasattr(found, new):
-                warn(f"{module}.{name}", f"use {home}.{new}")
-                return getattr(found, new)
+        if not name.startswith("_"):
+            for home in homes.split():
+                found = importlib.import_module(home)
+                if hasattr(found, new):
+                    warn(f"{module}.{name}", f"use {home}.{new}")
+                    return getattr(found, new)
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
     return look_up

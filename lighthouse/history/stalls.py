@@ -69,8 +69,9 @@ class Stalls:
 
     def _early_stalls(self) -> list[Stall]:
         early, stalls = self._early or [], list[Stall]()
-        for gap in early if len(early) > 1 else ():
-            normal_s = statistics.median_low(one.seconds for one in early if one is not gap)
-            if gap.seconds > 2 * normal_s + (WARM_UP_S if gap is early[0] else NOISE_S):
-                stalls.append(replace(gap, normal_step_s=normal_s))
+        if len(early) > 1:
+            for gap in early:
+                normal_s = statistics.median_low(one.seconds for one in early if one is not gap)
+                if gap.seconds > 2 * normal_s + (WARM_UP_S if gap is early[0] else NOISE_S):
+                    stalls.append(replace(gap, normal_step_s=normal_s))
         return stalls

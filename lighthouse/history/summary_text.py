@@ -136,11 +136,14 @@ def _cell(seconds: float | None) -> str:
 def _divergence_lines(divergence: Divergence, unit: str) -> list[str]:
     lines = [f"REPLICAS DIFFERED: {divergence.reason}."]
     healed = dict(divergence.healed_steps)
-    for replica_id in divergence.condemned if divergence.outcome == "heal" else ():
-        outcome = (
-            f"healed, in sync again at {unit} {healed[replica_id]}" if replica_id in healed else "not healed"
-        )
-        lines.append(f"  {replica_id}: {outcome}")
+    if divergence.outcome == "heal":
+        for replica_id in divergence.condemned:
+            outcome = (
+                f"healed, in sync again at {unit} {healed[replica_id]}"
+                if replica_id in healed
+                else "not healed"
+            )
+            lines.append(f"  {replica_id}: {outcome}")
     if divergence.outcome == "warn":
         lines.append('  the run continued, because fault_tolerance.on_divergence = "warn"')
     return lines

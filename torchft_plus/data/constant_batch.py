@@ -181,9 +181,10 @@ class ConstantBatch(Generic[B]):
     def _accumulate(self, batches: Sequence[B]) -> None:
         """Accumulate ``batches``. The gradients remain the mean over this group's tokens, so its weight is the token count."""
         tokens = self._tokens + float(self._count(batches))
-        for parameter in self._model.parameters() if self._tokens else ():
-            if parameter.grad is not None:
-                local_part(parameter.grad).mul_(self._tokens / tokens)
+        if self._tokens:
+            for parameter in self._model.parameters():
+                if parameter.grad is not None:
+                    local_part(parameter.grad).mul_(self._tokens / tokens)
         losses: list[torch.Tensor] = []
         for number, batch in enumerate(batches, 1):
             self._step.micro_batch_begins(tokens or LEAST_WEIGHT, last=number == len(batches))

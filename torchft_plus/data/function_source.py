@@ -161,10 +161,11 @@ class FunctionSource(EpochSource):
         """Yield the batches of ``epoch`` from ``start`` on. A ``CheckedReader`` covers one epoch."""
         loader, base = own.loader, epoch * self.period
         with generators_kept():
-            for earlier in range(own.epoch + 1, epoch) if self._needs_history else ():
-                # As far as the group that trained on it has read, which was one batch ahead.
-                for _ in itertools.islice(self._iterate(loader, earlier), self._length(earlier) + 1):
-                    pass
+            if self._needs_history:
+                for earlier in range(own.epoch + 1, epoch):
+                    # As far as the group that trained on it has read, which was one batch ahead.
+                    for _ in itertools.islice(self._iterate(loader, earlier), self._length(earlier) + 1):
+                        pass
             own.epoch = epoch
             seed_all(seed_of(self._seed, "order", epoch))
             set_epoch(loader, epoch)

@@ -356,8 +356,9 @@ class StepLoader(EpochLoop):
             self._calls.use(policy, None)
         elif self.batch == "wait":
             self._calls.use(pb.BatchPolicy(shards=self._groups, wait=True), self._group)
-        for reducer in self._reducers() if self.batch == "wait" else ():
-            reducer.sends_buffers = self._group == 0
+        if self.batch == "wait":
+            for reducer in self._reducers():
+                reducer.sends_buffers = self._group == 0
         if self.batch == "constant":
             self._begin_turns()
 

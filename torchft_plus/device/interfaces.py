@@ -31,13 +31,14 @@ def nearest_interface(
     """
     place = (sysfs / "bus/pci/devices" / gpu).resolve()
     scores: dict[str, tuple[int, int, bool]] = {}
-    for link in sorted(sysfs.glob("class/net/*/device")) if place.exists() else ():
-        interface = link.parent
-        with suppress(ValueError):
-            if _read(interface / "operstate") == "up" and address_of(interface.name):
-                shared = len(Path(os.path.commonpath([place, link.resolve()])).parts)
-                same_node = _read(link / "numa_node") == _read(place / "numa_node")
-                scores[interface.name] = (int(_read(interface / "speed") or 0), shared, same_node)
+    if place.exists():
+        for link in sorted(sysfs.glob("class/net/*/device")):
+            interface = link.parent
+            with suppress(ValueError):
+                if _read(interface / "operstate") == "up" and address_of(interface.name):
+                    shared = len(Path(os.path.commonpath([place, link.resolve()])).parts)
+                    same_node = _read(link / "numa_node") == _read(place / "numa_node")
+                    scores[interface.name] = (int(_read(interface / "speed") or 0), shared, same_node)
     best = [name for name, score in scores.items() if score == max(scores.values())]
     return best[local_rank % len(best)] if best else None
 

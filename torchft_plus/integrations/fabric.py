@@ -197,8 +197,9 @@ class _Replicated(Convertible, Checkpointing):
         self._package.fabric("utilities.rank_zero.rank_zero_only").rank = (
             0 if writing else self.global_rank or 1
         )
-        for logger in self._loggers("CSVLogger") if writing and not self._writing else ():
-            continue_csv(logger, keep=True)
+        if writing and not self._writing:
+            for logger in self._loggers("CSVLogger"):
+                continue_csv(logger, keep=True)
         self._writing = writing
 
     def _loggers(self, name: str) -> list[Any]:

@@ -166,14 +166,17 @@ def _last_checkpoints(savers: list[Any]) -> list[str]:
     found: dict[str, tuple[bool, Any]] = {}
     for saver in savers:
         filesystem, folder = url_to_fs(str(saver.dirpath))
-        for path in filesystem.ls(folder, detail=False) if filesystem.exists(folder) else ():
-            name = os.path.basename(path)
-            is_last = name.startswith(saver.CHECKPOINT_NAME_LAST)
-            is_wanted = is_last or (saver.save_last and not saver.save_weights_only)
-            if is_wanted and name.endswith(saver.FILE_EXTENSION):
-                url = path if isinstance(filesystem, LocalFileSystem) else filesystem.unstrip_protocol(path)
-                with suppress(FileNotFoundError):  # The writer has removed it.
-                    found[url] = is_last, filesystem.modified(path)
+        if filesystem.exists(folder):
+            for path in filesystem.ls(folder, detail=False):
+                name = os.path.basename(path)
+                is_last = name.startswith(saver.CHECKPOINT_NAME_LAST)
+                is_wanted = is_last or (saver.save_last and not saver.save_weights_only)
+                if is_wanted and name.endswith(saver.FILE_EXTENSION):
+                    url = (
+                        path if isinstance(filesystem, LocalFileSystem) else filesystem.unstrip_protocol(path)
+                    )
+                    with suppress(FileNotFoundError):  # The writer has removed it.
+                        found[url] = is_last, filesystem.modified(path)
     return sorted(found, key=found.__getitem__, reverse=True)
 
 

@@ -118,11 +118,12 @@ class Turns:
         batch = trainer.precision_plugin.convert_input(batch)
         batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         batch = call._call_strategy_hook(trainer, "batch_to_device", batch, dataloader_idx=0)
-        for owner in self._hooked if self._hooks_change_batch else ():
-            if owner is trainer.lightning_module:
-                call._call_lightning_module_hook(trainer, "on_train_batch_start", batch, index)
-            else:
-                owner.on_train_batch_start(trainer, trainer.lightning_module, batch, index)
+        if self._hooks_change_batch:
+            for owner in self._hooked:
+                if owner is trainer.lightning_module:
+                    call._call_lightning_module_hook(trainer, "on_train_batch_start", batch, index)
+                else:
+                    owner.on_train_batch_start(trainer, trainer.lightning_module, batch, index)
         arguments = loop._build_kwargs(OrderedDict(), batch, index)
         return loop.automatic_optimization._training_step(arguments).closure_loss
 

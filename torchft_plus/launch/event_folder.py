@@ -54,8 +54,9 @@ def events_so_far(folder: Path) -> Iterator[Event]:
             sizes[part] = part.stat()
 
     def lines(part: Path) -> Iterator[bytes]:
-        for block in _blocks(part, sizes[part]) if part in sizes else ():
-            yield from block.splitlines()
+        if part in sizes:
+            for block in _blocks(part, sizes[part]):
+                yield from block.splitlines()
 
     return heapq.merge(
         *(_read(path, lines, is_checked=False) for path in paths), key=lambda event: event.time

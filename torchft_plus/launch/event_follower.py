@@ -45,9 +45,10 @@ class EventFollower:
         lines += [
             (name, line) for name, descriptor in self._files.items() for line in self._lines(descriptor)
         ]
-        for line in self._lines(self._overflow) if self._overflow is not None else ():
-            name, _, line = line.partition(b" ")
-            lines.append((name.decode(errors="replace"), line))
+        if self._overflow is not None:
+            for line in self._lines(self._overflow):
+                name, _, line = line.partition(b" ")
+                lines.append((name.decode(errors="replace"), line))
         return [(name.removesuffix(".jsonl"), line) for name, line in lines]
 
     def close(self) -> None:

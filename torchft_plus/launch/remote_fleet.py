@@ -197,10 +197,11 @@ class RemoteFleet:
         return True
 
     def _add_hosts(self, now_s: float, updates: Updates) -> None:
-        for host in self._backend.hosts if self._known is not self._backend.hosts else ():
-            if host not in self._agents:
-                self.hosts, self._agents[host] = (*self.hosts, host), _Agent(now_s, now_s, is_added=True)
-                updates.added.append(host)
+        if self._known is not self._backend.hosts:
+            for host in self._backend.hosts:
+                if host not in self._agents:
+                    self.hosts, self._agents[host] = (*self.hosts, host), _Agent(now_s, now_s, is_added=True)
+                    updates.added.append(host)
         self._known = self._backend.hosts
 
     def _check_owner(self, now_s: float) -> None:

@@ -143,10 +143,13 @@ def _values_of(owner: Optimizer | LRScheduler) -> dict[str, str]:
         for group in owner.param_groups
     ]
     is_fresh = not getattr(owner, "state", None)
-    for key in list(found) if is_fresh else ():
-        # Options that only repeat the default would name one change twice.
-        own = [group.get(key, found[key]) for group in groups]
-        found[f"{key} by parameter group"] = ", ".join("default" if one == found[key] else one for one in own)
+    if is_fresh:
+        for key in list(found):
+            # Options that only repeat the default would name one change twice.
+            own = [group.get(key, found[key]) for group in groups]
+            found[f"{key} by parameter group"] = ", ".join(
+                "default" if one == found[key] else one for one in own
+            )
     return found
 
 

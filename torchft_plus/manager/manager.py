@@ -522,8 +522,9 @@ class Manager:
             outcome = self.last_outcome = replace(outcome, scalars=sums)
         for observer in self._observers:
             observer.step_finished(outcome)
-        for observer in self._observers if outcome.applied else ():
-            observer.step_committed(outcome, notes)
+        if outcome.applied:
+            for observer in self._observers:
+                observer.step_committed(outcome, notes)
         return outcome
 
     def _decide_step(self, scalars: Mapping[str, float], positions: Mapping[str, int]) -> StepOutcome:

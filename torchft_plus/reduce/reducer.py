@@ -785,9 +785,10 @@ class GradientReducer:
         return _alone(communicator) and not self._exact
 
     def _drop_exact_sums(self) -> None:
-        for staged in self._buckets if self._exact else ():
-            assert isinstance(staged, ExactBucket)
-            staged.clear()
+        if self._exact:
+            for staged in self._buckets:
+                assert isinstance(staged, ExactBucket)
+                staged.clear()
 
     def _device_of(self, index: int) -> torch.device:
         return local_part(self._parameters[index][1].detach()).device

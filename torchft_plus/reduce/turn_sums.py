@@ -53,8 +53,9 @@ class TurnBuffers:
         if self._kept is not None:
             for tensor, kept in zip(self._buffers(), self._kept[1], strict=True):
                 tensor.copy_(kept)
-        for reducer in self._reducers if self._first_buffers else ():
-            reducer.sends_buffers = self._kept is not None and self._kept[0] == 0
+        if self._first_buffers:
+            for reducer in self._reducers:
+                reducer.sends_buffers = self._kept is not None and self._kept[0] == 0
 
     def restore_buffers(self) -> None:
         """Undo the step's changes to the buffers."""

@@ -169,16 +169,17 @@ class Holdings:
             )
         under_ddp: dict[int, str] = {}
         has_plain = not all(isinstance(one.parameter, DTensor) for one in members)
-        for ddp in instances_of(TorchDDP) if has_plain and dist.is_initialized() else ():
-            wrapper: Any = ddp
-            if not hasattr(wrapper, "process_group"):
-                continue  # This is our own wrapper.
-            peers = str(dist.get_process_group_ranks(wrapper.process_group))
-            for name, parameter in wrapper.module.named_parameters():
-                if name in wrapper.parameters_to_ignore:
-                    local.add(id(parameter))
-                else:
-                    under_ddp[id(parameter)] = peers
+        if has_plain and dist.is_initialized():
+            for ddp in instances_of(TorchDDP):
+                wrapper: Any = ddp
+                if not hasattr(wrapper, "process_group"):
+                    continue  # This is our own wrapper.
+                peers = str(dist.get_process_group_ranks(wrapper.process_group))
+                for name, parameter in wrapper.module.named_parameters():
+                    if name in wrapper.parameters_to_ignore:
+                        local.add(id(parameter))
+                    else:
+                        under_ddp[id(parameter)] = peers
         for one in members:
             if id(one.parameter) in local or getattr(one.parameter, "_fsdp_flattened", False):
                 continue

@@ -127,8 +127,9 @@ class TrainingLoop(StepObserver):
         """Finish the step unless its backward already did, and return the outcome. See ``Manager.should_commit``."""
         if self._early is None:
             self.open_wanted_step()
-            for model in self.models if self._manager.in_step else ():
-                model.step_ends(by_backward=False)
+            if self._manager.in_step:
+                for model in self.models:
+                    model.step_ends(by_backward=False)
             self._early = self._manager.finish_step()
         return self._take_early()
 

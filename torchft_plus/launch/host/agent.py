@@ -125,8 +125,9 @@ class HostAgent:
             case "begin" if incarnation := self._incarnations.get(order.begin.incarnation):
                 incarnation.begin(order.begin.number)
             case "signal" if incarnation := self._incarnations.get(order.signal.incarnation):
-                for child in incarnation.children() if self._run.launch.patch_trainers else ():
-                    child.training_pid = self._stacks.pid_with_manager(child.pid)
+                if self._run.launch.patch_trainers:
+                    for child in incarnation.children():
+                        child.training_pid = self._stacks.pid_with_manager(child.pid)
                 incarnation.signal(signal.Signals[order.signal.signal], _rank_of(order.signal))
             case "inject" if incarnation := self._incarnations.get(order.inject.incarnation):
                 for child in incarnation.children(_rank_of(order.inject)):

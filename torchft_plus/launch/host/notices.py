@@ -53,18 +53,20 @@ class NoticeWatch:
     def poll(self, now_s: float) -> None:
         """Log new notices, and start or kill the command. Never blocks."""
         is_signalled, self._is_signalled = self._is_signalled, False
-        for host in self._polls if is_signalled else ():
-            self._events.emit("notice", host=host, seconds=self._options.notice_s)
-        for host, one in self._polls.items() if self._options.notice_command and not self._is_closed else ():
-            if one.child is not None and one.child.reap():
-                child, one.child = one.child, None
-                one.next_s = now_s + max(self._options.notice_every_s, self._judge(host, one, child))
-            elif now_s >= one.next_s and one.child is not None:
-                one.child.signal(signal.SIGKILL)
-            elif now_s >= one.next_s:
-                command = with_own_python(self._options.notice_command)
-                one.child = ChildProcess(command, self._environment | {HOST_VARIABLE: host}, self._log)
-                one.next_s = now_s + max(LEAST_TIMEOUT_S, self._options.notice_every_s)
+        if is_signalled:
+            for host in self._polls:
+                self._events.emit("notice", host=host, seconds=self._options.notice_s)
+        if self._options.notice_command and not self._is_closed:
+            for host, one in self._polls.items():
+                if one.child is not None and one.child.reap():
+                    child, one.child = one.child, None
+                    one.next_s = now_s + max(self._options.notice_every_s, self._judge(host, one, child))
+                elif now_s >= one.next_s and one.child is not None:
+                    one.child.signal(signal.SIGKILL)
+                elif now_s >= one.next_s:
+                    command = with_own_python(self._options.notice_command)
+                    one.child = ChildProcess(command, self._environment | {HOST_VARIABLE: host}, self._log)
+                    one.next_s = now_s + max(LEAST_TIMEOUT_S, self._options.notice_every_s)
 
     def close(self) -> bool:
         """Kill the running commands. Returns whether they are gone; may be called until they are."""

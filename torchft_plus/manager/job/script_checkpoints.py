@@ -124,9 +124,10 @@ class ScriptCheckpoints(StepObserver):
         if self._resumed is None or self._last_outcome() is not None or sys.exception() is not None:
             return
         (head, path), core = self._resumed, self._runtime.loop.core
-        for order in orders if core.head == head and not (core.catching_up or core.ended) else ():
-            if order.folder.path(head) != path:
-                self._save(order, last=True)
+        if core.head == head and not (core.catching_up or core.ended):
+            for order in orders:
+                if order.folder.path(head) != path:
+                    self._save(order, last=True)
 
     def close(self, wait: bool) -> None:
         self._closed = True

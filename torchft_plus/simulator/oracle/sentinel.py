@@ -74,13 +74,16 @@ class SentinelOracle:
             _majority([flips[index] for flips in in_sync.values()]) for index in range(len(group.ranks))
         ]
         self._world.hit(f"a verdict: {fields['outcome']}")
-        for name in fields["condemned"] if fields["outcome"] == "heal" else ():
-            if name not in in_sync:
-                self._world.fail("P11", f"{name} is reported as diverged but is not in sync")
-            if all(own == common for own, common in zip(in_sync[name], majority, strict=True)):
-                self._world.fail("P11", f"{name} is reported as diverged but matches the majority: {in_sync}")
-            if name == group.process.replica_id:
-                self._diverged.add(group)
+        if fields["outcome"] == "heal":
+            for name in fields["condemned"]:
+                if name not in in_sync:
+                    self._world.fail("P11", f"{name} is reported as diverged but is not in sync")
+                if all(own == common for own, common in zip(in_sync[name], majority, strict=True)):
+                    self._world.fail(
+                        "P11", f"{name} is reported as diverged but matches the majority: {in_sync}"
+                    )
+                if name == group.process.replica_id:
+                    self._diverged.add(group)
         decided = all(common is not None for common in majority)
         clean = any(list(flips) == majority for flips in in_sync.values())
         if fields["outcome"] == "end" and decided and clean and "again" not in fields["reason"]:

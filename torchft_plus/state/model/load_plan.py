@@ -111,10 +111,11 @@ class LoadPlan:
         segments, specs, theirs = self._segments, self.manifest.tensors, self.manifest.checksums
         held, self._held = {**self._held, **kept}, {}
         sources: dict[int, list[torch.Tensor]] = {}
-        for index in shared_indices(segments) if theirs else ():
-            own = specs[segments[index].first : segments[index].last]
-            if all(spec.name in held and held[spec.name].nbytes == spec.size_bytes > 0 for spec in own):
-                sources[index] = [held[spec.name] for spec in own]
+        if theirs:
+            for index in shared_indices(segments):
+                own = specs[segments[index].first : segments[index].last]
+                if all(spec.name in held and held[spec.name].nbytes == spec.size_bytes > 0 for spec in own):
+                    sources[index] = [held[spec.name] for spec in own]
 
         def fill(index: int) -> torch.Tensor:
             data, memory = gather(sources[index]), self._memory[index].tensor

@@ -351,13 +351,14 @@ class StateRegistry:
         }
         if self._checks == 1:
             self._at_start = now
-        for name in sorted(now.keys() | self._at_start.keys()) if now != self._at_start else ():
-            if now.get(name) != self._at_start.get(name):
-                raise UnsupportedStateError(
-                    f"tensor {name!r} was {self._at_start.get(name, 'missing')} before the first step and is "
-                    f"{now.get(name, 'missing')} now, so a restarted group could not receive it: create it before "
-                    "the first step, or register it with register_state_dict"
-                )
+        if now != self._at_start:
+            for name in sorted(now.keys() | self._at_start.keys()):
+                if now.get(name) != self._at_start.get(name):
+                    raise UnsupportedStateError(
+                        f"tensor {name!r} was {self._at_start.get(name, 'missing')} before the first step and is "
+                        f"{now.get(name, 'missing')} now, so a restarted group could not receive it: create it before "
+                        "the first step, or register it with register_state_dict"
+                    )
 
     def _source_of(self, tensor_name: str) -> Source:
         return self._sources[tensor_name.partition("/")[0]]

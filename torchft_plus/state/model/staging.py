@@ -203,8 +203,9 @@ class ReceiveStaging:
         buffer, moves = self._begun.popleft()
         if buffer is None:
             return
-        for target, host in moves if intact else ():
-            buffer.stream(target.device, self._ready).copy(target, host)
+        if intact:
+            for target, host in moves:
+                buffer.stream(target.device, self._ready).copy(target, host)
         self._free.append(buffer)
 
     def abandon(self) -> None:

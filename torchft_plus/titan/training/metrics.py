@@ -122,9 +122,10 @@ class FaultToleranceMetrics:
             context.port.count_throughput(round(tokens / readers))
         writes = context.manager.is_writer_group()
         self._update_curves(outcome, writes)
-        for text in slow if writes and dist.get_rank() == 0 else ():
-            logger.warning("%s", text)
-            context.warn(text)
+        if writes and dist.get_rank() == 0:
+            for text in slow:
+                logger.warning("%s", text)
+                context.warn(text)
 
     def _update_curves(self, outcome: StepOutcome, writes: bool) -> None:
         ledger, step = self._ledger, outcome.head.step * self._window

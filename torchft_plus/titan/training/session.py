@@ -154,8 +154,9 @@ class Session:
         (batch,) = self.reader.batches.prefetch(1)
         with self.context.computing():
             self.port.warm_up(batch)
-        for optimizer in self.port.optimizers if self.windowed else ():
-            optimizer.state.clear()  # Inner optimizers are not fetched.
+        if self.windowed:
+            for optimizer in self.port.optimizers:
+                optimizer.state.clear()  # Inner optimizers are not fetched.
 
     def join(self) -> None:
         """Create the Manager and register the state. Later calls do nothing."""

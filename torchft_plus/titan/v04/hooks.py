@@ -37,18 +37,22 @@ def refuse_unknown_hooks(plugin: TitanConfig, container: Any) -> None:
 
     A user's own hooks are accepted. They are replayed like the optimizer's step.
     """
-    for optimizer in (container, *container) if _must_stay_equal(plugin) else ():
-        for hook in (
-            *optimizer._optimizer_step_pre_hooks.values(),
-            *optimizer._optimizer_step_post_hooks.values(),
-        ):
-            hook = getattr(hook, "func", hook)
-            module, name = getattr(hook, "__module__", ""), getattr(hook, "__qualname__", type(hook).__name__)
-            if module.startswith("torchtitan.") and name.partition(".")[0] not in SAFE_HOOKS:
-                raise ConfigError(
-                    f"torchtitan added the optimizer hook {module}.{name.partition('.<')[0]}, which is not known to keep"
-                    f" the groups equal: turn off the feature that adds it, {_REMEDY}"
+    if _must_stay_equal(plugin):
+        for optimizer in (container, *container):
+            for hook in (
+                *optimizer._optimizer_step_pre_hooks.values(),
+                *optimizer._optimizer_step_post_hooks.values(),
+            ):
+                hook = getattr(hook, "func", hook)
+                module, name = (
+                    getattr(hook, "__module__", ""),
+                    getattr(hook, "__qualname__", type(hook).__name__),
                 )
+                if module.startswith("torchtitan.") and name.partition(".")[0] not in SAFE_HOOKS:
+                    raise ConfigError(
+                        f"torchtitan added the optimizer hook {module}.{name.partition('.<')[0]}, which is not known to keep"
+                        f" the groups equal: turn off the feature that adds it, {_REMEDY}"
+                    )
 
 
 def _must_stay_equal(plugin: TitanConfig) -> bool:
