@@ -234,7 +234,7 @@ def test_a_cancel_ends_the_wait_for_the_other_donors_and_opens_nothing_more(rig:
     first, late = rig.donor(), rig.donor()
     rig.patient()
     opened, waiting = rig.calls(DonorConnection, "open"), rig.calls(module.DonorChoice, "wait_for_choice")
-    rig.before(module._Fetch, "connect", lambda *_: until(lambda: rig.host._ended_threads), late)
+    rig.before(module._Fetch, "_connect", lambda *_: until(lambda: rig.host._ended_threads), late)
     running = rig.start(first, late)
     until(lambda: waiting)
     rig.cancelled(running)
