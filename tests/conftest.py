@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 
@@ -30,6 +31,12 @@ os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 multiprocessing.set_forkserver_preload(["tests.fork_server_imports"])
 
 
+def pytest_configure(config):
+    """Hide the warnings that torch and torchdata give about their own code."""
+    for start in ("'set_vital' is", "Sparse CSR tensor support", "Optimizer.load_state_dict currently casts"):
+        config.addinivalue_line("filterwarnings", f"ignore:{start}")
+
+
 @pytest.hookimpl(tryfirst=True)  # Before xdist reads the groups.
 def pytest_collection_modifyitems(items):
     """Keep the tests that share a module's fixture on one worker, so that the fixture runs once."""
@@ -41,3 +48,7 @@ def pytest_collection_modifyitems(items):
 
 def pytest_collection_finish():
     heap.freeze()  # Every Manager searches the heap once, and need not search all the imports again.
+
+
+def pytest_unconfigure():
+    gc.unfreeze()  # Otherwise triton's bindings report their frozen objects as leaks.

@@ -291,7 +291,7 @@ def test_without_a_wrapper_the_script_reduces_by_itself(how: str) -> None:
             elif how == "loss":
                 manager.allreduce(torch.ones(())).wait()
             optimizer.step()
-        return [float(p.sum()) for p in model.parameters()]
+        return [p.sum().item() for p in model.parameters()]
 
     first, second = both(run)
     if how in ("gradients", "flat"):
